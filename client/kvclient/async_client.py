@@ -23,8 +23,8 @@ from kvclient._connection.context import ClientContext, remaining_s
 from kvclient._connection.credentials import Credentials
 from kvclient._connection.manager import ConnectionManager, Dispatcher
 from kvclient._connection.retry import validate_timeout
+from kvclient._connection.session.driver import StreamUnsupported
 from kvclient._connection.session.pending import PendingCall
-from kvclient._connection.session.pipeline import StreamUnsupported
 from kvclient.api.auth import AsyncAuth
 from kvclient.api.cluster import AsyncCluster
 from kvclient.api.history import Change, Diff, History, Moment, parse_moment, to_revision
@@ -337,7 +337,7 @@ class AsyncClient(Generic[V]):
             revision, timeout = await self._resolve(revision, timeout)
             kv = await self._run(calls.get(key, revision=revision, serializable=serializable), timeout)
         elif self._local_reads is None:
-            kv = await self._dispatcher.run_pipelined(PendingCall.get(key), timeout)
+            kv = await self._dispatcher.run_prepared(PendingCall.get(key), timeout)
         else:
             local_kv = self._try_get(key, timeout)
             if local_kv is not False:
@@ -353,7 +353,7 @@ class AsyncClient(Generic[V]):
         return False if self._local_reads is None else self._local_reads.try_get(stored_key)
 
     async def _get_from_node(self, stored_key: bytes, timeout: Duration | None) -> list[KeyValue | None]:
-        return [await self._dispatcher.run_pipelined(PendingCall.get(stored_key), timeout)]
+        return [await self._dispatcher.run_prepared(PendingCall.get(stored_key), timeout)]
 
     def _decode(self, kv: KeyValue | None) -> KeyValue[V] | None:
         """Remove the namespace from a stored pair, and decode its value."""
@@ -537,7 +537,7 @@ class AsyncClient(Generic[V]):
             return PutResult(txn_result.revision)
         if lease is not None and to_lease_id(lease):
             return await self._run(calls.put(key, raw_value, lease=to_lease_id(lease)), timeout)
-        result: PutResult = await self._dispatcher.run_pipelined(PendingCall.put(key, raw_value), timeout)
+        result: PutResult = await self._dispatcher.run_prepared(PendingCall.put(key, raw_value), timeout)
         return result
 
     async def put_many(
@@ -991,7 +991,7 @@ class AsyncClient(Generic[V]):
 
     async def _run(self, call: Call[T], timeout: Duration | None) -> T:
         """Execute a key-value call, on the session stream if possible."""
-        result: T = await self._dispatcher.run_pipelined(PendingCall.from_call(call), timeout)
+        result: T = await self._dispatcher.run_prepared(PendingCall.from_call(call), timeout)
         return result
 
     async def _run_unary(self, call: Call[T], timeout: Duration | None) -> T:

@@ -111,19 +111,19 @@ class ClientRequests:
             NotProposed: If the call is cancelled earlier. This tells a client that timed out that a retry is safe.
             NoLeader: In place of `NotProposed`, if the node knows no leader.
         """
-        pipeline = self.replica.writes
+        tracker = self.replica.writes
         futures = self._writes
         create_future = asyncio.get_running_loop().create_future
         writes: list[Write] = []
         try:
-            for write in map(pipeline.add, entries):
+            for write in map(tracker.add, entries):
                 writes.append(write)
                 futures[write] = create_future()
             self._wake_loop(len(entries))
             return [await futures[write] for write in writes]
         except (Overloaded, asyncio.CancelledError) as error:
             self.failed_writes += len(entries)
-            unproposed = [pipeline.cancel(write) for write in reversed(writes)]
+            unproposed = [tracker.cancel(write) for write in reversed(writes)]
             if isinstance(error, Overloaded):
                 raise TooManyRequests from None
             if all(unproposed):

@@ -1,6 +1,6 @@
 """Numbering, timeouts and retries of a node's requests to the leader.
 
-`WritePipeline`, `Renewals` and `Membership` each own a `LeaderRequests`. The owner sends the messages itself. With each
+`WriteTracker`, `Renewals` and `Membership` each own a `LeaderRequests`. The owner sends the messages itself. With each
 message it stores a *content*: whatever the owner needs for a retry, such as a list of writes or a set of lease ids.
 """
 

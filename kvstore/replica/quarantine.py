@@ -16,7 +16,7 @@ from kvstore.paxos.types import AcceptorId, Payload
 from kvstore.replica.membership.reconfiguration import Membership
 from kvstore.replica.messages import StateDigest
 from kvstore.replica.requests.router import Router
-from kvstore.replica.requests.writes import Proposals, WritePipeline
+from kvstore.replica.requests.writes import Proposals, WriteTracker
 from kvstore.replica.steps import ClientResponse, StateQuarantined, Step
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt
@@ -34,7 +34,7 @@ class Quarantine:
         reason: StateCorrupt,
         alarm: Entry,
         *,
-        writes: WritePipeline,
+        writes: WriteTracker,
         router: Router,
         proposals: Proposals,
         membership: Membership,

@@ -84,7 +84,7 @@ from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.linearizable_reads import LinearizableReads
 from kvstore.replica.requests.router import Router
 from kvstore.replica.requests.stopwatch import Downtime, Stopwatch
-from kvstore.replica.requests.writes import Proposals, WritePipeline
+from kvstore.replica.requests.writes import Proposals, WriteTracker
 from kvstore.replica.steps import ReadLog, ReportLeadership, Respond, Send, Step
 from kvstore.replica.storage.corruption import CorruptionCheck, corrupt_alarm_entry
 from kvstore.replica.storage.disk_scheduler import DiskScheduler
@@ -104,7 +104,7 @@ class Replica:
     """
 
     store: Store  # the state machine
-    writes: WritePipeline  # takes the clients' writes
+    writes: WriteTracker  # takes the clients' writes
     membership: Membership  # takes membership changes
     log_queue: LogQueue  # takes reads of the log, and holds its writes during a sync
     health: Health  # takes the impairments that the driver finds
@@ -490,7 +490,7 @@ class Replica:
         self._paxos = paxos
         self.store = store
 
-        self.writes = WritePipeline(config, window=store.limits.responses_per_session_max)
+        self.writes = WriteTracker(config, window=store.limits.responses_per_session_max)
         self._reads = LinearizableReads(config)
         self.log_queue = LogQueue(paxos, bytes_max=config.backlog_bytes_max, encode_record=encode_record)
         self.quota = quota = Quota(config, store)

@@ -137,7 +137,7 @@ class LeasesRenewed:
 
 @dataclass(frozen=True, slots=True)
 class SessionReady:
-    """A session was opened. `request_id` is the value that `WritePipeline.open_session` returned."""
+    """A session was opened. `request_id` is the value that `WriteTracker.open_session` returned."""
 
     request_id: int
     session: int

@@ -16,7 +16,7 @@ from pathlib import Path
 import grpc
 import pytest
 from kvclient import AsyncClient, Client, ClusterChanged, Compacted, UnknownOutcome
-from kvclient._connection.session.pipeline import STREAM_METHOD
+from kvclient._connection.session.driver import STREAM_METHOD
 from kvclient.api import keep_alive
 from kvclient.cli.common import ExitCode
 from kvclient.errors import ClusterChangedLeaseLost

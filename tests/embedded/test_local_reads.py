@@ -48,7 +48,7 @@ def kv(data, monkeypatch) -> Iterator[Client]:
 
 
 def is_local(kv: Client, read: Callable[[], object]) -> bool:
-    with mock.patch.object(kv._dispatcher, "run_pipelined", wraps=kv._dispatcher.run_pipelined) as call_node:
+    with mock.patch.object(kv._dispatcher, "run_prepared", wraps=kv._dispatcher.run_prepared) as call_node:
         read()
     return not call_node.called
 

@@ -16,7 +16,7 @@ from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.linearizable_reads import LinearizableReads
 from kvstore.replica.requests.router import Router
 from kvstore.replica.requests.write_queue import WriteQueue
-from kvstore.replica.requests.writes import Proposals, WritePipeline
+from kvstore.replica.requests.writes import Proposals, WriteTracker
 from kvstore.state.apply import Executor
 from kvstore.state.database.connection import Database
 from kvstore.state.limits.cost_budget import CostBudget
@@ -162,40 +162,40 @@ MUTANTS: Final = (
     Mutant(
         "adopts a session that the node opened before it restarted",
         # A session is opened by a log entry, whose `incarnation` tells which run of the node requested it.
-        Edit(WritePipeline._complete_open_session, " and request.incarnation == self._config.incarnation", ""),
+        Edit(WriteTracker._complete_open_session, " and request.incarnation == self._config.incarnation", ""),
         test="tests/replica/requests/test_write_failover.py::test_write_of_previous_incarnation_completes_no_new_write",
     ),
     Mutant(
         "acknowledges responses that are still pending",
         # With its writes, the node tells the store which responses it no longer needs, so that the store can evict
         # them from the cache. `lowest` is the lowest sequence for which the node still awaits a response.
-        Edit(WritePipeline._try_to_number, "acknowledged_below = lowest", "acknowledged_below = sequence"),
+        Edit(WriteTracker._try_to_number, "acknowledged_below = lowest", "acknowledged_below = sequence"),
         test="tests/replica/requests/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
     ),
     Mutant(
         "has more writes outstanding than the session caches responses for",
-        Edit(WritePipeline._try_to_number, "lowest + self._window", "sequence + self._window"),
+        Edit(WriteTracker._try_to_number, "lowest + self._window", "sequence + self._window"),
         test="tests/replica/requests/test_node_session.py::test_window_waits_for_lowest_pending_sequence",
     ),
     # Writes
     Mutant(
         "answers a put batch with the result of a differently grouped copy",
-        Edit(WritePipeline.on_applied, "write.request_count == count_requests(entry)", "True"),
+        Edit(WriteTracker.on_applied, "write.request_count == count_requests(entry)", "True"),
         test="tests/replica/requests/test_writes.py::test_differently_batched_copy_does_not_complete_put_batch[decided0]",
     ),
     Mutant(
         "reports a sent write as not proposed",
-        Edit(WritePipeline.cancel, "not write.attempts", "True"),
+        Edit(WriteTracker.cancel, "not write.attempts", "True"),
         test="tests/replica/requests/test_node_session.py::test_write_cancelled_in_flight_is_applied_without_response",
     ),
     Mutant(
         "forgets a sent write that cannot be withdrawn",
-        Edit(WritePipeline.withdraw, " or pending[sequence].attempts", ""),
+        Edit(WriteTracker.withdraw, " or pending[sequence].attempts", ""),
         test="tests/replica/requests/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
     ),
     Mutant(
         "forgets the attempts of a write that is submitted again",
-        Edit(WritePipeline.submit, "write.attempts = previous.attempts", "pass"),
+        Edit(WriteTracker.submit, "write.attempts = previous.attempts", "pass"),
         test="tests/replica/requests/test_writes.py::test_only_a_write_that_was_never_sent_can_be_withdrawn",
     ),
     Mutant(
@@ -249,7 +249,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "returns the results of a batch in reverse order",
-        Edit(WritePipeline.on_applied, "zip(batch.entries[:], results,", "zip(batch.entries[:], reversed(results),"),
+        Edit(WriteTracker.on_applied, "zip(batch.entries[:], results,", "zip(batch.entries[:], reversed(results),"),
     ),
     # Reads
     Mutant(
@@ -367,7 +367,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "counts a cancelled write for ever if it is lost",
-        Edit(WritePipeline._requeue, "self.abandoned.settle(write.entry)", "pass"),
+        Edit(WriteTracker._requeue, "self.abandoned.settle(write.entry)", "pass"),
         test="tests/replica/requests/test_node_session.py::test_cancelled_write_settles_once_it_is_applied_or_lost[lost]",
     ),
 )

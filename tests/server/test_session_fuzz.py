@@ -12,7 +12,7 @@ from random import Random
 import grpc
 import pytest
 from kvclient import Client
-from kvclient._connection.session.pipeline import STREAM_METHOD
+from kvclient._connection.session.driver import STREAM_METHOD
 from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 
 from kvstore.net.tls.authority import ensure_certificates

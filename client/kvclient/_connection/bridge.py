@@ -27,8 +27,8 @@ from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import reset_clients_if_forked, unpatched_by_gevent, uses_gevent
+from kvclient._connection.session.driver import StreamUnsupported
 from kvclient._connection.session.pending import PendingCall
-from kvclient._connection.session.pipeline import StreamUnsupported
 from kvclient.errors import ClientClosed, Code, KvError, UnknownOutcome
 from kvclient.model.arguments import Duration
 
@@ -60,10 +60,10 @@ class BlockingDispatcher:
     async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
         return self._bridge.run(coroutine)
 
-    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
+    async def run_prepared(self, call: PendingCall, timeout_s: Duration | None) -> Any:
         connections = self._connections
         call.deadline = monotonic() + connections.context.timeout_or_default(timeout_s)
-        if connections.can_pipeline(call):
+        if connections.can_use_stream(call):
             try:
                 return self._bridge.execute(call)
             except StreamUnsupported:
@@ -110,7 +110,7 @@ class Bridge:
 
         # Calls in progress.
         self._tasks: dict[_Waiter, asyncio.Task[Any]] = {}
-        self._inbox: deque[PendingCall] = deque()  # calls not yet submitted to the pipeline
+        self._inbox: deque[PendingCall] = deque()  # calls not yet submitted to the session driver
 
         # The chain of wakeups.
         self.finished: list[_Waiter] = []  # callers that got their result in this iteration of the loop
@@ -260,7 +260,7 @@ class Bridge:
             self._wake_next()
 
     def _drain_inbox(self) -> None:
-        """Submit the calls in the inbox to the pipeline, and send them."""
+        """Submit the calls in the inbox to the session driver, and send them."""
         # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch (4% less CPU time).
         queue_length = 0 if self._is_concurrent else 1  # a lone caller does not wait
         while len(self._inbox) > queue_length:
@@ -268,25 +268,25 @@ class Bridge:
             _sleep(0)
         self._drain_scheduled = False
 
-        pipeline = None
+        driver = None
         while self._inbox:
             call = self._inbox.popleft()
             try:
-                pipeline = pipeline or self._connections.pipeline()
-                if pipeline is None:  # the caller must use a unary RPC instead
+                driver = driver or self._connections.session_driver()
+                if driver is None:  # the caller must use a unary RPC instead
                     raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
-                pipeline.submit(call, flush_soon=False)
+                driver.submit(call, flush_soon=False)
             except KvError as error:
                 call.future.set_exception(error)
-        if pipeline is not None:
-            pipeline.flush()
+        if driver is not None:
+            driver.flush()
 
     def _abandon(self, call: PendingCall) -> None:
-        """Tell the pipeline that the caller was interrupted, and no longer waits for `call`."""
+        """Tell the session driver that the caller was interrupted, and no longer waits for `call`."""
         with suppress(ClientClosed):
-            pipeline = self._connections.pipeline()
-            if pipeline is not None:
-                pipeline.abandon(call)
+            driver = self._connections.session_driver()
+            if driver is not None:
+                driver.abandon(call)
 
 
 class _Loop(asyncio.SelectorEventLoop):

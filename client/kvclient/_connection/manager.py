@@ -1,7 +1,7 @@
 """Connection management, shared by `Client` and `AsyncClient`.
 
 Each client has one `ConnectionManager`, which chooses how a call is sent. The *session stream* is kvstore's RPC for
-batched, exactly-once calls. A `Pipeline` sends calls on that stream and receives their responses.
+batched, exactly-once calls. A `SessionDriver` sends calls on that stream and receives their responses.
 
 Key-value calls and locks use the session stream if the server supports it; otherwise the client permanently falls back
 to standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
@@ -25,8 +25,8 @@ from kvclient._connection.context import ClientContext, remaining_s
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.process import objects_to_reset_after_fork, start_task, unpatched_by_gevent
 from kvclient._connection.retry import Failure, to_error
-from kvclient._connection.session.pending import OVERHEAD_BYTES, PIPELINED_BYTES_MAX, PendingCall
-from kvclient._connection.session.pipeline import Pipeline, StreamUnsupported
+from kvclient._connection.session.driver import SessionDriver, StreamUnsupported
+from kvclient._connection.session.pending import OVERHEAD_BYTES, STREAM_REQUEST_BYTES_MAX, PendingCall
 from kvclient._connection.unary import UnaryCall
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError, RequestRejected
 from kvclient.model.arguments import Duration
@@ -45,7 +45,7 @@ class Dispatcher(Protocol):
     `AsyncClient` uses its `ConnectionManager` as the dispatcher. `Client` uses a `BlockingDispatcher`.
     """
 
-    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None) -> Any:
+    async def run_prepared(self, call: PendingCall, timeout_s: Duration | None) -> Any:
         """Execute a key-value call, on the session stream if possible."""
 
     async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -56,7 +56,7 @@ class Dispatcher(Protocol):
 
 
 class ConnectionManager:
-    """Owns a client's connections, pipeline and background tasks.
+    """Owns a client's connections, session driver and background tasks.
 
     The first call *binds* the client to the running event loop. While that loop is open, a call from any other loop is
     refused before it has any effect. After the loop has closed, and in a forked child, the next call binds the client
@@ -66,7 +66,7 @@ class ConnectionManager:
     def __init__(self, context: ClientContext, *, exactly_once: bool) -> None:
         self.context = context
         self._exactly_once = exactly_once
-        self._pipeline: Pipeline | None = None
+        self._driver: SessionDriver | None = None
         self._pool: ConnectionPool | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         # For each `interrupted_by_close` block: a future that is done when it ends, and a function that interrupts it.
@@ -78,7 +78,7 @@ class ConnectionManager:
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the connections, the pipeline and the tasks without I/O.
+        """Forget the connections, the session driver and the tasks without I/O.
 
         Returns:
             The forgotten objects. A forked child keeps a reference to them, so that their finalizers do not run.
@@ -88,11 +88,11 @@ class ConnectionManager:
 
     def _unbind(self) -> object:
         """Forget everything that belongs to the current event loop, and return the forgotten objects."""
-        inherited = (self._pool, self._pipeline, self._tasks, self._waits)
+        inherited = (self._pool, self._driver, self._tasks, self._waits)
         if self._pool is not None:
             self._pool.is_closed = True
         self._pool = None
-        self._pipeline = None
+        self._driver = None
         self._tasks = set()
         self._waits = {}
         self.contended_keys = {}
@@ -131,52 +131,52 @@ class ConnectionManager:
         if self._pool is not None and self._pool.loop.is_closed():
             self._unbind()  # the connections of a closed loop are as unusable as those of a parent process
 
-    def pipeline(self) -> Pipeline | None:
-        """Return the pipeline, or None if calls must be unary. Raises `ClientClosed` after `close`."""
-        pipeline = self._pipeline
-        if pipeline is None or pipeline.loop is not asyncio.get_running_loop():
+    def session_driver(self) -> SessionDriver | None:
+        """Return the session driver, or None if calls must be unary. Raises `ClientClosed` after `close`."""
+        driver = self._driver
+        if driver is None or driver.loop is not asyncio.get_running_loop():
             if self._closed:
                 raise ClientClosed
             if not self._exactly_once:
                 return None
-            pipeline = Pipeline(self.context, self.pool())
-            self._pipeline = pipeline
-        return pipeline if pipeline.is_supported else None
+            driver = SessionDriver(self.context, self.pool())
+            self._driver = driver
+        return driver if driver.is_supported else None
 
-    def can_pipeline(self, call: PendingCall) -> bool:
+    def can_use_stream(self, call: PendingCall) -> bool:
         """Return whether `call` should try the session stream. Thread-safe."""
-        pipeline = self._pipeline
+        driver = self._driver
         if not self._exactly_once:
             return False
-        if pipeline is not None and not pipeline.is_supported:
+        if driver is not None and not driver.is_supported:
             return False
-        if call.size_bytes > PIPELINED_BYTES_MAX + OVERHEAD_BYTES:
+        if call.size_bytes > STREAM_REQUEST_BYTES_MAX + OVERHEAD_BYTES:
             return False
         if call.is_read and self.context.is_transient:
             return False
         if call.unary_call is None or call.unary_call.needs_leader:
             return True
         # Opening a stream needs a leader, so a serializable read uses the stream only if it is already open.
-        return pipeline is not None and pipeline.is_open
+        return driver is not None and driver.is_open
 
     async def run(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool = False) -> T:
         """Execute a key-value call on the session stream if possible, and otherwise with `run_unary`."""
-        result: T = await self.run_pipelined(PendingCall.from_call(call), timeout_s, is_idempotent=is_idempotent)
+        result: T = await self.run_prepared(PendingCall.from_call(call), timeout_s, is_idempotent=is_idempotent)
         return result
 
-    async def run_pipelined(self, call: PendingCall, timeout_s: Duration | None, *, is_idempotent: bool = False) -> Any:
+    async def run_prepared(self, call: PendingCall, timeout_s: Duration | None, *, is_idempotent: bool = False) -> Any:
         """Do the same as `run` for a call that is already prepared for the stream."""
         timeout_s = self.context.timeout_or_default(timeout_s)
-        pipeline = self.pipeline()
-        if pipeline is not None and self.can_pipeline(call):
-            loop = pipeline.loop
+        driver = self.session_driver()
+        if driver is not None and self.can_use_stream(call):
+            loop = driver.loop
             call.deadline = loop.time() + timeout_s
             call.future = loop.create_future()
-            pipeline.submit(call)
+            driver.submit(call)
             try:
                 return await call.future
             except asyncio.CancelledError:
-                pipeline.abandon(call)
+                driver.abandon(call)
                 raise
             except StreamUnsupported:
                 timeout_s = remaining_s(call.deadline, loop.time())
@@ -352,9 +352,9 @@ class ConnectionManager:
         while self._tasks:
             await asyncio.wait(self._tasks)
 
-        pipeline = self._pipeline
-        self._pipeline = None
-        if pipeline is not None:
-            await pipeline.close()
+        driver = self._driver
+        self._driver = None
+        if driver is not None:
+            await driver.close()
         if self._pool is not None:
             await self._pool.close()

@@ -3,7 +3,7 @@
 Every node still spends time on these writes, so they must keep counting against their caller's limits. Otherwise a
 caller could fill the log by cancelling writes. An abandoned write *settles* when it is applied or is given up as lost.
 
-`WritePipeline` adds and settles the writes. Code that enforces a limit waits for them with `when_settled`.
+`WriteTracker` adds and settles the writes. Code that enforces a limit waits for them with `when_settled`.
 """
 
 from collections import OrderedDict, deque

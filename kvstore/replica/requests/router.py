@@ -20,7 +20,7 @@ from kvstore.replica.requests.applier import Applier
 from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.linearizable_reads import LinearizableReads, RemoteReader
 from kvstore.replica.requests.write_queue import ReceivedForward
-from kvstore.replica.requests.writes import Proposals, WritePipeline
+from kvstore.replica.requests.writes import Proposals, WriteTracker
 from kvstore.replica.steps import ClientResponse, ReadAllowed
 from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue
@@ -38,7 +38,7 @@ class Router:
         paxos: Paxos,
         store: StoreReader,
         *,
-        writes: WritePipeline,
+        writes: WriteTracker,
         proposals: Proposals,
         applier: Applier,
         log_queue: LogQueue,

@@ -1,4 +1,4 @@
-"""The write path: queuing, batching, proposing or forwarding, resending, and collecting results.
+"""Tracks writes until they are applied: queuing, batching, proposing or forwarding, resending, and collecting results.
 
 Every client write belongs to a retry session, so the state machine applies it once however often it is proposed. Writes
 without a result are therefore simply resent when the leader changes, the link to the leader is restored, or a *forward*
@@ -37,7 +37,7 @@ from kvstore.state.transactions.put_batch import count_requests
 _CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
 
 
-class WritePipeline:
+class WriteTracker:
     """Tracks writes from submission until they are applied on this node.
 
     Args:
@@ -337,7 +337,7 @@ class Proposals:
     def __init__(
         self,
         paxos: Paxos,
-        writes: WritePipeline,
+        writes: WriteTracker,
         quota: Quota,
         *,
         config: ReplicaConfig,

@@ -8,7 +8,7 @@ import time
 
 import pytest
 from kvclient import AsyncClient, LeaseLost, NotFound, Put, RequestRejected
-from kvclient._connection.session.pending import PIPELINED_BYTES_MAX
+from kvclient._connection.session.pending import STREAM_REQUEST_BYTES_MAX
 from kvclient.api.keep_alive import CancelScope, LeaseDeadline
 from kvclient.types import Event
 
@@ -274,7 +274,7 @@ async def test_rewriting_keys_with_a_long_ttl_does_not_fill_the_store(virtual_cl
 async def test_lease_for_a_ttl_ends_with_a_value_that_is_too_large_for_a_batch(virtual_cluster):
     client = virtual_cluster.client()
     for _ in range(2):
-        await client.put("large", bytes(2 * PIPELINED_BYTES_MAX), ttl=600)
+        await client.put("large", bytes(2 * STREAM_REQUEST_BYTES_MAX), ttl=600)
     assert await client.list_leases() == ((await client.get("large")).lease,)
 
 

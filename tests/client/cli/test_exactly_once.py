@@ -7,7 +7,7 @@ import pytest
 from kvclient import Client
 from kvclient.cli.common import ExitCode
 
-from kvstore.replica.requests.writes import WritePipeline
+from kvstore.replica.requests.writes import WriteTracker
 from tests.client.cli.runner import CliRunner
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
@@ -56,7 +56,7 @@ def test_write_is_applied_once_if_the_leader_dies_before_it_answers(monkeypatch,
             if any(entry.session for entry in batch.entries):
                 is_applied.set()
             else:
-                WritePipeline.on_applied(doomed, batch, results)
+                WriteTracker.on_applied(doomed, batch, results)
 
         def kill_leader():
             assert is_applied.wait(WAIT_S)
@@ -106,7 +106,7 @@ def test_killed_commands_evict_only_each_other(monkeypatch):
         async def say_nothing(*_):
             pass
 
-        monkeypatch.setattr("kvclient._connection.session.pipeline._SessionStream.finish", say_nothing)
+        monkeypatch.setattr("kvclient._connection.session.driver._SessionStream.finish", say_nothing)
         for _ in range(10):
             CliRunner(monkeypatch, KV_ENDPOINTS=cluster.endpoint(1)).ok("incr", "k")
         assert sessions_of_clients(cluster) == [long_lived, *range(long_lived + 8, long_lived + 11)]

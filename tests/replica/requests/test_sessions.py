@@ -9,7 +9,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.replica.messages import Forward
-from kvstore.replica.requests.writes import WritePipeline
+from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.steps import Respond, SessionResults
 from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import Rejection
@@ -156,39 +156,39 @@ def test_unknown_session_is_rejected(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("resent", [False, True])
 def test_expired_session_makes_outcome_unknown_only_if_resent(resent: bool) -> None:
-    pipeline = WritePipeline(replica_config(pending_requests_max=9, batch_requests_max=9), window=99)
-    pipeline.attach(SESSION)
-    pipeline.submit(SESSION, [session_put(SESSION, 1, "k")])
-    ((_, batch),) = take_forwards(pipeline, now=0.0)
+    tracker = WriteTracker(replica_config(pending_requests_max=9, batch_requests_max=9), window=99)
+    tracker.attach(SESSION)
+    tracker.submit(SESSION, [session_put(SESSION, 1, "k")])
+    ((_, batch),) = take_forwards(tracker, now=0.0)
     if resent:
         # `resend` requeues all unanswered forwards, plus the given batches that this node proposed as leader.
-        pipeline.resend(proposals=())
-        ((_, batch),) = take_forwards(pipeline, now=0.0)
-    pipeline.on_applied(CommandBatch(entries=batch.entries), [Rejection(code=None, message="", session_expired=True)])  # type: ignore[arg-type]
-    (response,) = pipeline.responses
+        tracker.resend(proposals=())
+        ((_, batch),) = take_forwards(tracker, now=0.0)
+    tracker.on_applied(CommandBatch(entries=batch.entries), [Rejection(code=None, message="", session_expired=True)])  # type: ignore[arg-type]
+    (response,) = tracker.responses
     ((sequence, result),) = response.results
     assert (response.session, sequence) == (SESSION, 1)
     assert isinstance(result, Rejection)
     assert result.outcome_unknown == resent
-    assert pipeline.pending_count == 0, "the write must no longer count against pending_requests_max"
+    assert tracker.pending_count == 0, "the write must no longer count against pending_requests_max"
 
 
 def test_resent_writes_keep_their_order() -> None:
-    pipeline = WritePipeline(replica_config(pending_requests_max=99, batch_requests_max=2), window=99)
-    pipeline.attach(SESSION)
-    pipeline.submit(SESSION, [session_put(SESSION, n, "k") for n in range(1, 6)])
-    proposal = pipeline.queue.take(0.0)  # writes 1 and 2, as a leader would propose them; the rest are forwarded
+    tracker = WriteTracker(replica_config(pending_requests_max=99, batch_requests_max=2), window=99)
+    tracker.attach(SESSION)
+    tracker.submit(SESSION, [session_put(SESSION, n, "k") for n in range(1, 6)])
+    proposal = tracker.queue.take(0.0)  # writes 1 and 2, as a leader would propose them; the rest are forwarded
     assert proposal is not None
-    list(take_forwards(pipeline, now=0.0))
-    pipeline.submit(SESSION, [session_put(SESSION, 6, "k")])
-    pipeline.resend([proposal])
+    list(take_forwards(tracker, now=0.0))
+    tracker.submit(SESSION, [session_put(SESSION, 6, "k")])
+    tracker.resend([proposal])
     # One entry can hold many puts, which `expand_put_batches` separates.
     retry = [
-        entry.sequence for _, batch in take_forwards(pipeline, now=2.0) for entry in expand_put_batches(batch.entries)
+        entry.sequence for _, batch in take_forwards(tracker, now=2.0) for entry in expand_put_batches(batch.entries)
     ]
     assert retry == [1, 2, 3, 4, 5, 6]
-    pipeline.resend([proposal])
-    assert pipeline.queue.request_count == 6, "the proposal's entries must not be requeued twice"
+    tracker.resend([proposal])
+    assert tracker.queue.request_count == 6, "the proposal's entries must not be requeued twice"
 
 
 # Expiry

@@ -1,4 +1,4 @@
-"""The write pipeline: batching, put batches, resending and queue limits.
+"""The write tracker: batching, put batches, resending and queue limits.
 
 A `Forward` carries a follower's writes to the leader. `cancel` returns whether a write is certain never to be proposed.
 `put` writes an empty value by default.
@@ -13,7 +13,7 @@ from kvstore.paxos.types import NodeId
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.replica.requests.write_queue import ProposedBatch, ReceivedForward
-from kvstore.replica.requests.writes import WritePipeline
+from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.steps import SessionReady
 from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult, RetrySessionOpened
@@ -23,11 +23,11 @@ SESSION = 1
 PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
 
 
-def make_pipeline(**limits: int) -> WritePipeline:
-    """Return a pipeline that accepts the writes of session 1."""
-    pipeline = WritePipeline(replica_config(**limits), window=4096)
-    pipeline.attach(SESSION)
-    return pipeline
+def make_tracker(**limits: int) -> WriteTracker:
+    """Return a tracker that accepts the writes of session 1."""
+    tracker = WriteTracker(replica_config(**limits), window=4096)
+    tracker.attach(SESSION)
+    return tracker
 
 
 def local_puts(*sequences: int, value: str = "x" * 50) -> list[Entry]:
@@ -44,19 +44,19 @@ def make_forward(sender: int, *sequences: int, number: int = 1) -> ReceivedForwa
     return ReceivedForward(NodeId(sender), number, CommandBatch(entries=entries))
 
 
-def take_batches(pipeline: WritePipeline) -> list[ProposedBatch]:
+def take_batches(tracker: WriteTracker) -> list[ProposedBatch]:
     proposals = []
-    while (proposal := pipeline.queue.take(0.0)) is not None:
+    while (proposal := tracker.queue.take(0.0)) is not None:
         proposals.append(proposal)
     return proposals
 
 
-def take_forwards(pipeline: WritePipeline, now: float) -> list[tuple[int, CommandBatch]]:
-    return [(pipeline.forwards.track(taken.local, now), taken.batch) for taken in take_batches(pipeline)]
+def take_forwards(tracker: WriteTracker, now: float) -> list[tuple[int, CommandBatch]]:
+    return [(tracker.forwards.track(taken.local, now), taken.batch) for taken in take_batches(tracker)]
 
 
-def take_batch_sizes(pipeline: WritePipeline) -> list[int]:
-    return [proposal.request_count for proposal in take_batches(pipeline)]
+def take_batch_sizes(tracker: WriteTracker) -> list[int]:
+    return [proposal.request_count for proposal in take_batches(tracker)]
 
 
 # Batches
@@ -64,7 +64,7 @@ def take_batch_sizes(pipeline: WritePipeline) -> list[int]:
 
 @pytest.mark.parametrize(("count", "sizes"), [(3, [3]), (4, [4]), (5, [4, 1]), (8, [4, 4]), (9, [4, 4, 1])])
 def test_batch_request_limit(count: int, sizes: list[int]) -> None:
-    together, apart = make_pipeline(batch_requests_max=4), make_pipeline(batch_requests_max=4)
+    together, apart = make_tracker(batch_requests_max=4), make_tracker(batch_requests_max=4)
     together.submit(SESSION, local_puts(*range(1, count + 1)))
     for sequence in range(1, count + 1):
         apart.submit(SESSION, local_puts(sequence))
@@ -73,42 +73,42 @@ def test_batch_request_limit(count: int, sizes: list[int]) -> None:
 
 @pytest.mark.parametrize(("spare", "sizes"), [(-1, [1, 1, 1]), (0, [2, 1]), (1, [2, 1])])
 def test_batch_byte_limit(spare: int, sizes: list[int]) -> None:
-    pipeline = make_pipeline(batch_bytes_max=2 * PUT_BYTES + spare)
-    pipeline.submit(SESSION, local_puts(1, 2, 3))
-    assert take_batch_sizes(pipeline) == sizes
+    tracker = make_tracker(batch_bytes_max=2 * PUT_BYTES + spare)
+    tracker.submit(SESSION, local_puts(1, 2, 3))
+    assert take_batch_sizes(tracker) == sizes
 
 
 def test_oversized_entry_gets_its_own_slot() -> None:
-    pipeline = make_pipeline(batch_bytes_max=PUT_BYTES)
-    pipeline.submit(SESSION, [*local_puts(1), *local_puts(2, value="y" * 500), *local_puts(3, value="z")])
-    assert take_batch_sizes(pipeline) == [1, 1, 1]
+    tracker = make_tracker(batch_bytes_max=PUT_BYTES)
+    tracker.submit(SESSION, [*local_puts(1), *local_puts(2, value="y" * 500), *local_puts(3, value="z")])
+    assert take_batch_sizes(tracker) == [1, 1, 1]
 
 
 @pytest.mark.parametrize(("count", "sizes"), [(1, [4]), (2, [4, 1])])
 def test_forwarded_and_local_entries_share_a_slot(count: int, sizes: list[int]) -> None:
-    pipeline = make_pipeline(batch_requests_max=4)
-    assert pipeline.try_queue_forward(make_forward(2, 1, 2))
-    assert pipeline.try_queue_forward(make_forward(3, 1))
-    pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
-    assert take_batch_sizes(pipeline) == sizes
+    tracker = make_tracker(batch_requests_max=4)
+    assert tracker.try_queue_forward(make_forward(2, 1, 2))
+    assert tracker.try_queue_forward(make_forward(3, 1))
+    tracker.submit(SESSION, local_puts(*range(1, count + 1)))
+    assert take_batch_sizes(tracker) == sizes
 
 
 @pytest.mark.parametrize(
     "limit", [{"batch_requests_max": 3}, {"batch_bytes_max": make_forward(2, 1, 2).size_bytes + 1}]
 )
 def test_forward_is_never_split(limit: dict[str, int]) -> None:
-    pipeline = make_pipeline(**limit)
-    assert pipeline.try_queue_forward(make_forward(2, 1, 2))
-    assert pipeline.try_queue_forward(make_forward(3, 1, 2))
-    assert take_batch_sizes(pipeline) == [2, 2]
+    tracker = make_tracker(**limit)
+    assert tracker.try_queue_forward(make_forward(2, 1, 2))
+    assert tracker.try_queue_forward(make_forward(3, 1, 2))
+    assert take_batch_sizes(tracker) == [2, 2]
 
 
 def test_local_and_forwarded_entries_go_in_order_of_arrival() -> None:
-    pipeline = make_pipeline(batch_requests_max=2)
+    tracker = make_tracker(batch_requests_max=2)
     for number in range(3):
-        assert pipeline.try_queue_forward(make_forward(2, 2 * number + 1, 2 * number + 2, number=number))
-        pipeline.submit(SESSION, local_puts(2 * number + 1, 2 * number + 2))
-    proposals = take_batches(pipeline)
+        assert tracker.try_queue_forward(make_forward(2, 2 * number + 1, 2 * number + 2, number=number))
+        tracker.submit(SESSION, local_puts(2 * number + 1, 2 * number + 2))
+    proposals = take_batches(tracker)
     assert [p.batch.entries[0].session for p in proposals] == [2, 1, 2, 1, 2, 1]
     assert [(len(p.local), bool(p.forwarded_by)) for p in proposals] == [(0, True), (2, False)] * 3
 
@@ -127,12 +127,12 @@ def test_equal_batches_get_different_origins(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize(("count", "sizes"), [(4, [4]), (5, [4, 1]), (8, [4, 4])])
 def test_forwards_respect_batch_limits(count: int, sizes: list[int]) -> None:
-    pipeline = make_pipeline(batch_requests_max=4)
-    pipeline.submit(SESSION, local_puts(*range(1, count + 1)))
-    forwards = take_forwards(pipeline, now=0.0)
+    tracker = make_tracker(batch_requests_max=4)
+    tracker.submit(SESSION, local_puts(*range(1, count + 1)))
+    forwards = take_forwards(tracker, now=0.0)
     assert [len(list(expand_put_batches(batch.entries))) for _, batch in forwards] == sizes
     assert len({number for number, _ in forwards}) == len(sizes)
-    assert pipeline.queue.request_count == 0
+    assert tracker.queue.request_count == 0
 
 
 def test_concurrent_writes_share_a_slot(cluster: Cluster) -> None:
@@ -224,18 +224,18 @@ def test_sessionless_writes_are_bounded() -> None:
 
 @pytest.mark.parametrize(("count", "fits"), [(2, True), (3, True), (4, False)])
 def test_session_writes_are_bounded(count: int, fits: bool) -> None:
-    pipeline = make_pipeline(pending_requests_max=5)
-    pipeline.submit(SESSION, local_puts(1, 2))
+    tracker = make_tracker(pending_requests_max=5)
+    tracker.submit(SESSION, local_puts(1, 2))
     if fits:
-        pipeline.submit(SESSION, local_puts(*range(3, 3 + count)))
+        tracker.submit(SESSION, local_puts(*range(3, 3 + count)))
     else:
         with pytest.raises(Overloaded):
-            pipeline.submit(SESSION, local_puts(*range(3, 3 + count)))
-    assert pipeline.queue.request_count == 2 + (count if fits else 0)
-    assert pipeline.pending_count == pipeline.queue.request_count
+            tracker.submit(SESSION, local_puts(*range(3, 3 + count)))
+    assert tracker.queue.request_count == 2 + (count if fits else 0)
+    assert tracker.pending_count == tracker.queue.request_count
 
 
-def test_sessionless_write_waits_for_pipeline_capacity() -> None:
+def test_sessionless_write_waits_for_capacity() -> None:
     cluster = Cluster(pending_requests_max=4)
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     session = cluster.open_session(leader)
@@ -274,11 +274,11 @@ def test_overloaded_leader_rejects_forward_and_follower_retries() -> None:
 
 def test_oversized_forward_fits_an_empty_queue() -> None:
     """`OpenRetrySession` entries do not count against the follower's limit, so a forward can exceed the leader's."""
-    pipeline = make_pipeline(pending_requests_max=2)
-    assert pipeline.try_queue_forward(make_forward(2, 1, 2, 3))
-    assert not pipeline.try_queue_forward(make_forward(2, 4))
-    assert take_batch_sizes(pipeline) == [3]
-    assert pipeline.try_queue_forward(make_forward(2, 4))
+    tracker = make_tracker(pending_requests_max=2)
+    assert tracker.try_queue_forward(make_forward(2, 1, 2, 3))
+    assert not tracker.try_queue_forward(make_forward(2, 4))
+    assert take_batch_sizes(tracker) == [3]
+    assert tracker.try_queue_forward(make_forward(2, 4))
 
 
 @pytest.mark.slow
@@ -301,46 +301,46 @@ def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -
 
 
 def test_cancelled_resends_do_not_accumulate() -> None:
-    pipeline = make_pipeline(pending_requests_max=10)
+    tracker = make_tracker(pending_requests_max=10)
     for sequence in range(1, 10_000):
-        pipeline.submit(SESSION, local_puts(sequence))
-        take_forwards(pipeline, now=0.0)
-        pipeline.resend(proposals=())  # also requeues the forwards in flight
-        pipeline.detach(SESSION)
-        pipeline.attach(SESSION)
-    assert pipeline.queue.request_count < 2_000
-    assert not pipeline.forwards.unanswered
+        tracker.submit(SESSION, local_puts(sequence))
+        take_forwards(tracker, now=0.0)
+        tracker.resend(proposals=())  # also requeues the forwards in flight
+        tracker.detach(SESSION)
+        tracker.attach(SESSION)
+    assert tracker.queue.request_count < 2_000
+    assert not tracker.forwards.unanswered
 
 
 def test_only_a_write_that_was_never_sent_can_be_withdrawn() -> None:
-    pipeline = make_pipeline()
-    pipeline.submit(SESSION, local_puts(1, 2))
-    take_forwards(pipeline, now=0.0)
-    pipeline.resend(proposals=())
-    pipeline.submit(SESSION, local_puts(2, 3))  # the client repeats a write
+    tracker = make_tracker()
+    tracker.submit(SESSION, local_puts(1, 2))
+    take_forwards(tracker, now=0.0)
+    tracker.resend(proposals=())
+    tracker.submit(SESSION, local_puts(2, 3))  # the client repeats a write
 
-    assert [pipeline.withdraw(SESSION, sequence) for sequence in (1, 2, 3, 4)] == [False, False, True, False]
-    assert [entry.sequence for _, batch in take_forwards(pipeline, now=1.0) for entry in batch.entries] == [1, 2]
+    assert [tracker.withdraw(SESSION, sequence) for sequence in (1, 2, 3, 4)] == [False, False, True, False]
+    assert [entry.sequence for _, batch in take_forwards(tracker, now=1.0) for entry in batch.entries] == [1, 2]
 
 
 def test_open_session_is_resent_until_applied() -> None:
-    pipeline = make_pipeline()
-    request_id = pipeline.open_session()
-    ((forward_number, batch),) = take_forwards(pipeline, now=0.0)
-    assert not pipeline.responses
-    pipeline.forwards.retry(forward_number)
-    ((_, resent),) = take_forwards(pipeline, now=5.0)
+    tracker = make_tracker()
+    request_id = tracker.open_session()
+    ((forward_number, batch),) = take_forwards(tracker, now=0.0)
+    assert not tracker.responses
+    tracker.forwards.retry(forward_number)
+    ((_, resent),) = take_forwards(tracker, now=5.0)
     assert list(resent.entries) == list(batch.entries)
-    assert not pipeline.responses
-    assert pipeline.forwards.next_retry_at(timeout_s=1.0) == 6.0
-    pipeline.forwards.retry_overdue(5.9, timeout_s=1.0)
-    assert pipeline.queue.request_count == 0
-    pipeline.forwards.retry_overdue(6.0, timeout_s=1.0)
-    assert pipeline.queue.request_count == 1
-    pipeline.on_applied(resent, [RetrySessionOpened(33)])
-    pipeline.on_applied(resent, [RetrySessionOpened(34)])
-    assert pipeline.responses == [SessionReady(request_id, 33)], "the duplicate's session is not reported"
-    assert take_forwards(pipeline, now=7.0) == []
+    assert not tracker.responses
+    assert tracker.forwards.next_retry_at(timeout_s=1.0) == 6.0
+    tracker.forwards.retry_overdue(5.9, timeout_s=1.0)
+    assert tracker.queue.request_count == 0
+    tracker.forwards.retry_overdue(6.0, timeout_s=1.0)
+    assert tracker.queue.request_count == 1
+    tracker.on_applied(resent, [RetrySessionOpened(33)])
+    tracker.on_applied(resent, [RetrySessionOpened(34)])
+    assert tracker.responses == [SessionReady(request_id, 33)], "the duplicate's session is not reported"
+    assert take_forwards(tracker, now=7.0) == []
 
 
 # Put batches
@@ -364,8 +364,8 @@ def test_put_batch_gets_one_result(cluster: Cluster) -> None:
 
 
 def test_limits_count_each_put_of_a_batch() -> None:
-    pipeline = make_pipeline(pending_requests_max=20, batch_requests_max=8)
-    pipeline.submit(
+    tracker = make_tracker(pending_requests_max=20, batch_requests_max=8)
+    tracker.submit(
         SESSION,
         [
             put_batch_entry(SESSION, sequence=1, length=5),
@@ -373,21 +373,21 @@ def test_limits_count_each_put_of_a_batch() -> None:
             put_batch_entry(SESSION, sequence=10, length=10),
         ],
     )
-    assert (pipeline.queue.request_count, pipeline.pending_count) == (19, 19)
+    assert (tracker.queue.request_count, tracker.pending_count) == (19, 19)
     with pytest.raises(Overloaded):
-        pipeline.submit(SESSION, [put_batch_entry(SESSION, sequence=20, length=2)])
-    batches = [pipeline.queue.take(0.0) for _ in range(3)]
+        tracker.submit(SESSION, [put_batch_entry(SESSION, sequence=20, length=2)])
+    batches = [tracker.queue.take(0.0) for _ in range(3)]
     assert [proposal.request_count for proposal in batches if proposal] == [5, 4, 10]
-    assert pipeline.queue.request_count == 0
-    pipeline.on_applied(batches[0].batch, [PutBatchResult(range(2, 7))])
-    assert pipeline.pending_count == 4 + 10
+    assert tracker.queue.request_count == 0
+    tracker.on_applied(batches[0].batch, [PutBatchResult(range(2, 7))])
+    assert tracker.pending_count == 4 + 10
 
 
 @pytest.mark.parametrize("decided", [[(1, 8)], [(1, 3), (4, 5)], [(1, 1), (2, 1), (3, 6)]])
 def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tuple[int, int]]) -> None:
     """The client sent the same puts through another node earlier. `decided` has each copy's (sequence, length)."""
-    pipeline = make_pipeline()
-    pipeline.submit(
+    tracker = make_tracker()
+    tracker.submit(
         SESSION,
         [
             put_batch_entry(SESSION, sequence=1, length=2),
@@ -396,13 +396,13 @@ def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tupl
         ],
     )
     copies = [put_batch_entry(SESSION, *span) for span in decided]
-    pipeline.on_applied(CommandBatch(entries=copies), [PutBatchResult(range(9, 9 + length)) for _, length in decided])
-    assert not pipeline.responses
-    proposal = pipeline.queue.take(0.0)
+    tracker.on_applied(CommandBatch(entries=copies), [PutBatchResult(range(9, 9 + length)) for _, length in decided])
+    assert not tracker.responses
+    proposal = tracker.queue.take(0.0)
     assert proposal is not None
     assert proposal.request_count == 8
-    pipeline.on_applied(
+    tracker.on_applied(
         proposal.batch, [PutBatchResult(range(9, 11)), PutBatchResult(range(11, 14)), PutBatchResult(range(14, 17))]
     )
-    (response,) = pipeline.responses
+    (response,) = tracker.responses
     assert [sequence for sequence, _ in response.results] == [1, 3, 6]

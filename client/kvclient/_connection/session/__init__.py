@@ -3,5 +3,5 @@
 - `pending`: the state of one call, its encoding in a batch, and its errors.
 - `in_flight`: flow control and the tables of outstanding reads and writes.
 - `engine`: the protocol state machine, without I/O.
-- `pipeline`: the asyncio code that connects the engine to gRPC.
+- `driver`: the asyncio code that connects the engine to gRPC.
 """

@@ -1,7 +1,7 @@
 """The client side of the session protocol, as a state machine without I/O.
 
-`Pipeline` performs the I/O. It reports stream events through the `on_*` methods, and collects messages and outcomes
-through the `take_*` methods. Times, such as `now`, are in seconds on a monotonic clock.
+`SessionDriver` performs the I/O. It reports stream events through the `on_*` methods, and collects messages and
+outcomes through the `take_*` methods. Times, such as `now`, are in seconds on a monotonic clock.
 
 Submitted calls are queued until `take_batch` packs them into one message. The *send window* limits how many requests
 and bytes may be in flight. Responses may arrive in any order. After a stream is lost, outstanding calls are resent on

@@ -25,7 +25,7 @@ from kvclient.errors import Code, KvError
 
 OVERHEAD_BYTES: Final = 64  # upper bound on the encoding overhead per request
 # Larger requests use unary RPCs instead of being pipelined on the stream. 1.5 MiB is the server's default limit.
-PIPELINED_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES
+STREAM_REQUEST_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES
 PUT_BATCH_MAX: Final = 512  # the most puts that the server accepts in one entry
 
 

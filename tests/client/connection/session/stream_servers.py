@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 import grpc
 import grpc.aio
-from kvclient._connection.session.pipeline import STREAM_METHOD
+from kvclient._connection.session.driver import STREAM_METHOD
 from kvclient.errors import Code
 from kvproto.command_pb2 import Entry
 from kvproto.etcd import rpc_pb2 as rpc

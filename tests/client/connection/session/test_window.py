@@ -12,7 +12,7 @@ it switches servers, the engine *drains* the stream: it stops sending and waits 
 import pytest
 from kvclient import errors
 from kvclient._connection.session.engine import DisconnectReason
-from kvclient._connection.session.pending import PIPELINED_BYTES_MAX
+from kvclient._connection.session.pending import STREAM_REQUEST_BYTES_MAX
 from kvclient.model.results import PutResult
 from kvproto.session_pb2 import ServerBatch
 
@@ -75,7 +75,7 @@ def test_oversized_in_doubt_write_has_unknown_outcome(driver):
 
 
 def test_largest_pipelined_request_fits_a_batch(driver):
-    driver.submit(put("k", "v" * (PIPELINED_BYTES_MAX - 1)))
+    driver.submit(put("k", "v" * (STREAM_REQUEST_BYTES_MAX - 1)))
     driver.open_stream(bytes_max=32 << 20)
     assert driver.take_sequences() == [1]
 

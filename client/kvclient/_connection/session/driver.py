@@ -3,11 +3,11 @@
 A batch is sent after the other tasks of the current loop iteration have run, so that their calls share it. Calls have
 no task or timer of their own: one timer tracks the earliest deadline.
 
-The pipeline connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
+The driver connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
 its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
 
 Opening a session is a write, so it is slow on every server if the nodes are far apart or their disks are slow. An
-attempt that has timed out (a *slow open*) therefore keeps running while the next endpoint is tried. The pipeline uses
+attempt that has timed out (a *slow open*) therefore keeps running while the next endpoint is tried. The driver uses
 the first attempt that succeeds.
 """
 
@@ -41,7 +41,7 @@ class StreamUnsupported(KvError):
     """Internal signal that the server has no session API: the call was not sent and must use a unary RPC."""
 
 
-class Pipeline:
+class SessionDriver:
     """Sends a client's calls over the session stream, reconnecting as needed. Bound to one event loop.
 
     Args:
@@ -373,11 +373,11 @@ class Pipeline:
 
 
 class _SessionStream:
-    """One session RPC. Reports its events to the pipeline until stopped."""
+    """One session RPC. Reports its events to the driver until stopped."""
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        driver: SessionDriver,
         endpoint: str,
         pool: ConnectionPool,
         open_request: ClientBatch,
@@ -388,7 +388,7 @@ class _SessionStream:
         self.stall_timeout_s = stall_timeout_s
         self.has_timed_out = False  # whether opening the session took longer than `stall_timeout_s`
         self.first_batch: ServerBatch | None = None  # the server's answer to `open_request`; None until it arrives
-        self._pipeline = pipeline
+        self._driver = driver
         self._pool = pool
         self._rpc: Stream  # set once connected
         self._task = start_task(self._run(open_request))
@@ -426,18 +426,18 @@ class _SessionStream:
                 on_message=self._on_message,
             )
             if isinstance(rpc, Failure):
-                self._pipeline.on_failure(self, rpc)
+                self._driver.on_failure(self, rpc)
                 return
 
             self._rpc = rpc
             with rpc:
                 self.send(open_request)
                 is_new_session = not open_request.open.session
-                self._pipeline.loop.call_later(self.stall_timeout_s, self._check_opened, is_new_session)
+                self._driver.loop.call_later(self.stall_timeout_s, self._check_opened, is_new_session)
                 status = await rpc.read()  # waits for the RPC to end, since all messages go to `_on_message`
             if not isinstance(status, Failure):
                 status = Failure(Code.UNAVAILABLE, "the server ended the stream", self.endpoint)
-            self._pipeline.on_failure(self, self.report_to_pool(status))
+            self._driver.on_failure(self, self.report_to_pool(status))
 
     def _check_opened(self, is_new_session: bool) -> None:
         """Handle the timeout for opening the session: fail the RPC, unless it is open or is kept as a slow open."""
@@ -446,7 +446,7 @@ class _SessionStream:
         self.has_timed_out = True
         failure = Failure(Code.UNAVAILABLE, "timed out opening a session", self.endpoint, cause=Cause.CONNECT_TIMEOUT)
         if is_new_session:
-            keeps_opening = self._pipeline.try_keep_opening(self, failure)
+            keeps_opening = self._driver.try_keep_opening(self, failure)
             if keeps_opening:
                 return
         self._rpc.fail(failure.code, failure.message, cause=failure.cause)
@@ -460,8 +460,8 @@ class _SessionStream:
                 if not batch.HasField("opened"):
                     raise DecodeError("no session was opened")
                 self.first_batch = batch
-                self._pipeline.on_opened(self, batch)
-            self._pipeline.on_batch(self, batch)
+                self._driver.on_opened(self, batch)
+            self._driver.on_batch(self, batch)
         except DecodeError as error:
             self._rpc.fail(Code.INTERNAL, f"malformed response: {error}")
         except Exception as error:

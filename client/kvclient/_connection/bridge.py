@@ -1,11 +1,16 @@
 """Runs the calls of a blocking client on an event loop in a background thread.
 
+A put or another key-value call takes three steps, which `Bridge` has in the same order:
+
+1. The caller adds the call to the inbox, wakes the loop, and blocks on a `_Waiter` (`run_on_stream`).
+2. The loop passes all calls in the inbox to the `SessionDriver`, which sends them in a batch (`_drain_inbox`).
+3. The driver sets the waiter's result. The loop wakes the caller just before it next waits (`_wake_finished_callers`).
+
+Any other call is a coroutine, which the loop runs as an asyncio task (`run_as_task`). Key-value calls avoid the task
+because it makes a get cost 1.3 times as much client CPU time with one calling thread, and 2.5 times as much with 32.
+
 The thread starts with the client's first call, and again with its first call in a forked child. A caller may be a
 thread or a gevent greenlet.
-
-There are two ways to make a call. `Bridge.run` runs any coroutine as an asyncio task. `Bridge.execute` is a fast path
-for key-value calls, which hands them to the session stream without a task. In benchmarks, a get through `run` cost 1.3
-times as much client CPU time as through `execute` with one calling thread, and 2.5 times as much with 32.
 """
 
 import asyncio
@@ -55,21 +60,21 @@ class BlockingDispatcher:
         finalizer.atexit = False
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return self._bridge.run(coroutine)
+        return self._bridge.run_as_task(coroutine)
 
     async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        return self._bridge.run(coroutine)
+        return self._bridge.run_as_task(coroutine)
 
     async def run_prepared(self, call: PendingCall, timeout_s: Duration | None) -> Any:
         connections = self._connections
         call.deadline = monotonic() + connections.context.timeout_or_default(timeout_s)
         if connections.can_use_stream(call):
             try:
-                return self._bridge.execute(call)
+                return self._bridge.run_on_stream(call)
             except StreamUnsupported:
-                pass
+                pass  # nothing was sent, so a unary RPC is safe
         left_s = remaining_s(call.deadline, monotonic())
-        return self._bridge.run(connections.run_unary(call.to_unary(), left_s))
+        return self._bridge.run_as_task(connections.run_unary(call.to_unary(), left_s))
 
     def current_caller(self) -> object:
         return threading.get_ident()
@@ -79,16 +84,7 @@ class BlockingDispatcher:
 
 
 class Bridge:
-    """Passes calls from blocking callers to a client's event loop, and their results back. Thread-safe.
-
-    Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
-    arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
-    which sends their new calls as one batch. With 32 threads, waking each directly takes 1.4 times the CPU time.
-
-    KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so this chain of wakeups
-    never depends on such a caller. The thread that wakes such a caller also wakes the next one, and each call from such
-    a caller wakes the loop directly.
-    """
+    """Passes calls from blocking callers to a client's event loop, and their results back. Thread-safe."""
 
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
@@ -97,7 +93,7 @@ class Bridge:
         process.objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the thread and its calls.
+        """Set the initial state, with no thread and no calls.
 
         Returns:
             The old state. A forked child keeps it alive, so that the finalizers of inherited objects do not run.
@@ -106,38 +102,23 @@ class Bridge:
         self.pid = os.getpid()
         self._main_thread = threading.main_thread().ident
         self._lock = _new_reentrant_lock()  # a signal handler or finalizer may re-enter while the lock is held
-        self._loop: _Loop | None = None
+        self._loop: _NotifiableLoop | None = None
 
         # Calls in progress.
         self._tasks: dict[_Waiter, asyncio.Task[Any]] = {}
         self._inbox: deque[PendingCall] = deque()  # calls not yet submitted to the session driver
 
-        # The chain of wakeups.
-        self.finished: list[_Waiter] = []  # callers that got their result in this iteration of the loop
-        self._ready: deque[_Waiter] = deque()  # callers that wait to be woken
+        # The chain of wakeups (step 3).
+        self.finished_callers: list[_Waiter] = []  # callers that got their result in this iteration of the loop
+        self._callers_to_wake: deque[_Waiter] = deque()  # callers that wait to be woken
         self._drain_scheduled = False  # whether the loop has been notified to empty the inbox
-        self._is_concurrent = False  # whether the last response batch woke several callers
-        self._closer: _Waiter | None = None  # the caller of `close`, if it waits for the thread to end
+        self._has_concurrent_callers = False  # whether the last response batch woke several callers
+        self._close_waiter: _Waiter | None = None  # the caller of `close`, if it waits for the thread to end
         return inherited
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run `coroutine` on the loop and block until it finishes. An interrupt cancels it."""
-        reset_clients_if_forked()
-        waiter = _Waiter(self, wakes_next=False)
-        try:
-            with self._lock:
-                self._start().call_soon_threadsafe(self._start_task, coroutine, waiter)
-            waiter.wait()
-        except ClientClosed:
-            coroutine.close()
-            raise
-        except BaseException:
-            self._schedule(self._cancel_task, waiter)
-            raise
-        result: T = waiter.result()
-        return result
+    # Step 1, on the caller's thread: hand over the call and block
 
-    def execute(self, call: PendingCall) -> Any:
+    def run_on_stream(self, call: PendingCall) -> Any:
         """Submit `call` to the session stream and block until it returns a result or raises a `KvError`."""
         reset_clients_if_forked()
         is_main_thread = threading.get_ident() == self._main_thread
@@ -145,124 +126,34 @@ class Bridge:
         call.future = waiter
         try:
             with self._lock:
-                loop = self._start()
+                loop = self._ensure_loop()
                 self._inbox.append(call)
-            if not waiter.wakes_next:
+            if not waiter.wakes_next:  # the main thread or a greenlet; see step 3
                 loop.notify()
-            elif not self._ready:  # otherwise the last thread in the chain wakes the loop
+            elif not self._callers_to_wake:  # otherwise the last thread in the chain wakes the loop
                 self._wake_loop()
             waiter.wait()
         except BaseException:  # interrupted
             if waiter.pid == self.pid:
-                self._schedule(self._abandon, call)
+                self._call_on_loop(self._abandon, call)
             raise
         finally:
             if waiter.wakes_next:
-                self._wake_next()
+                self._wake_next_caller()
         return waiter.result()
 
-    def close(self, *, wait: bool) -> None:
-        """Fail pending calls, close the connections and end the thread. A finalizer must not `wait` for that."""
-        reset_clients_if_forked()
-        with self._lock:
-            was_closed = self._is_closed
-            self._is_closed = True
-            if was_closed or self._loop is None or sys.is_finalizing():
-                return
-            closer = _Waiter(self, wakes_next=False) if wait else None
-            self._closer = closer
-            self._schedule(self._loop.stop)
-        if closer is not None:
-            closer.wait()
-
-    def _start(self) -> "_Loop":
-        """Return the event loop, starting its thread if necessary. The caller must hold `_lock`."""
-        if self._is_closed or sys.is_finalizing():  # other threads no longer run during finalization
-            raise ClientClosed
-        if self._loop is None:
-            selector = _Selector(before_wait=self._start_wakeups)
-            loop = _Loop(selector, on_notified=self._drain_inbox)
-            process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
-            self._loop = loop
-        return self._loop
-
-    def _schedule(self, callback: Callable[..., None], *arguments: object) -> None:
-        """Have the background thread run `callback`. Do nothing if the loop has not started or is closed."""
-        try:
-            if self._loop is not None:
-                self._loop.call_soon_threadsafe(callback, *arguments)
-        except RuntimeError:
-            pass  # the loop is closed, and has failed all calls
-
-    def _wake_next(self) -> None:
-        """Wake callers until one of them will continue the chain. At the end of the chain, wake the loop."""
-        while self._ready:
-            try:
-                waiter = self._ready.popleft()
-            except IndexError:  # another thread was faster
-                break
-            waiter.lock.release()
-            if waiter.wakes_next:
-                return
-        if self._inbox:
-            self._wake_loop()
-
     def _wake_loop(self) -> None:
+        """Have the loop call `_drain_inbox`, unless it is about to."""
         if not self._drain_scheduled and self._loop is not None:
             self._drain_scheduled = True
             self._loop.notify()
 
-    # The methods below run on the background thread.
-
-    def _run_loop(self, loop: asyncio.AbstractEventLoop, fork_lock: Any) -> None:
-        """Run the loop until `close` stops it. Then shut down, and wake all callers that are still blocked."""
-        with fork_lock:
-            process.fork_locks.add(fork_lock)
-            try:
-                loop.run_forever()
-                loop.run_until_complete(self._shut_down())
-            finally:
-                process.fork_locks.discard(fork_lock)
-                loop.close()
-                self._start_wakeups()
-                if self._closer is not None:
-                    self._closer.lock.release()
-
-    async def _shut_down(self) -> None:
-        self._drain_inbox()
-        await self._connections.close()
-        if self._tasks:  # give each call time to wake from its retry backoff and report its own outcome
-            await asyncio.wait(self._tasks.values(), timeout=2 * CALLER_PATIENCE_S)
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-
-    def _start_task(self, coroutine: Coroutine[Any, Any, Any], waiter: "_Waiter") -> None:
-        def finish(task: "asyncio.Task[Any]") -> None:
-            del self._tasks[waiter]
-            waiter.error = ClientClosed() if task.cancelled() else task.exception()
-            waiter.set_result(None if waiter.error else task.result())
-
-        self._tasks[waiter] = process.start_task(coroutine)
-        self._tasks[waiter].add_done_callback(finish)
-
-    def _cancel_task(self, waiter: "_Waiter") -> None:
-        if waiter in self._tasks:
-            self._tasks[waiter].cancel()
-
-    def _start_wakeups(self) -> None:
-        """Start the chain of wakeups just before the loop waits. A caller woken earlier would only block on the GIL."""
-        if self.finished:
-            self._ready += self.finished
-            self.finished.clear()
-            self._is_concurrent = len(self._ready) > 1
-            self._wake_next()
+    # Step 2, on the loop's thread: send the calls
 
     def _drain_inbox(self) -> None:
         """Submit the calls in the inbox to the session driver, and send them."""
         # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch (4% less CPU time).
-        queue_length = 0 if self._is_concurrent else 1  # a lone caller does not wait
+        queue_length = 0 if self._has_concurrent_callers else 1  # a lone caller does not wait
         while len(self._inbox) > queue_length:
             queue_length = len(self._inbox)
             _sleep(0)
@@ -288,83 +179,137 @@ class Bridge:
             if driver is not None:
                 driver.abandon(call)
 
+    # Step 3, from thread to thread: wake the callers in a chain
+    #
+    # Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
+    # arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
+    # which sends their new calls as one batch. With 32 threads, waking each directly takes 1.4 times the CPU time.
+    #
+    # KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so the chain never depends
+    # on such a caller, whose `wakes_next` is false. The thread that wakes it also wakes the next caller, and each of
+    # its calls wakes the loop directly.
 
-class _Loop(asyncio.SelectorEventLoop):
-    """An event loop that calls `on_notified` after any thread calls `notify`.
+    def _wake_finished_callers(self) -> None:
+        """Start the chain of wakeups just before the loop waits. A caller woken earlier would only block on the GIL."""
+        if self.finished_callers:
+            self._callers_to_wake += self.finished_callers
+            self.finished_callers.clear()
+            self._has_concurrent_callers = len(self._callers_to_wake) > 1
+            self._wake_next_caller()
 
-    `call_soon_threadsafe` would do the same job, but makes a single get 7% more expensive.
-    """
+    def _wake_next_caller(self) -> None:
+        """Wake callers until one of them will continue the chain. At the end of the chain, wake the loop."""
+        while self._callers_to_wake:
+            try:
+                waiter = self._callers_to_wake.popleft()
+            except IndexError:  # another thread was faster
+                break
+            waiter.lock.release()
+            if waiter.wakes_next:
+                return
+        if self._inbox:
+            self._wake_loop()
 
-    time = staticmethod(monotonic)
+    # Other calls, whose tasks are started and cancelled on the loop's thread
 
-    def __init__(self, selector: selectors.BaseSelector, *, on_notified: Callable[[], None]) -> None:
-        super().__init__(selector)
-        self._sockets = socket.socketpair()
-        receiver, self._sender = self._sockets
-        for sock in self._sockets:
-            sock.setblocking(False)
-
-        def on_readable() -> None:
-            receiver.recv(256)
-            on_notified()
-
-        self.add_reader(receiver, on_readable)
-
-    def notify(self) -> None:
-        with suppress(OSError):  # the loop has unread notifications, or is closed and has failed all calls
-            self._sender.send(b"\0")
-
-    def close(self) -> None:
-        super().close()
-        for sock in self._sockets:
-            sock.close()
-
-
-class _Selector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]
-    """Waits with `poll`, which unlike epoll has no kernel state for a child to inherit.
-
-    The loop's thread holds `fork_lock` except while it waits. The lock is taken before each fork, so that the process
-    forks only while that thread is idle.
-    """
-
-    if hasattr(selectors, "PollSelector"):
-        _selector_cls = unpatched_by_gevent("select", "poll")
-
-    def __init__(self, *, before_wait: Callable[[], None]) -> None:
-        super().__init__()
-        self._before_wait = before_wait
-        self.fork_lock = _new_reentrant_lock()
-
-    def select(self, timeout: float | None = None) -> Any:
-        self._before_wait()
-        self.fork_lock.release()
+    def run_as_task(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run `coroutine` on the loop and block until it finishes. An interrupt cancels it."""
+        reset_clients_if_forked()
+        waiter = _Waiter(self, wakes_next=False)
         try:
-            return super().select(timeout)
-        finally:
-            self.fork_lock.acquire()
+            with self._lock:
+                self._ensure_loop().call_soon_threadsafe(self._start_task, coroutine, waiter)
+            waiter.wait()
+        except ClientClosed:
+            coroutine.close()
+            raise
+        except BaseException:
+            self._call_on_loop(self._cancel_task, waiter)
+            raise
+        result: T = waiter.result()
+        return result
 
+    def _start_task(self, coroutine: Coroutine[Any, Any, Any], waiter: "_Waiter") -> None:
+        def finish(task: "asyncio.Task[Any]") -> None:
+            del self._tasks[waiter]
+            waiter.error = ClientClosed() if task.cancelled() else task.exception()
+            waiter.set_result(None if waiter.error else task.result())
 
-class _GreenletLock:
-    """A held lock that any thread may release, and that blocks only the greenlet that waits for it."""
+        self._tasks[waiter] = process.start_task(coroutine)
+        self._tasks[waiter].add_done_callback(finish)
 
-    def __init__(self) -> None:
-        self._event = importlib.import_module("gevent.event").Event()
-        self._hub = sys.modules["gevent"].get_hub()  # gevent's event loop for this thread
+    def _cancel_task(self, waiter: "_Waiter") -> None:
+        if waiter in self._tasks:
+            self._tasks[waiter].cancel()
 
-    def acquire(self, *, timeout: float) -> bool:
-        return bool(self._event.wait(timeout))
+    # Controlling the loop from a caller's thread
 
-    def release(self) -> None:
-        if self._hub.loop is not None:  # None once the greenlet's thread has ended
-            self._hub.loop.run_callback_threadsafe(self._event.set)
+    def _ensure_loop(self) -> "_NotifiableLoop":
+        """Return the event loop, starting its thread if necessary. The caller must hold `_lock`."""
+        if self._is_closed or sys.is_finalizing():  # other threads no longer run during finalization
+            raise ClientClosed
+        if self._loop is None:
+            selector = _ForkSafeSelector(before_wait=self._wake_finished_callers)
+            loop = _NotifiableLoop(selector, on_notified=self._drain_inbox)
+            process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
+            self._loop = loop
+        return self._loop
+
+    def _call_on_loop(self, callback: Callable[..., None], *arguments: object) -> None:
+        """Have the background thread run `callback`. Do nothing if the loop has not started or is closed."""
+        try:
+            if self._loop is not None:
+                self._loop.call_soon_threadsafe(callback, *arguments)
+        except RuntimeError:
+            pass  # the loop is closed, and has failed all calls
+
+    def close(self, *, wait: bool) -> None:
+        """Fail pending calls, close the connections and end the thread. A finalizer must not `wait` for that."""
+        reset_clients_if_forked()
+        with self._lock:
+            was_closed = self._is_closed
+            self._is_closed = True
+            if was_closed or self._loop is None or sys.is_finalizing():
+                return
+            waiter = _Waiter(self, wakes_next=False) if wait else None
+            self._close_waiter = waiter
+            self._call_on_loop(self._loop.stop)
+        if waiter is not None:
+            waiter.wait()
+
+    # The loop's thread, from start to end
+
+    def _run_loop(self, loop: asyncio.AbstractEventLoop, fork_lock: Any) -> None:
+        """Run the loop until `close` stops it. Then shut down, and wake all callers that are still blocked."""
+        with fork_lock:
+            process.fork_locks.add(fork_lock)
+            try:
+                loop.run_forever()
+                loop.run_until_complete(self._shut_down())
+            finally:
+                process.fork_locks.discard(fork_lock)
+                loop.close()
+                self._wake_finished_callers()
+                if self._close_waiter is not None:
+                    self._close_waiter.lock.release()
+
+    async def _shut_down(self) -> None:
+        self._drain_inbox()
+        await self._connections.close()
+        if self._tasks:  # give each call time to wake from its retry backoff and report its own outcome
+            await asyncio.wait(self._tasks.values(), timeout=2 * CALLER_PATIENCE_S)
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class _Waiter:
-    """A minimal future for one blocked caller.
+    """A minimal future for one blocked caller. Setting its result only queues the caller, which `Bridge` then wakes.
 
     Attributes:
         lock: Starts out held. The caller blocks on this lock, so releasing it wakes the caller.
-        wakes_next: Whether the caller, once woken, wakes the next caller in the chain that `Bridge` describes.
+        wakes_next: Whether the caller, once woken, wakes the next caller in the chain (step 3 of `Bridge`).
         pid: The process in which the call was made.
     """
 
@@ -400,7 +345,7 @@ class _Waiter:
     def set_result(self, result: Any) -> None:
         self.value = result
         self._is_done = True
-        self._bridge.finished.append(self)
+        self._bridge.finished_callers.append(self)
 
     def set_exception(self, error: BaseException) -> None:
         self.error = error
@@ -415,3 +360,73 @@ class _Waiter:
             raise error
         finally:
             del error  # break the reference cycle through the traceback, which would keep the client alive
+
+
+class _GreenletLock:
+    """A held lock that any thread may release, and that blocks only the greenlet that waits for it."""
+
+    def __init__(self) -> None:
+        self._event = importlib.import_module("gevent.event").Event()
+        self._hub = sys.modules["gevent"].get_hub()  # gevent's event loop for this thread
+
+    def acquire(self, *, timeout: float) -> bool:
+        return bool(self._event.wait(timeout))
+
+    def release(self) -> None:
+        if self._hub.loop is not None:  # None once the greenlet's thread has ended
+            self._hub.loop.run_callback_threadsafe(self._event.set)
+
+
+class _NotifiableLoop(asyncio.SelectorEventLoop):
+    """An event loop that calls `on_notified` after any thread calls `notify`.
+
+    `call_soon_threadsafe` would do the same job, but makes a single get 7% more expensive.
+    """
+
+    time = staticmethod(monotonic)
+
+    def __init__(self, selector: selectors.BaseSelector, *, on_notified: Callable[[], None]) -> None:
+        super().__init__(selector)
+        self._sockets = socket.socketpair()
+        receiver, self._sender = self._sockets
+        for sock in self._sockets:
+            sock.setblocking(False)
+
+        def on_readable() -> None:
+            receiver.recv(256)
+            on_notified()
+
+        self.add_reader(receiver, on_readable)
+
+    def notify(self) -> None:
+        with suppress(OSError):  # the loop has unread notifications, or is closed and has failed all calls
+            self._sender.send(b"\0")
+
+    def close(self) -> None:
+        super().close()
+        for sock in self._sockets:
+            sock.close()
+
+
+class _ForkSafeSelector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]
+    """Waits with `poll`, which unlike epoll has no kernel state for a child to inherit.
+
+    The loop's thread holds `fork_lock` except while it waits. The lock is taken before each fork, so that the process
+    forks only while that thread is idle.
+    """
+
+    if hasattr(selectors, "PollSelector"):
+        _selector_cls = unpatched_by_gevent("select", "poll")
+
+    def __init__(self, *, before_wait: Callable[[], None]) -> None:
+        super().__init__()
+        self._before_wait = before_wait
+        self.fork_lock = _new_reentrant_lock()
+
+    def select(self, timeout: float | None = None) -> Any:
+        self._before_wait()
+        self.fork_lock.release()
+        try:
+            return super().select(timeout)
+        finally:
+            self.fork_lock.acquire()

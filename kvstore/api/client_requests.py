@@ -1,7 +1,7 @@
 """Turns the replica's passive interface into coroutines that the API handlers can await.
 
 `ClientRequests` passes each request to the replica, wakes the node loop, and waits on a future. The node loop later
-completes that future through `_deliver_to_clients`.
+completes that future through `deliver_to_clients`.
 
 Both the server and the simulator run this module, so it reads no clock and uses only the running event loop.
 """
@@ -68,21 +68,23 @@ class _PendingRequests(dict[Hashable, "asyncio.Future[T]"]):
 
 
 class ClientRequests:
-    """The request methods of `kvstore.api.backend.Backend`. A subclass connects them to the node loop.
+    """The request methods of `kvstore.api.backend.Backend`. The server and the simulator each add the rest.
+
+    Args:
+        replica: Queues the requests until the node loop runs it.
+        wake_loop: Called with the number of requests that have just been queued.
 
     Attributes:
         failed_writes: Number of proposals that were refused, withdrawn, or left with an unknown outcome.
     """
 
-    def __init__(self, replica: Replica) -> None:
+    def __init__(self, replica: Replica, *, wake_loop: Callable[[int], None]) -> None:
         self.replica = replica
+        self._wake_loop = wake_loop
         self.failed_writes = 0
         self.has_caught_up = False
         self.cannot_apply = ""
         self.cannot_apply_listeners = Listeners()
-
-        self.has_work = False  # whether input has arrived since the node loop last cleared this
-        self._wakeup: asyncio.Future[None] | None = None  # the future on which an idle node loop sleeps
 
         self._writes: _PendingRequests[Result] = _PendingRequests()
         self._reads: _PendingRequests[None] = _PendingRequests()
@@ -91,8 +93,9 @@ class ClientRequests:
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._session_callbacks: dict[int, SessionResultsCallback] = {}
 
-        self._request_count = 0  # only grows; the node loop uses it to see whether requests are still arriving
         self._may_have_write_capacity = asyncio.Event()  # makes `submit_writes` try again
+
+    # Writes without a session of the client's, such as etcdctl's
 
     async def write(self, entry: Entry) -> Response:
         """Replicate `entry` and return its etcd response, or raise `ApiError`."""
@@ -139,6 +142,8 @@ class ClientRequests:
         """Call `callback` once the writes that were cancelled or detached so far have been applied or lost."""
         self.replica.writes.abandoned.when_settled(callback)
 
+    # Writes in a client's session, such as kvclient's
+
     async def open_session(self, token_hash: bytes, *, is_transient: bool = False, replaces: int = 0) -> int:
         """Replicate a new session and return its id. The arguments are those of the command `OpenRetrySession`."""
         if self.cannot_apply:
@@ -152,19 +157,6 @@ class ClientRequests:
         self._session_callbacks[session] = callback
         self.replica.writes.attach(session)
 
-    def detach_session(self, session: int, callback: SessionResultsCallback) -> None:
-        """Stop delivering the session's results, unless `callback` was already replaced."""
-        if self._session_callbacks.get(session) == callback:
-            del self._session_callbacks[session]
-            self.replica.writes.detach(session)
-
-    def withdraw_write(self, session: int, sequence: int) -> bool:
-        """Withdraw the session's write number `sequence` if it was never proposed. Return whether it was withdrawn."""
-        is_withdrawn = self.replica.writes.withdraw(session, sequence)
-        if is_withdrawn:
-            self.failed_writes += 1
-        return is_withdrawn
-
     async def submit_writes(self, session: int, entries: Sequence[Entry]) -> None:
         """Queue the writes of an attached session, waiting while the replica is overloaded."""
         while True:
@@ -176,6 +168,21 @@ class ClientRequests:
             else:
                 self._wake_loop(len(entries))
                 return
+
+    def withdraw_write(self, session: int, sequence: int) -> bool:
+        """Withdraw the session's write number `sequence` if it was never proposed. Return whether it was withdrawn."""
+        is_withdrawn = self.replica.writes.withdraw(session, sequence)
+        if is_withdrawn:
+            self.failed_writes += 1
+        return is_withdrawn
+
+    def detach_session(self, session: int, callback: SessionResultsCallback) -> None:
+        """Stop delivering the session's results, unless `callback` was already replaced."""
+        if self._session_callbacks.get(session) == callback:
+            del self._session_callbacks[session]
+            self.replica.writes.detach(session)
+
+    # Reads, lease renewals and membership changes
 
     async def wait_for_read_index(self) -> None:
         """Wait until the local store is current enough for a linearizable read.
@@ -223,18 +230,6 @@ class ClientRequests:
         request_id = self._start_request(lambda: self.replica.membership.request(change))
         return await self._member_changes.wait(request_id, cancel=self.replica.membership.cancel)
 
-    def _follow_health(self) -> None:
-        """Update `cannot_apply`. If the node has just become unable to apply, fail the waiting reads and streams.
-
-        Writes keep waiting, because they may still be decided.
-        """
-        health = self.replica.health.status
-        could_apply = not self.cannot_apply
-        self.cannot_apply = "" if health.serves is Serves.EVERYTHING else health.reason
-        if self.cannot_apply and could_apply:
-            self._reads.fail_all(partial(CannotApply, self.cannot_apply))
-            self.cannot_apply_listeners.notify()
-
     def _start_request(self, start: Callable[[], int]) -> int:
         """Return the request id from `start`, or raise `TooManyRequests` if the replica is overloaded."""
         try:
@@ -244,14 +239,9 @@ class ClientRequests:
         self._wake_loop(1)
         return request_id
 
-    def _wake_loop(self, requests: int = 0) -> None:
-        """Tell the node loop that it has work, including `requests` new client requests."""
-        self._request_count += requests
-        self.has_work = True
-        if self._wakeup is not None and not self._wakeup.done():
-            self._wakeup.set_result(None)
+    # Completing the requests
 
-    def _deliver_to_clients(self, responses: Sequence[ClientResponse]) -> None:
+    def deliver_to_clients(self, responses: Sequence[ClientResponse]) -> None:
         """Pass each of the replica's responses to the call or session that waits for it."""
         for response in responses:
             match response:
@@ -278,3 +268,15 @@ class ClientRequests:
                 case _:
                     assert_never(response)
         self._may_have_write_capacity.set()
+
+    def _follow_health(self) -> None:
+        """Update `cannot_apply`. If the node has just become unable to apply, fail the waiting reads and streams.
+
+        Writes keep waiting, because they may still be decided.
+        """
+        health = self.replica.health.status
+        could_apply = not self.cannot_apply
+        self.cannot_apply = "" if health.serves is Serves.EVERYTHING else health.reason
+        if self.cannot_apply and could_apply:
+            self._reads.fail_all(partial(CannotApply, self.cannot_apply))
+            self.cannot_apply_listeners.notify()

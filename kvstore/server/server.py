@@ -9,7 +9,7 @@ Once the node has started, a put goes this way:
 1. The frontend reads the call and passes it to the API method, which checks it in `kvstore.api.pipeline`.
 2. The method turns the put into a log entry and waits in `write_all` (`kvstore.api.client_requests`), which gives the
    entry to the `Replica`.
-3. The node loop (`kvstore.server.node.node`) runs the replica, which has Paxos decide the entry and applies it to the
+3. The node loop (`kvstore.server.node.loop`) runs the replica, which has Paxos decide the entry and applies it to the
    `Store`. The loop performs the replica's network and log I/O, and wakes the method with the result.
 
 The first put waits in the replica for two more things. The first is a leader: the node either hears from a leader, or

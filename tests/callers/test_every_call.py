@@ -83,9 +83,9 @@ async def stalled(node: Node) -> AsyncIterator[None]:
     """Keep back the results of reads and writes, as a leader that is cut off would."""
     results: list = []
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node.node, "_deliver_to_clients", results.extend)
+        patch.setattr(node.node, "deliver_to_clients", results.extend)
         yield
-    node.node._deliver_to_clients(results)
+    node.node.deliver_to_clients(results)
 
 
 @contextmanager

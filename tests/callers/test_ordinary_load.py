@@ -118,7 +118,7 @@ async def test_clients_of_a_leader_with_a_slow_disk_are_served(
     On the busy processor, one call of each connection takes about 0.25 s, and the disk takes as much again.
     """
     cluster, loop, leader = virtual_cluster, asyncio.get_running_loop(), virtual_cluster.leader
-    log, scheduler, latencies = cluster.node(leader)._log, cluster.frontend(leader).scheduler, []
+    log, scheduler, latencies = cluster.node_loop(leader)._log, cluster.frontend(leader).scheduler, []
     append, run_slice, offset_s = log.append, scheduler.run_slice, scheduler.clock() - loop.time()
 
     def slowly(seconds: float, work, *arguments, **options):

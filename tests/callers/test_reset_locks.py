@@ -25,9 +25,9 @@ either_lease = pytest.mark.parametrize("lease", [0, 1], ids=["implicit lease", "
 
 async def reset_after(node: Node, request: LockRequest, steps: int):
     """Let calls have the results of `steps` round trips, and reset them. Yield after each step of their cleanup."""
-    results, deliver = [], node.node._deliver_to_clients
+    results, deliver = [], node.node.deliver_to_clients
     with node.connect() as connection, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(node.node, "_deliver_to_clients", results.extend)
+        patch.setattr(node.node, "deliver_to_clients", results.extend)
         await send(connection, await node.encode(LOCK._replace(request=request), CALLS))
         await node.wait_until_idle()
         while steps >= 0 or results:

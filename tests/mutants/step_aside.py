@@ -20,6 +20,7 @@ from kvstore.replica.replica import Replica
 from kvstore.replica.storage import quota
 from kvstore.replica.storage.disk_alarm import DiskAlarmProposer
 from kvstore.replica.storage.quota import Quota
+from kvstore.server.node.loop import NodeLoop
 from kvstore.server.node.node import Node
 from tests.mutants.mutant import Edit, Mutant
 
@@ -104,12 +105,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "keeps sessions waiting on a follower",
-        Edit(Node._notify_progress, "self.replica.leader == self._acceptor_id", "True"),
+        Edit(Node.notify_progress, "self.replica.leader == self._acceptor_id", "True"),
         test="tests/client/connection/session/test_transient.py::test_stuck_follower_is_left_while_others_write",
     ),
     Mutant(
         "lets sessions resend a value that is still crossing a link",
-        Edit(Node.receive, "self._notify_progress()", "pass"),
+        Edit(NodeLoop.receive, "self._node.notify_progress()", "pass"),
         test="tests/outages/test_control.py::test_shell_loops_send_each_value_across_a_narrow_link_once",
     ),
     Mutant(

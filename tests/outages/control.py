@@ -208,7 +208,7 @@ class _Run:
         node = self._cluster.node(node_id)
         while True:
             await asyncio.sleep(_CHECKPOINT_INTERVAL_S * rng.uniform(0.5, 1.5))
-            node.post(lambda _now: node.replica.request_checkpoint())
+            node.inbox.post(lambda _now: node.replica.request_checkpoint())
 
     async def _slow_disk(self, node_id: int, rng: Random) -> None:
         while True:

@@ -165,9 +165,9 @@ class SlowVolume:
     def __init__(self, cluster: VirtualCluster, node_id: int) -> None:
         self._wal = cluster.config(node_id).data_dir / "state.db-wal"
         self._busy_until = 0.0
-        node = cluster.node(node_id)
-        self._delay(node._log_thread, lambda: 1)
-        self._delay(node._state_thread, self._count_checkpoint_writes)
+        node_loop = cluster.node_loop(node_id)
+        self._delay(node_loop._log_thread, lambda: 1)
+        self._delay(node_loop._state_thread, self._count_checkpoint_writes)
 
     def _delay(self, thread: DiskThread, count_writes: Callable[[], int]) -> None:
         loop, submit = asyncio.get_running_loop(), thread.submit

@@ -205,7 +205,7 @@ async def test_lagging_follower_installs_a_snapshot(cluster: VirtualCluster, cap
     others, missing = set(cluster.node_ids) - {lagging}, Slot(cluster.node(lagging).store.applied_end + 1)
     await cluster.kill(lagging)
     client = cluster.client(*others)
-    while any(cluster.node(i)._log.slot_range[0] <= missing for i in others):
+    while any(cluster.node_loop(i)._log.slot_range[0] <= missing for i in others):
         last = await client.put("key", "value")
     await cluster.kill(*others)  # which have queued messages for the lagging node
 

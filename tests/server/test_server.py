@@ -22,6 +22,7 @@ from kvstore.net.ports import free_base_port, is_free
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.replica import Replica
 from kvstore.server.config.server_config import Address, ConfigError, ServerConfig
+from kvstore.server.node.loop import NodeLoop
 from kvstore.server.node.node import Node
 from kvstore.server.process import serve
 from kvstore.server.server import Server
@@ -62,7 +63,7 @@ async def test_stop_releases_nothing_that_a_later_step_needs(
     steps = [
         (Node, "wait_for_handover"),
         (Frontend, "stop"),
-        (Node, "stop"),
+        (NodeLoop, "stop"),
         (Replica, "commit_state"),
         (PeerTransport, "close"),
         (Store, "close"),

@@ -24,6 +24,7 @@ from kvstore.api.frontend import Frontend
 from kvstore.net.partitions import NODES_MAX
 from kvstore.net.ports import free_base_port
 from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.node.loop import NodeLoop
 from kvstore.server.node.node import Node
 from kvstore.testing.devcluster.base import ClusterLayout, next_node_id
 from tests.virtual.servers import Servers, server_config
@@ -94,6 +95,9 @@ class VirtualCluster(ClusterLayout):
 
     def node(self, node_id: int) -> Node:
         return self._servers.node(node_id)
+
+    def node_loop(self, node_id: int) -> NodeLoop:
+        return self._servers.running_node(node_id).node_loop
 
     def is_alive(self, node_id: int) -> bool:
         return node_id in self._servers.running

@@ -222,7 +222,7 @@ class FaultyCluster(VirtualCluster):
         with self.machine(node_id).disk.stalled(*files):
             if self._servers.has_started(node_id):
                 node = self.node(node_id)
-                node.post(lambda _now: node.replica.request_checkpoint())
+                node.inbox.post(lambda _now: node.replica.request_checkpoint())
             yield
 
     async def cut_power(self, *node_ids: int) -> None:
@@ -286,7 +286,7 @@ class FaultyCluster(VirtualCluster):
             patch.object(SqliteAcceptorLog, "_commit_rows", _unless_full(SqliteAcceptorLog._commit_rows)),
             # Threads
             patch("tests.virtual.clock._is_another_thread_working", lambda: False),
-            patch("kvstore.server.node.node.DiskThread", lambda name: DiskThread(name, _machine(), _machine().disk)),
+            patch("kvstore.server.node.loop.DiskThread", lambda name: DiskThread(name, _machine(), _machine().disk)),
             patch.object(HighWaterFile, "start_sync_thread", lambda file: setattr(file, "_fdatasync", lambda _: None)),
             patch.object(HighWaterFile, "write", _and_sync(HighWaterFile.write)),
             patch.object(loop, "run_in_executor", _run_job),

@@ -65,7 +65,7 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
         if store.used_pages_bytes() < disk_space.available_bytes:
             node.set_impairment(Impairment.COPYING_STATE, "it is moving to a copy of its state")
             await node.wait_for_handover()
-            problem = await between_iterations(node.post, move_to_copy)
+            problem = await between_iterations(node.inbox.post, move_to_copy)
             node.set_impairment(Impairment.COPYING_STATE, None)
         if problem is not None:
             logger.warning("another program is holding state.db; close it", extra={"reason": problem})

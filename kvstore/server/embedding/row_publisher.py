@@ -128,7 +128,7 @@ class RowPublisher:
         if not self._node.health.impairments:  # its disk may be slow or nearly full
             self._requested_slot_end = self._store.applied_end
             self._requested_rows_end = self._rows_end()
-            self._node.post(lambda _now: self._node.replica.request_checkpoint())
+            self._node.inbox.post(lambda _now: self._node.replica.request_checkpoint())
 
     async def _publish(self) -> None:
         """Publish the table, once a linearizable read has shown that the node leads, works and has applied its log."""

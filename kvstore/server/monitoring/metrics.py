@@ -144,6 +144,7 @@ class NodeMetrics(Collector):
         replica = self._node.replica
         status = replica.status()
         log_stats = self._log.stats()
+        dropped_messages = node.inbox.dropped_messages
         hash_prefix = int.from_bytes(node.store.state_hash[:4], "big")
 
         yield from _state_metrics(self._state(), node)
@@ -164,7 +165,7 @@ class NodeMetrics(Collector):
             ("etcd_server_proposals_failed", "Writes refused or abandoned before their result.", node.failed_writes),
             ("kvstore_early_compactions", "Compactions proposed to stay below a quota.", replica.compactor.early_count),
             ("kvstore_log_commits", "Log commits, each synced to disk.", log_stats.commits),
-            ("kvstore_peer_messages_dropped", "Incoming peer messages dropped under overload.", node.dropped_messages),
+            ("kvstore_peer_messages_dropped", "Incoming peer messages dropped under overload.", dropped_messages),
         ):
             yield CounterMetricFamily(name, description, value)
 

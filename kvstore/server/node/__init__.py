@@ -1,1 +1,7 @@
-"""A running node: the loop that performs the replica's I/O, and whether the node serves clients. Start with `node`."""
+"""A running node. Start with `loop`.
+
+- `loop` runs the replica and performs its I/O, with the help of `disk_thread` and `notices`.
+- `node` is what the API calls, and `peer_events` is what the peer transport calls.
+- `inbox` holds their work for the loop, and wakes it.
+- `serving` decides whether clients are served, and `quarantine` restarts a node whose state is corrupt.
+"""

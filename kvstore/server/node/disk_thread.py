@@ -1,6 +1,6 @@
 """A thread that waits for the disk, so that the event loop need not.
 
-`Node` uses one such thread to sync the log, and another to checkpoint the state. A job should consist of one system
+`NodeLoop` uses one such thread to sync the log, and another to checkpoint the state. A job should consist of one system
 call or a few SQLite statements, because after each call the thread must win the GIL back from a busy event loop.
 """
 

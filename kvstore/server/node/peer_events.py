@@ -1,12 +1,14 @@
 """Handles the events that the peer transport reports to a running node.
 
-Messages, snapshot requests and join requests go to the `Node`. A peer's handshake may also reveal that this node's data
-is unusable: its history has diverged, its log has lost records, or it belongs to another cluster. In the first two
-cases, the data directory is marked so that the next start knows of the problem.
+Messages go to the `NodeLoop`, and snapshot and join requests to the `Node`. A peer's handshake may also reveal that
+this node's data is unusable: its history has diverged, its log has lost records, or it belongs to another cluster. In
+the first two cases, the data directory is marked so that the next start knows of the problem.
 """
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator
+from functools import partial
 
 from kvproto import paxos_pb2 as pb
 
@@ -17,7 +19,7 @@ from kvstore.api.auth.audit import AuditLog
 from kvstore.net.http2 import CallRejected
 from kvstore.net.tls import Certificate
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
-from kvstore.paxos.types import AcceptorId
+from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.bootstrap.divergence import Divergence
 from kvstore.peers.bootstrap.join import make_join_reply, parse_join_request
 from kvstore.peers.transport.codec import PeerMessage
@@ -26,10 +28,13 @@ from kvstore.peers.transport.host_monitor import HostMonitor
 from kvstore.peers.transport.transport import PeerHandler, PeerTransport
 from kvstore.recovery.replica import mark_diverged, mark_log_rolled_back
 from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.node.loop import NodeLoop
 from kvstore.server.node.node import Node
 from kvstore.server.node.serving import Serving
 from kvstore.server.startup.bootstrap_or_join import ClusterMismatch
 from kvstore.server.supervisor import Supervisor
+
+logger = logging.getLogger(__name__)
 
 
 class PeerEvents(PeerHandler):
@@ -42,6 +47,7 @@ class PeerEvents(PeerHandler):
     def __init__(
         self,
         node: Node,
+        node_loop: NodeLoop,
         log: SqliteAcceptorLog,
         divergence: Divergence,
         serving: Serving,
@@ -50,6 +56,7 @@ class PeerEvents(PeerHandler):
         supervisor: Supervisor,
     ) -> None:
         self._node = node
+        self._node_loop = node_loop
         self._log = log
         self._data_dir = log.directory.path
         self._divergence = divergence
@@ -84,13 +91,14 @@ class PeerEvents(PeerHandler):
         return self._node.snapshots.stream(request)
 
     def on_configuration(self, configuration: ClusterConfiguration) -> None:
-        self._node.learn_configuration(configuration)
+        if configuration.epoch > self._node.configuration().epoch:
+            self._node.inbox.post(lambda _now: self._node.replica.membership.learn(configuration))
 
     def on_messages(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:
-        self._node.receive(sender, messages)
+        self._node_loop.receive(sender, messages)
 
     def heard_from(self, sender: AcceptorId, channel: Channel) -> None:
-        self._node.heard_from(sender, channel)
+        self._node.inbox.post(partial(self._node.replica.heard_from, sender, is_bulk=channel is Channel.BULK))
 
     def on_link_up(self, peer: AcceptorId) -> None:
         self._node.link_up(peer)
@@ -127,13 +135,18 @@ class PeerEvents(PeerHandler):
 
 
 async def monitor_leader_host(config: ServerConfig, node: Node, transport: PeerTransport) -> None:
-    """Tell the node when the leader's host stops answering, until cancelled."""
+    """Tell the replica when the leader's host stops answering, until cancelled."""
+
+    def on_vanished(peer: AcceptorId) -> None:
+        logger.warning("the leader's host does not answer", extra={"leader": node_id_of(peer)})
+        node.inbox.post(partial(node.replica.host_vanished, peer))
+
     monitor = HostMonitor(
         heartbeat_s=config.heartbeat_ms / 1000,
         election_timeout_s=config.election_timeout_ms / 1000,
         traffic=transport.traffic,
         send_probe=transport.send_probe,
-        on_vanished=node.host_vanished,
+        on_vanished=on_vanished,
     )
     while True:
         await asyncio.sleep(monitor.interval_s)

@@ -36,7 +36,7 @@ async def restart_when_quarantined(node: Node, serving: Serving, config: ServerC
 
     with suppress(TimeoutError):  # there may be no quorum
         async with asyncio.timeout(_QUARANTINE_TIMEOUT_S):
-            await node.wait_corrupt_alarm()
+            await node.corrupt_alarm_decided.wait()
             await node.wait_for_handover()
 
     if was_corrupt_before:

@@ -23,6 +23,8 @@ from kvstore.replica.replica import Replica
 from kvstore.server.background.advertise import notify_systemd_if_led
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.monitoring.metrics import NodeMetrics
+from kvstore.server.node.inbox import Inbox
+from kvstore.server.node.loop import NodeLoop
 from kvstore.server.node.node import Node
 from kvstore.server.node.peer_events import PeerEvents, monitor_leader_host
 from kvstore.server.node.quarantine import restart_when_quarantined
@@ -55,6 +57,7 @@ class RunningNode(NamedTuple):
     """
 
     node: Node
+    node_loop: NodeLoop
     methods: Mapping[str, Method]
     serving: Serving
     divergence: Divergence
@@ -80,14 +83,20 @@ async def run_node(
     fetcher = SnapshotFetcher(replica.store, storage.snapshot_files, fetch=transport.fetch_snapshot, report=report_room)
     node = Node(
         replica,
+        Inbox(),
         log,
         transport,
-        release_disk_reserve=storage.disk_space.release_reserve,
         room_bytes=storage.disk_space.spare_bytes,
-        on_snapshot_offer=fetcher.offer,
         on_quarantined=supervisor.report_corruption,
         election_timeout_s=config.election_timeout_ms / 1000,
         limits=NodeLimits(config.request_bytes_max, config.txn_operations_max, config.quota_bytes),
+    )
+    node_loop = NodeLoop(
+        node,
+        log,
+        transport,
+        release_disk_reserve=storage.disk_space.release_reserve,
+        on_snapshot_offer=fetcher.offer,
     )
 
     supervisor.corruption_listeners.append(node.quarantine)
@@ -111,7 +120,7 @@ async def run_node(
     port.show_node_metrics(NodeMetrics(node, log, transport, is_verified=lambda: storage.is_verified))
 
     tasks = {
-        "snapshot fetcher": fetcher.run(replica, node.post),
+        "snapshot fetcher": fetcher.run(replica, node.inbox.post),
         "quarantine": restart_when_quarantined(node, serving, config, supervisor),
     }
     async with supervisor.running(tasks):
@@ -124,21 +133,21 @@ async def run_node(
             except StateCorrupt as error:
                 node.quarantine(error)
 
-        node_loop = supervisor.spawn(node.run(), name="node", is_critical=True)
+        loop_task = supervisor.spawn(node_loop.run(), name="node", is_critical=True)
         try:
-            events = PeerEvents(node, log, divergence, serving, audit=audit, supervisor=supervisor)
+            events = PeerEvents(node, node_loop, log, divergence, serving, audit=audit, supervisor=supervisor)
             transport.connect(events, membership.cluster.cluster_id, node.configuration())
             async with supervisor.running({"host monitor": monitor_leader_host(config, node, transport)}):
-                yield RunningNode(node, methods, serving, divergence)
+                yield RunningNode(node, node_loop, methods, serving, divergence)
 
             # Clients are still served while they are being shed, which needs a trusted state.
             if supervisor.is_state_trusted:
                 await frontend.shed_clients(within_s=_SHED_MAX_S, is_futile=lambda: replica.health.is_cluster_stopping)
             await frontend.stop(grace_s=supervisor.grace_s(_CLIENT_GRACE_S))  # the last requests still need the loop
         finally:
-            node.stop()
-            await asyncio.wait([node_loop])
-            node.wait_for_disk_threads()
+            node_loop.stop()
+            await asyncio.wait([loop_task])
+            node_loop.wait_for_disk_threads()
 
 
 def _on_membership_change(node: Node, serving: Serving, fail: Callable[[BaseException], None]) -> None:

@@ -1,4 +1,4 @@
-"""A simulated node from start to crash: the production replica in a loop that mirrors `kvstore.server.node.node`.
+"""A simulated node from start to crash: the production replica in a loop that mirrors `kvstore.server.node.loop`.
 
 The replica (Paxos plus the state machine) does no network or log I/O. It yields *steps*, such as "send these messages",
 for the loop to perform. An iteration of the loop drains the inbox and performs the steps in order. An iteration starts

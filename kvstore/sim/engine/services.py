@@ -57,7 +57,8 @@ class SimulatedNode(ClientRequests):
         loop: SimulatedEventLoop,
         wake: Callable[[], None],
     ) -> None:
-        super().__init__(replica)
+        super().__init__(replica, wake_loop=self._on_requests_queued)
+        self.has_work = False  # whether input has arrived since the last iteration began
         self.store = replica.store
         self.store_maintainer: StoreMaintainer = replica.store
         self.limits = NodeLimits()
@@ -263,7 +264,7 @@ class SimulatedNode(ClientRequests):
                 self._loop.call_soon(listener)
         self._follow_health()
         if responses:
-            self._deliver_to_clients(responses)
+            self.deliver_to_clients(responses)
         self._loop.run_ready()
 
     def end(self) -> None:
@@ -278,7 +279,7 @@ class SimulatedNode(ClientRequests):
         for call_id in list(self._responders):
             self.abandon(call_id, "the node's process ended")
 
-    def _wake_loop(self, requests: int = 0) -> None:
+    def _on_requests_queued(self, _count: int) -> None:
         if self._has_process_ended:  # A cancelled lock call would wait for ever for the deletion of its key.
             raise ApiError(Code.UNAVAILABLE, "the process has ended")
-        super()._wake_loop(requests)
+        self.has_work = True

@@ -179,7 +179,7 @@ async def test_log_write_failure_stops_the_node_without_a_response(cluster: Virt
         raise DiskFull("acceptor.db", reason="injected")
 
     node = cluster.node(1)
-    monkeypatch.setattr(node._log, "append", fail)
+    monkeypatch.setattr(cluster.node_loop(1)._log, "append", fail)
     task = await start_task(node.write(put(b"key")))
     assert isinstance(await cluster.failure(), DiskFull)
     assert not task.done()
@@ -193,7 +193,7 @@ async def test_failed_sync_stops_the_node_without_a_response(cluster: VirtualClu
         raise LogWriteFailed("acceptor.db", reason="injected")
 
     node = cluster.node(1)
-    monkeypatch.setattr(node._log, "sync", fail)
+    monkeypatch.setattr(cluster.node_loop(1)._log, "sync", fail)
     task = await start_task(node.write(put(b"key")))
     assert isinstance(await cluster.failure(), LogWriteFailed)
     assert not task.done()
@@ -240,12 +240,13 @@ async def test_concurrent_backups_are_limited(cluster: VirtualCluster) -> None:
 @pytest.mark.slow
 async def test_leader_sends_a_write_before_syncing_its_own_log(cluster: VirtualCluster, monkeypatch) -> None:
     leader = cluster.node(cluster.leader)
-    append, queued = leader._log.append, []
+    log = cluster.node_loop(cluster.leader)._log
+    append, queued = log.append, []
 
     def record_queues(write, *, sync: bool) -> None:
         queued.append(sum(len(link.queue) for link in leader._transport.links if link.is_up))
         append(write, sync=sync)
 
-    monkeypatch.setattr(leader._log, "append", record_queues)
+    monkeypatch.setattr(log, "append", record_queues)
     await leader.write(put(b"key"))
     assert set(queued) == {0}, "no message may still be waiting to be sent when the log write begins"

@@ -25,10 +25,10 @@ MOVED_WITHIN_S = 4.0
 async def stalled_state(cluster: VirtualCluster, node_id: int) -> AsyncIterator[None]:
     """Start a checkpoint that ends only after the block."""
     node, held = cluster.node(node_id), []
-    thread = node._state_thread
+    thread = cluster.node_loop(node_id)._state_thread
     await until(lambda: node.store.phase is not Phase.CHECKPOINTING)
     thread.submit = lambda *arguments: held.append(arguments)
-    node.post(lambda _now: node.replica.request_checkpoint())
+    node.inbox.post(lambda _now: node.replica.request_checkpoint())
     await until(lambda: held)
     try:
         yield

@@ -37,7 +37,7 @@ async def in_slot(cluster: VirtualCluster) -> AsyncIterator[None]:
         return result
 
     node.store._executor.apply = apply_slowly
-    node.post(lambda _now: node.replica.writes.submit_without_deduplication(Entry(put=PutRequest(key=b"last"))))
+    node.inbox.post(lambda _now: node.replica.writes.submit_without_deduplication(Entry(put=PutRequest(key=b"last"))))
     await until(lambda: node.store.phase is Phase.IN_SLOT)
     try:
         yield
@@ -56,7 +56,7 @@ async def checkpointing(cluster: VirtualCluster) -> AsyncIterator[None]:
     finally:
         job()
         node.store.end_checkpoint()
-        node.post(lambda _now: None)  # wakes the loop
+        node.inbox.post(lambda _now: None)  # wakes the loop
 
 
 async def back_up(cluster: VirtualCluster, _patch: pytest.MonkeyPatch) -> None:

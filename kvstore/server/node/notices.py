@@ -1,0 +1,46 @@
+"""Logs changes for which the replica yields no step: the NOSPACE alarm, early compaction and promotion to voter."""
+
+import logging
+from collections.abc import Callable
+
+from kvproto.etcd.rpc_pb2 import NOSPACE
+
+from kvstore.api.backend import NodeStatus
+from kvstore.replica.replica import Replica
+
+logger = logging.getLogger(__name__)
+
+
+class Notices:
+    """Logs conditions that the loop polls for. It remembers what it has logged, so that nothing is repeated."""
+
+    def __init__(self, replica: Replica, status: Callable[[], NodeStatus]) -> None:
+        self._replica = replica
+        self._store = replica.store
+        self._status = status
+        self._has_nospace_alarm = False
+        self._has_compacted_early = False
+        self._awaits_promotion = status().is_learner
+
+    def report_nospace_alarm(self) -> None:
+        """Log when the NOSPACE alarm begins or ends."""
+        had_alarm = self._has_nospace_alarm
+        self._has_nospace_alarm = any(raised.alarm == NOSPACE for raised in self._store.alarms.all())
+        if self._has_nospace_alarm == had_alarm:
+            return
+        if had_alarm:
+            logger.info("the NOSPACE alarm has ended")
+        elif members := self._store.alarms.members_out_of_disk:
+            logger.warning("NOSPACE alarm is active; no quorum has enough disk space", extra={"members": members})
+        else:
+            sizes = {"database_bytes": self._store.size_bytes(), "index_bytes": self._store.key_index.memory_bytes}
+            logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
+
+    def report_one_time_events(self) -> None:
+        """Log the first early compaction, and a promotion to voter."""
+        if self._replica.compactor.early_count and not self._has_compacted_early:
+            self._has_compacted_early = True
+            logger.warning("compacting history early to stay below a quota; raise the quota to keep more")
+        if self._awaits_promotion and not self._status().is_learner:
+            self._awaits_promotion = False
+            logger.info("promoted to voter")

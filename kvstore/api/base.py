@@ -1,216 +1,22 @@
-"""`Service`, the base class of the API services, and the two helpers that keep their calls from waiting for ever.
-
-`Deadlines` times calls out, and `NoLeaderMonitor` detects that the node has lost its leader. `Service` adds the steps
-that handlers share: authorizing, waiting for a read index, and filling in response headers.
-
-The *election grace period* is how long a node without a leader assumes that an ordinary election is under way.
-"""
+"""`Service`, the base class of the API services, with the steps that handlers share: authorizing and responding."""
 
 import asyncio
-import math
-import time
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
 from functools import cached_property
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import ResponseHeader
 
-from kvstore.api.backend import Backend, Listeners
-from kvstore.api.errors import (
-    ClusterIdMismatch,
-    NoLeader,
-    NotProposed,
-    TimedOut,
-)
-from kvstore.api.method import Context, Policy
+from kvstore.api.backend import Backend
+from kvstore.api.method import Context
 from kvstore.api.pacing import ReadPacer, run_in_slices
-from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL, AccessDenied
+from kvstore.api.waits import ConsensusWaits, NoLeaderMonitor
+from kvstore.state.auth.access_control import AccessDenied
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
-from kvstore.state.store import Phase
 
-REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
-DEADLINE_CHECK_S: Final = 0.02  # the shortest interval between two checks for expired calls
-NO_LEADER_DELAY_S: Final = 0.5
-"""How long a node waits before it tells sessions that it has no leader. Also the interval of its progress reports."""
-
-_CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
-_BUSY_GRACE_S: Final = 2.0  # how long timeouts stay extended after a slow write, so that waiting calls can finish
 _GC_STEP_ROWS: Final = 1000  # compacted rows that are deleted in one step
 _GC_RETRY_S: Final = 0.02  # the delay before trying again when deleting is blocked
-
-T = TypeVar("T")
-_Wait: TypeAlias = tuple[asyncio.Future[Any], float, float]
-"""The task or future to cancel, the loop time at which its wait started, and the client's timeout in seconds."""
-
-
-class Deadlines:
-    """Timeouts for many concurrent calls, served by one timer.
-
-    The alternative is an `asyncio.timeout` for each call, and a second timer to extend that timeout. A single get would
-    then need about 10 % more CPU time. With the shared timer, a call may time out up to `DEADLINE_CHECK_S` late.
-
-    The timer fires at that interval only while a call is near its deadline. Otherwise it would fire constantly on a
-    node with many idle clients, where some lease renewal is always waiting.
-
-    Args:
-        timeout_s: The server's own timeout. It is suspended while the node is busy, and for `_BUSY_GRACE_S` afterwards.
-        is_busy: Returns whether the node is in the middle of applying a slow write, which delays other calls.
-    """
-
-    def __init__(self, timeout_s: float, is_busy: Callable[[], bool] = lambda: False) -> None:
-        self._timeout_s = timeout_s
-        # The server's timeout needs no check until a call is this old. From then on, `is_busy` can extend the timeout.
-        self._unchecked_s = timeout_s - _BUSY_GRACE_S
-        self._is_busy = is_busy
-        self._busy_until = 0.0  # the server's timeout is suspended until this loop time
-        self._running: dict[object, _Wait] = {}  # by `_Deadline` or future
-        self._timer: asyncio.TimerHandle | None = None
-        self._check_at = math.inf  # when `_timer` fires; inf if there is no timer
-
-    async def wait(self, awaitable: Awaitable[T], context: Context) -> T:
-        """Return the result of `awaitable`, or raise `TimedOut` at the call's deadline."""
-        with self.limit(context):
-            return await awaitable
-
-    def limit(self, context: Context) -> AbstractContextManager[None]:
-        """Interrupt a `with` block at the call's deadline: the server's timeout, or just before the client's timeout.
-
-        The `with` statement then raises `TimedOut`, unless the block converts its cancellation to another error.
-        """
-        task = asyncio.current_task()
-        assert task is not None, "must be called from a task"
-        deadline = _Deadline(self._running, task, context)
-        self._start(deadline, task, context)
-        return deadline
-
-    def limit_future(self, future: asyncio.Future[Any], context: Context) -> None:
-        """Cancel `future` if it is still pending at the call's deadline."""
-        self._start(future, future, context)
-        future.add_done_callback(self._forget)
-
-    def _start(self, key: object, future: asyncio.Future[Any], context: Context) -> None:
-        loop = future.get_loop()
-        now = loop.time()
-        client_timeout_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
-        self._running[key] = (future, now, client_timeout_s)
-        self._schedule_check(loop, now, now + min(client_timeout_s, self._unchecked_s))
-
-    def _schedule_check(self, loop: asyncio.AbstractEventLoop, now: float, due_at: float) -> None:
-        """Make the timer fire by `due_at`, but no sooner than `DEADLINE_CHECK_S` from now."""
-        check_at = max(due_at, now + DEADLINE_CHECK_S)
-        if check_at >= self._check_at:
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._check_at = check_at
-        self._timer = loop.call_at(check_at, self._cancel_expired, loop)
-
-    def _forget(self, key: object) -> None:
-        self._running.pop(key, None)
-
-    def _cancel_expired(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Cancel the waits whose deadline has passed, and set the timer for the remaining waits."""
-        now = loop.time()
-        if self._is_busy():
-            self._busy_until = now + _BUSY_GRACE_S
-        server_timeout_s = math.inf if now < self._busy_until else self._timeout_s
-
-        next_due_at = math.inf
-        for key, (future, started_at, client_timeout_s) in self._running.copy().items():
-            waited_s = now - started_at
-            if waited_s >= server_timeout_s or waited_s >= client_timeout_s:
-                del self._running[key]
-                future.cancel()
-            else:
-                next_due_at = min(next_due_at, started_at + client_timeout_s, started_at + self._unchecked_s)
-
-        self._timer = None
-        self._check_at = math.inf
-        self._schedule_check(loop, now, next_due_at)
-
-
-class _Deadline:
-    """The context manager that `Deadlines.limit` returns. It turns a cancellation at the deadline into `TimedOut`."""
-
-    def __init__(self, running: dict[object, _Wait], task: asyncio.Task[object], context: Context) -> None:
-        self._running = running
-        self.task = task
-        self.context = context
-
-    def __enter__(self) -> None:
-        self._cancellations_at_entry = self.task.cancelling()
-        self._started_at = time.perf_counter()
-
-    def __exit__(self, error_type: type[BaseException] | None, *_error: object) -> None:
-        self.context.consensus_s += time.perf_counter() - self._started_at
-        if self in self._running:  # the deadline has not expired
-            del self._running[self]
-            return
-        # As in asyncio.timeout, a simultaneous cancellation from outside takes precedence.
-        cancellations = self.task.uncancel()
-        is_cancelled_from_outside = cancellations > self._cancellations_at_entry
-        if error_type is asyncio.CancelledError and not is_cancelled_from_outside:
-            raise TimedOut from None
-
-
-class NoLeaderMonitor:
-    """Detects that the node has had no leader for so long that it is probably partitioned or has lost its quorum.
-
-    Args:
-        waits_for_election: Wait for the node's election grace period instead of `NO_LEADER_DELAY_S`.
-    """
-
-    def __init__(self, backend: Backend, *, waits_for_election: bool = False) -> None:
-        self.is_leaderless = False
-        self._waits_for_election = waits_for_election
-        self._backend = backend
-        self._timer: asyncio.TimerHandle | None = None
-        self.listeners = Listeners()  # notified each time `is_leaderless` becomes True
-        backend.add_leader_listener(self._on_leadership_change)
-        self._on_leadership_change()
-
-    @contextmanager
-    def fail_if_leaderless(self) -> Iterator[None]:
-        """Interrupt the enclosed wait with `NoLeader` if the node is or becomes leaderless."""
-        if self.is_leaderless and self._backend.status().leader is None:
-            raise NoLeader
-        task = asyncio.current_task()
-        assert task is not None, "must be called from a task"
-        is_interrupted = False
-
-        def interrupt() -> None:
-            nonlocal is_interrupted
-            is_interrupted = task.cancel()
-
-        unsubscribe = self.listeners.add(interrupt)
-        try:
-            yield
-        except asyncio.CancelledError:
-            if is_interrupted:
-                other_cancellations = task.uncancel()
-                if not other_cancellations:  # a simultaneous cancellation from outside takes precedence
-                    raise NoLeader from None
-            raise
-        finally:
-            unsubscribe()
-
-    def _on_leadership_change(self) -> None:
-        status = self._backend.status()
-        if status.leader is not None:
-            self.is_leaderless = False
-            if self._timer is not None:
-                self._timer.cancel()
-                self._timer = None
-        elif self._timer is None and not self.is_leaderless:
-            delay_s = status.election_grace_s if self._waits_for_election else NO_LEADER_DELAY_S
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timeout)
-
-    def _on_timeout(self) -> None:
-        self._timer = None
-        self.is_leaderless = True
-        self.listeners.notify()
 
 
 class _Response(Protocol):
@@ -227,65 +33,19 @@ class Service:
     """Base class of the API services.
 
     Args:
-        request_timeout_s: The server-side timeout. It is extended while the node applies a slow write.
-        leader_guard: Encloses each wait for a read index, and may end it early, as `fail_if_leaderless` does.
+        waits: Sets the timeout of the service's calls. A service that has a write path shares this with it.
     """
 
-    def __init__(
-        self,
-        backend: Backend,
-        *,
-        request_timeout_s: float = REQUEST_TIMEOUT_S,
-        leader_guard: Callable[[], AbstractContextManager[None]] = nullcontext,
-    ) -> None:
+    def __init__(self, backend: Backend, waits: ConsensusWaits | None = None) -> None:
         self._backend = backend
-        self._leader_guard = leader_guard
-        self._deadlines = Deadlines(request_timeout_s, lambda: backend.store_maintainer.phase is Phase.IN_SLOT)
-        self._with_deadline = self._deadlines.wait
-        self.pacer = ReadPacer()
+        self._waits = waits or ConsensusWaits(backend)
+        self._with_deadline = self._waits.deadlines.wait
+        self._pacer = ReadPacer()  # for the responses that handlers build themselves
 
     @cached_property
     def _no_leader_monitor(self) -> NoLeaderMonitor:
         """The monitor that ends the streams that were opened with etcd's require-leader option."""
         return NoLeaderMonitor(self._backend, waits_for_election=True)
-
-    async def _check_leader_and_cluster_id(self, context: Context) -> None:
-        """Check that there is a leader and that the cluster id matches, if the call's gRPC metadata asks for that."""
-        if context.requires_leader and self._backend.status().leader is None:
-            await self._wait_for_election(context)
-        expected = context.cluster_id
-        if expected:
-            self._check_cluster_id(expected)
-
-    def _check_cluster_id(self, expected: int) -> None:
-        actual = self._backend.header_fields().cluster_id
-        if expected != actual:
-            raise ClusterIdMismatch(expected=expected, actual=actual)
-
-    async def _wait_for_election(self, context: Context) -> None:
-        """Wait for a leader during the election grace period, leaving the client half its time to try another node.
-
-        Raises:
-            NoLeader: If there is still no leader.
-        """
-        wait_s = min(self._backend.status().election_grace_s, context.timeout_s / 2)
-        if context.fails_fast or wait_s <= 0:  # a client can ask not to wait, with "kvstore-fail-fast" metadata
-            raise NoLeader
-
-        started_at = time.perf_counter()
-        changed = asyncio.Event()
-        stop_watching = self._backend.add_leader_listener(changed.set)
-        try:
-            async with asyncio.timeout(wait_s):
-                while self._backend.status().leader is None:
-                    changed.clear()
-                    await changed.wait()
-        except TimeoutError:
-            raise NoLeader from None
-        finally:
-            # The slow-request log reports this time as spent waiting for consensus.
-            context.consensus_s += time.perf_counter() - started_at
-            stop_watching()
 
     async def authorize(self, request: Message, context: Context) -> None:
         """Check the caller's permissions for the keys and leases of a request.
@@ -326,50 +86,10 @@ class Service:
                     context.audit_denial(denial)
                 raise
             try:
-                await self._catch_up(context)
+                await self._waits.catch_up(context)
             except BaseException:
                 context.audit_denial(denial)  # otherwise a client could avoid the audit record by hanging up
                 raise
-
-    async def _catch_up(self, context: Context) -> None:
-        """Wait for a read index before a request has had any effect. A timeout tells the client that it can retry."""
-        with self._leader_guard():
-            await self._check_leader_and_cluster_id(context)
-            try:
-                await self._with_deadline(self._backend.wait_for_read_index(), context)
-            except TimedOut:
-                raise self._not_proposed_error() from None
-
-    def _not_proposed_error(self) -> NoLeader | NotProposed:
-        """Return the error for a request that ran out of time before it was proposed, and so is safe to retry."""
-        return NoLeader() if self._backend.status().leader is None else NotProposed()
-
-    def may_read_stale(self, context: Context) -> bool:
-        """Return whether a serializable read may skip `wait_for_read_index`.
-
-        After a crash, the local state can be older than a state that this node has already served. So after each
-        start, reads wait until the node has caught up once, as in etcd. Probes return no data, and need not wait.
-        """
-        return self._backend.has_caught_up or context.principal == INTERNAL_PRINCIPAL
-
-    async def wait_for_read_index(self, context: Context) -> None:
-        """Wait until a local read is linearizable, and authorize the call again, against the state that it will read.
-
-        The check at the call's arrival is not enough: it saw a state that may lack an acknowledged revocation.
-
-        Raises:
-            ApiError: At the call's deadline, or if the caller no longer satisfies the method's policy.
-        """
-        with self._leader_guard(), self._deadlines.limit(context):
-            await self._backend.wait_for_read_index()
-        self._check_policy(context)
-
-    def _check_policy(self, context: Context) -> None:
-        """Raise `ApiError` unless the local state still lets the caller use the method."""
-        if context.policy is Policy.ROOT:
-            self._backend.store.auth.check_root(context.principal)
-        elif context.policy is not Policy.PUBLIC:
-            self._backend.store.auth.permissions(context.principal)  # raises without a valid login
 
     async def _delete_compacted_rows(self, context: Context, *, and_vacuum: bool = False) -> None:
         """Delete all compacted rows, yielding to other requests and waiting for the reads that need those rows."""
@@ -396,19 +116,20 @@ class Service:
         """Return the result of `build` with a header. If memory is short, a large response is built again later."""
 
         def steps() -> Resumable[ResponseT]:
-            self._check_policy(context)
+            context.check_policy(self._backend.store.auth)
             response = build()
             response.header.CopyFrom(self._header())
             yield response.ByteSize() // BYTES_PER_WORK_UNIT
             return response
 
-        return await self.pacer.run(steps, context.account)
+        return await self._pacer.run(steps, context.account)
 
     def _header(self) -> ResponseHeader:
         return ResponseHeader(revision=self._backend.store.revision, **self._backend.header_fields()._asdict())
 
-    def _fill_header(self, response: ResponseT) -> ResponseT:
-        """Add the node's fields to the top-level header. As in etcd, nested headers carry only a revision."""
-        header = response.header
-        header.cluster_id, header.member_id, header.raft_term = self._backend.header_fields()
-        return response
+
+def fill_header(backend: Backend, response: ResponseT) -> ResponseT:
+    """Add the node's fields to the top-level header. As in etcd, nested headers carry only a revision."""
+    header = response.header
+    header.cluster_id, header.member_id, header.raft_term = backend.header_fields()
+    return response

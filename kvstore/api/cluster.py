@@ -33,7 +33,7 @@ from kvproto.status import Code
 from kvproto.upgrade_pb2 import UpgradeFinalizeRequest, UpgradeFinalizeResponse
 
 from kvstore.api.backend import Backend, NodeStatus
-from kvstore.api.base import Service
+from kvstore.api.base import Service, fill_header
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
@@ -85,13 +85,13 @@ class ClusterService(Service):
     async def member_list(self, request: MemberListRequest, context: Context) -> MemberListResponse:
         """List the members in order of id. Until a member publishes its name, etcdctl shows it as unstarted."""
         if request.linearizable:
-            await self.wait_for_read_index(context)
+            await self._waits.wait_for_read_index(context)
         elif self._may_lack_names():
             # Once a member has reported that it is ready, even a lagging node must list its name.
             with suppress(ApiError):
                 timeout_s = min(context.timeout_s / 2, _CATCH_UP_TIMEOUT_S)
-                await self.wait_for_read_index(replace(context, timeout_s=timeout_s))
-            self._check_policy(context)  # check again, in case the suppressed error was a denial
+                await self._waits.wait_for_read_index(replace(context, timeout_s=timeout_s))
+            context.check_policy(self._backend.store.auth)  # check again, in case the suppressed error was a denial
 
         if request.with_details:
             members = await self._detailed_members(context)
@@ -111,26 +111,26 @@ class ClusterService(Service):
         members = await self._change_and_list(AddMember(address, request.isLearner, NodeId(request.ID)), context)
         peer_url = f"{self._scheme}://{address}"
         added = next((member for member in members if peer_url in member.peerURLs), None)
-        return self._fill_header(MemberAddResponse(member=added, members=members))
+        return fill_header(self._backend, MemberAddResponse(member=added, members=members))
 
     async def member_remove(self, request: MemberRemoveRequest, context: Context) -> MemberRemoveResponse:
         """Remove a member. Its node exits, after transferring leadership if it is the leader."""
         node_id = _parse_member_id(request.ID, context)
         members = await self._change_and_list(RemoveMember(node_id), context)
-        return self._fill_header(MemberRemoveResponse(members=members))
+        return fill_header(self._backend, MemberRemoveResponse(members=members))
 
     async def member_update(self, request: MemberUpdateRequest, context: Context) -> MemberUpdateResponse:
         """Change a member's peer address. Established connections stay open."""
         address = _parse_peer_urls(request.peerURLs, self._scheme, context)
         node_id = _parse_member_id(request.ID, context)
         members = await self._change_and_list(UpdateMember(node_id, address), context)
-        return self._fill_header(MemberUpdateResponse(members=members))
+        return fill_header(self._backend, MemberUpdateResponse(members=members))
 
     async def member_promote(self, request: MemberPromoteRequest, context: Context) -> MemberPromoteResponse:
         """Turn a learner that has caught up into a voter."""
         node_id = _parse_member_id(request.ID, context)
         members = await self._change_and_list(PromoteMember(node_id), context)
-        return self._fill_header(MemberPromoteResponse(members=members))
+        return fill_header(self._backend, MemberPromoteResponse(members=members))
 
     async def finalize_upgrade(self, _request: UpgradeFinalizeRequest, context: Context) -> UpgradeFinalizeResponse:
         """Raise the cluster version to the newest that any member supports.
@@ -151,7 +151,7 @@ class ClusterService(Service):
         """Have the leader make a change and return its outcome, or raise `ApiError` if the leader refuses."""
         # A write is authorized again when it is applied. A membership change is authorized only here, so this node's
         # users and roles must be up to date.
-        await self.wait_for_read_index(context)
+        await self._waits.wait_for_read_index(context)
         outcome = await self._with_deadline(self._backend.change_members(change), context)
         refusal = outcome.refusal
         if refusal is None:

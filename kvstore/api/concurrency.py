@@ -61,7 +61,7 @@ from kvstore.api.errors import ApiError, LeadershipLost, TooManyRequests
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.method import Context
-from kvstore.api.pipeline import random_lease_id
+from kvstore.api.pipeline.write_path import random_lease_id
 from kvstore.api.request import DirectRequest, MeasuredWrite
 from kvstore.api.watch import WatchService
 from kvstore.callers import UNMETERED, Account, Group, Reservation, drop_tracebacks, write_units
@@ -135,7 +135,7 @@ class WaitQueues(Service):
         self._leases = leases
         self._watches = watches
         self._cleanup_bytes: Counter[Group] = Counter()  # by caller, because cleanups may outlive the connection
-        self._kv_without_timeout = KvService(backend, request_timeout_s=math.inf)
+        self._kv_without_timeout = KvService.create(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
         """Key, create revision and version of the entries whose sole user is deleting them."""
@@ -231,7 +231,7 @@ class WaitQueues(Service):
         put = _queue_put(name, lease, value)
         account = context.account
         request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=put.key, keys_only=True))])
-        ticket = await self._kv.enter_window(account, [MeasuredWrite(DirectRequest(request, context))])
+        ticket = await self._kv.writes.enter_window(account, [MeasuredWrite(DirectRequest(request, context))])
         enqueue = account.spawn(self._enqueue(name, request, context.principal))
 
         def leave_window(task: asyncio.Task[_QueueEntry]) -> None:

@@ -38,10 +38,10 @@ class HistoryService(Service):
             raise ApiError(Code.INVALID_ARGUMENT, message)
         for change in request.changes:
             await self.authorize(RangeRequest(key=change.key), context)
-        may_be_stale = request.serializable and self.may_read_stale(context)
+        may_be_stale = request.serializable and self._waits.may_read_stale(context)
         if not may_be_stale:
-            await self.wait_for_read_index(context)
-        return await self.pacer.run(lambda: self._list_stamps(request, context), context.account)
+            await self._waits.wait_for_read_index(context)
+        return await self._pacer.run(lambda: self._list_stamps(request, context), context.account)
 
     def _list_stamps(self, request: StampListRequest, context: Context) -> Resumable[StampListResponse]:
         changes = [(change.key, change.revision) for change in request.changes]
@@ -56,7 +56,7 @@ class HistoryService(Service):
         `request.time_ms` is a Unix time or, with `is_relative`, an offset from now. For a time in the future, the
         response has no revision.
         """
-        await self.wait_for_read_index(context)
+        await self._waits.wait_for_read_index(context)
         store = self._backend.store
         now_ms = self._backend.time_ms()
         origin_ms = now_ms if request.is_relative else 0
@@ -73,8 +73,8 @@ class HistoryService(Service):
 
     async def usage(self, request: UsageRequest, context: Context) -> UsageResponse:
         """Break down the keys and bytes under the requested prefix by its sub-prefixes, largest first."""
-        await self.wait_for_read_index(context)
-        return await self.pacer.run(lambda: self._measure_usage(request.prefix), context.account)
+        await self._waits.wait_for_read_index(context)
+        return await self._pacer.run(lambda: self._measure_usage(request.prefix), context.account)
 
     def _measure_usage(self, prefix: bytes) -> Resumable[UsageResponse]:
         usages = yield from self._backend.store.usage_in_steps(prefix)

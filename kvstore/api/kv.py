@@ -4,9 +4,10 @@
 requests, gets of one key and plain puts, so that the pipeline handles many of them as one.
 """
 
+from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from functools import lru_cache, partial
-from typing import Any, Final, cast
+from typing import Any, Final, Self, cast
 
 from kvproto.command_pb2 import Entry, PutBatch
 from kvproto.etcd.rpc_pb2 import (
@@ -22,10 +23,15 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend, HeaderFields
+from kvstore.api.base import Service, fill_header
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
-from kvstore.api.pipeline import Pipeline
-from kvstore.api.request import Gets, Outcome, Request
+from kvstore.api.pacing import ReadPacer
+from kvstore.api.pipeline.read_path import ReadPath
+from kvstore.api.pipeline.validation import Validator, validate
+from kvstore.api.pipeline.write_path import WritePath
+from kvstore.api.request import Gets, Outcome, Request, RequestT, ValidRead, ValidWrite, call_with_one
+from kvstore.api.waits import REQUEST_TIMEOUT_S, ConsensusWaits
 from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.transactions.put_batch import merge_puts
 
@@ -34,11 +40,23 @@ _FIELD_PREFIX_BYTES: Final = 2  # protobuf puts a tag byte and a length byte bef
 _COUNT_OF_ONE: Final = RangeResponse(count=1).SerializeToString()  # the end of the response to a get that finds its key
 
 
-class KvService(Pipeline):
+class KvService(Service):
     """Handlers of `etcdserverpb.KV`."""
 
-    put = Pipeline.write_one
-    delete_range = Pipeline.write_one
+    def __init__(self, backend: Backend, reads: ReadPath, writes: WritePath) -> None:
+        super().__init__(backend, writes.waits)
+        self._reads = reads
+        self.writes = writes
+        self._validator = Validator(backend)
+        self.put = writes.write_one
+        self.delete_range = writes.write_one
+
+    @classmethod
+    def create(cls, backend: Backend, *, request_timeout_s: float = REQUEST_TIMEOUT_S) -> Self:
+        """Create the service with a read path and a write path that share one timeout and one memory allowance."""
+        waits = ConsensusWaits(backend, request_timeout_s=request_timeout_s)
+        pacer = ReadPacer()
+        return cls(backend, ReadPath(backend, waits, pacer), WritePath(backend, waits, pacer))
 
     async def range(self, request: RangeRequest, context: Context) -> RangeResponse:
         """Read a key or a range of keys."""
@@ -47,7 +65,7 @@ class KvService(Pipeline):
 
     async def range_in_parts(self, request: RangeRequest, context: Context) -> RangeResponse | list[bytes]:
         """Read like `range`, but return a large response as byte strings that concatenate to its encoding."""
-        return cast("RangeResponse | list[bytes]", await self._call(self.read, request, context))
+        return cast("RangeResponse | list[bytes]", await call_with_one(self._reads.read, request, context))
 
     async def range_group(self, requests: Sequence[Request[RangeRequest]], context: Context) -> None:
         """Answer a group of range requests.
@@ -69,7 +87,7 @@ class KvService(Pipeline):
                 gets.append(request)
             else:
                 others.append(request)
-        await self.read(others, context, _MergedGets(gets, self._backend) if gets else None)
+        await self._reads.read(others, context, _MergedGets(gets, self._backend) if gets else None)
 
     async def range_stream(
         self, requests: AsyncIterator[RangeRequest], context: Context
@@ -93,7 +111,7 @@ class KvService(Pipeline):
             yield RangeStreamResponse(range_response=await self.range(request, context))
             return
 
-        read_page = partial(self._read_page, request, _STREAM_PAGE_BYTES, context)
+        read_page = partial(self._reads.read_page, request, _STREAM_PAGE_BYTES, context)
         page = await read_page()
         # Unlike in a Range response, a page's `count` covers only the keys in that page.
         revision = page.header.revision
@@ -119,7 +137,7 @@ class KvService(Pipeline):
 
         page.header.revision = revision
         page.count = count
-        response = RangeStreamResponse(range_response=self._fill_header(page))
+        response = RangeStreamResponse(range_response=fill_header(self._backend, page))
         del page
         yield response
 
@@ -127,20 +145,45 @@ class KvService(Pipeline):
         """Answer a group of puts. They share one log entry, unless any put needs its key's previous state."""
         entry = merge_puts([request.message for request in requests])
         if entry is None:
-            await self.write(requests, context)
+            await self.writes.write(requests, context)
         else:
-            await self.write([_MergedPuts(requests, entry)], context)
+            await self.writes.write([_MergedPuts(requests, entry)], context)
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
         """Execute a transaction."""
-        return cast("TxnResponse", await self._call(self.read_or_write, request, context))
+        return cast("TxnResponse", await call_with_one(self.txn_group, request, context))
+
+    async def txn_group(self, txns: Sequence[Request[TxnRequest]], context: Context) -> None:
+        """Answer a group of transactions. Validation shows which cannot write, and those bypass the log."""
+        valid = await validate(txns, self._validator.check_read_or_write, context)
+        reads, writes = _separate_reads_from_writes(valid)
+        if not writes:
+            await self._reads.read_valid(reads, context)
+            return
+        while reads:
+            await self._reads.read_alone(reads.popleft(), context)
+        await self.writes.write_valid(writes, context)
 
     async def compact(self, request: CompactionRequest, context: Context) -> CompactionResponse:
         """Compact the history. With `physical`, also wait until this node has deleted the old rows."""
-        response: CompactionResponse = await self.write_one(request, context)
+        response: CompactionResponse = await self.writes.write_one(request, context)
         if request.physical:
             await self._delete_compacted_rows(context)
-        return self._fill_header(response)  # the term may have changed meanwhile
+        return fill_header(self._backend, response)  # the term may have changed meanwhile
+
+
+def _separate_reads_from_writes(
+    txns: deque[ValidRead | ValidWrite[RequestT]],
+) -> tuple[deque[ValidRead], deque[ValidWrite[RequestT]]]:
+    reads: deque[ValidRead] = deque()
+    writes: deque[ValidWrite[RequestT]] = deque()
+    while txns:
+        txn = txns.popleft()
+        if isinstance(txn, ValidWrite):
+            writes.append(txn)
+        else:
+            reads.append(txn)
+    return reads, writes
 
 
 class _MergedPuts(Request[PutBatch]):

@@ -1,7 +1,7 @@
 """etcd's Lease service.
 
 Grants and revocations are ordinary writes, and time-to-live requests are linearizable reads. Keep-alives, also called
-renewals, bypass the write pipeline and reach the log through `kvstore.replica.requests.leases`.
+renewals, bypass the write path and reach the log through `kvstore.replica.requests.leases`.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ import math
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
-from functools import cached_property, partial
+from functools import partial
 from typing import Final, TypeAlias
 from weakref import WeakKeyDictionary
 
@@ -24,9 +24,10 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.api.backend import Backend
+from kvstore.api.base import Service, fill_header
 from kvstore.api.errors import ApiError, TimedOut
 from kvstore.api.method import Context
-from kvstore.api.pipeline import Pipeline
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.callers import Account
 from kvstore.replica.requests.leases import RENEWAL_INTERVAL_S
 from kvstore.state.auth.access_control import PermissionDenied
@@ -43,16 +44,15 @@ _Renewing: TypeAlias = asyncio.Future[Mapping[int, int]]
 """A call of `Backend.keep_alive` in progress. Its result is the TTL in seconds by lease id."""
 
 
-class LeaseService(Pipeline):
+class LeaseService(Service):
     """Handlers of `etcdserverpb.Lease`."""
 
-    grant = Pipeline.write_one
-    revoke = Pipeline.write_one
-
-    @cached_property
-    def _loop_detectors(self) -> "WeakKeyDictionary[Account, _RenewalLoopDetector]":
-        """One detector for each connection, shared by its keep-alive streams."""
-        return WeakKeyDictionary()
+    def __init__(self, backend: Backend, writes: WritePath) -> None:
+        super().__init__(backend, writes.waits)
+        self.grant = writes.write_one
+        self.revoke = writes.write_one
+        # One detector for each connection, shared by its keep-alive streams.
+        self._loop_detectors: WeakKeyDictionary[Account, _RenewalLoopDetector] = WeakKeyDictionary()
 
     async def keep_alive(
         self, requests: AsyncIterator[LeaseKeepAliveRequest], context: Context
@@ -68,7 +68,7 @@ class LeaseService(Pipeline):
         # A client that sends etcd's require-leader metadata wants its stream to fail when the node has no leader.
         leader_guard = self._no_leader_monitor.fail_if_leaderless if context.requires_leader else nullcontext
         detector = self._loop_detectors.setdefault(context.account, _RenewalLoopDetector())
-        cancel_at_deadline = partial(self._deadlines.limit_future, context=context)
+        cancel_at_deadline = partial(self._waits.deadlines.limit_future, context=context)
         stream = _RenewalStream(self._backend, detector, cancel_at_deadline)
         reader = context.account.spawn(self._read_renewals(requests, stream, context))
         reader.add_done_callback(stream.on_reader_done)
@@ -117,11 +117,11 @@ class LeaseService(Pipeline):
         """Return a lease's remaining time. As in etcd, an unknown lease yields a TTL of -1 and no error."""
         if request.keys:
             await self._authorize_leases(lambda: [request.ID], context, read=True)
-        await self.wait_for_read_index(context)
+        await self._waits.wait_for_read_index(context)
         # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
         # much memory in total, the pacer discards this response and calls `_describe` again later.
-        response = await self.pacer.run(lambda: self._describe(request, context), context.account)
-        return self._fill_header(response)
+        response = await self._pacer.run(lambda: self._describe(request, context), context.account)
+        return fill_header(self._backend, response)
 
     def _describe(self, request: LeaseTimeToLiveRequest, context: Context) -> Resumable[LeaseTimeToLiveResponse]:
         """Build the response of `time_to_live`, checking permissions against the same state that is read."""
@@ -146,11 +146,11 @@ class LeaseService(Pipeline):
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
         """List all leases, ordered by expiry. As in etcd, the caller needs read permission for all their keys."""
         await self._authorize_leases(self._leases_with_keys, context, read=True)
-        await self.wait_for_read_index(context)
-        response = await self.pacer.run(self._list, context.account)
+        await self._waits.wait_for_read_index(context)
+        response = await self._pacer.run(self._list, context.account)
         # The leases and the permissions may have changed since the first check.
         await self._authorize_leases(lambda: (lease.ID for lease in response.leases), context, read=True)
-        return self._fill_header(response)
+        return fill_header(self._backend, response)
 
     def _leases_with_keys(self) -> Iterable[int]:
         return self._backend.store.key_index.lease_ids()
@@ -168,7 +168,7 @@ class LeaseService(Pipeline):
     def _keep_alive_response(self, lease_id: int, ttl_s: int) -> LeaseKeepAliveResponse:
         response = LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s)
         response.header.revision = self._backend.store.revision
-        return self._fill_header(response)
+        return fill_header(self._backend, response)
 
 
 class _RenewalLoopDetector:

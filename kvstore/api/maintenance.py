@@ -9,7 +9,6 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import aclosing, closing
 from dataclasses import replace
-from functools import cached_property
 from hashlib import sha256
 from typing import cast
 
@@ -37,10 +36,12 @@ from kvproto.etcd.rpc_pb2 import (
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.status import Code
 
+from kvstore.api.backend import Backend
+from kvstore.api.base import Service, fill_header
 from kvstore.api.errors import STEPPED_ASIDE_TAG, ApiError, BadLeaderTransferee, NoLeader, SnapshotFailed, TimedOut
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
-from kvstore.api.pipeline import Pipeline
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.callers import Reservation
 from kvstore.paxos.types import node_id_of
 from kvstore.state.store import Phase
@@ -71,20 +72,21 @@ class BackupTrailer:
         return padding, self._digest.digest()
 
 
-class MaintenanceService(Pipeline):
+class MaintenanceService(Service):
     """Handlers of `etcdserverpb.Maintenance`."""
 
-    @cached_property
-    def _hashing(self) -> asyncio.Lock:
-        """The lock that lets only one HashKV scan run at a time, because a scan holds a page of rows between steps."""
-        return asyncio.Lock()
+    def __init__(self, backend: Backend, writes: WritePath) -> None:
+        super().__init__(backend, writes.waits)
+        self._writes = writes
+        # Only one HashKV scan runs at a time, because a scan holds a page of rows between steps.
+        self._hashing = asyncio.Lock()
 
     async def status(self, request: StatusRequest, context: Context) -> StatusResponse:
         """Return the local status, which needs no leader. Paxos slots are reported as Raft indexes."""
         if not request.with_caller:
             return self._status(request, context)
         # Logins are replicated through the log, so a lagging node may not know the caller's token yet.
-        await self._authorize_or_catch_up_and_retry(lambda: self._check_policy(context), context)
+        await self._authorize_or_catch_up_and_retry(lambda: context.check_policy(self._backend.store.auth), context)
         return await self._build_response(lambda: self._status(request, context), context)
 
     def _status(self, request: StatusRequest, context: Context) -> StatusResponse:
@@ -127,9 +129,9 @@ class MaintenanceService(Pipeline):
     async def alarm(self, request: AlarmRequest, context: Context) -> AlarmResponse:
         """Activate, deactivate or list alarms."""
         if request.action != AlarmRequest.GET:
-            return cast("AlarmResponse", await self.write_one(request, context))
+            return cast("AlarmResponse", await self._writes.write_one(request, context))
         # Listing bypasses the log, because `etcdctl endpoint health` lists the alarms each time it runs.
-        await self.wait_for_read_index(context)
+        await self._waits.wait_for_read_index(context)
         response = AlarmResponse(header=self._header())
         for alarm in self._backend.store.alarms.all():
             matches_member = request.memberID in (0, alarm.memberID)
@@ -158,7 +160,7 @@ class MaintenanceService(Pipeline):
     async def hash(self, _request: HashRequest, context: Context) -> HashResponse:
         """Return the first 32 bits of the state hash, which is equal on all nodes that have applied the same slots."""
         await self._wait_for_slot_boundary()
-        self._check_policy(context)
+        context.check_policy(self._backend.store.auth)
         short_hash = int.from_bytes(self._backend.store.state_hash[:4], "big")
         return HashResponse(header=self._header(), hash=short_hash)
 
@@ -170,14 +172,14 @@ class MaintenanceService(Pipeline):
     async def _hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
         # The hash covers all stored rows, and nodes delete compacted rows at their own pace. So finish deleting first.
         await self._delete_compacted_rows(context)
-        self._check_policy(context)
+        context.check_policy(self._backend.store.auth)
         store = self._backend.store
         scan = store.begin_hash_kv(request.revision)
         response = HashKVResponse(compact_revision=scan.compacted_revision, hash_revision=scan.hashed_revision)
         response.header.revision = store.revision
         with store.pin(scan.compacted_revision):
             response.hash = await run_in_slices(store.hash_kv_in_steps(scan), context.account)
-        return self._fill_header(response)
+        return fill_header(self._backend, response)
 
     async def snapshot(
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
@@ -203,12 +205,14 @@ class MaintenanceService(Pipeline):
 
     async def read_log(self, request: LogReadRequest, context: Context) -> LogReadResponse:
         """Return a page of the log. The call fails on a partitioned node, so that an archiver tries another node."""
-        await self.wait_for_read_index(context)
+        await self._waits.wait_for_read_index(context)
         await context.account.wait_until(context.account.can_build_large_response)
         with closing(Reservation(context.account, _LOG_PAGE_BYTES)):
             page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
-        self._check_policy(context)  # the page may include slots that were applied after the previous check
-        return self._fill_header(page)
+        context.check_policy(
+            self._backend.store.auth
+        )  # the page may include slots that were applied after the previous check
+        return fill_header(self._backend, page)
 
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:
         """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader.
@@ -235,7 +239,7 @@ class MaintenanceService(Pipeline):
     async def _catch_up_for_backup(self, context: Context) -> None:
         """Wait until all acknowledged writes are applied here, or raise `SnapshotFailed`. This needs a leader."""
         try:
-            await self.wait_for_read_index(replace(context, timeout_s=context.timeout_s / 2))
+            await self._waits.wait_for_read_index(replace(context, timeout_s=context.timeout_s / 2))
         except TimedOut:
             raise SnapshotFailed(
                 "this node did not catch up with a leader; use another node or, if the quorum is lost, "
@@ -245,4 +249,4 @@ class MaintenanceService(Pipeline):
     def _snapshot_response(self, blob: bytes, remaining_bytes: int, revision: int) -> SnapshotResponse:
         response = SnapshotResponse(blob=blob, remaining_bytes=remaining_bytes, version=ETCD_API_VERSION)
         response.header.revision = revision
-        return self._fill_header(response)
+        return fill_header(self._backend, response)

@@ -16,7 +16,7 @@ from kvproto.status import Code
 
 from kvstore.api.errors import ApiError
 from kvstore.callers import UNMETERED, Account
-from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, ANONYMOUS
+from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, ANONYMOUS, Auth
 
 
 class Policy(Enum):
@@ -81,6 +81,13 @@ class Context:
         return Context(
             caller=self.caller, account=self.account, principal=self.principal, user=self.user, audit=self.audit
         )
+
+    def check_policy(self, auth: Auth) -> None:
+        """Raise `ApiError` unless `auth` still lets the caller use the method."""
+        if self.policy is Policy.ROOT:
+            auth.check_root(self.principal)
+        elif self.policy is not Policy.PUBLIC:
+            auth.permissions(self.principal)  # raises without a valid login
 
     def audit_denial(self, message: str, request: Message | None = None) -> None:
         """Write an error to the audit log if it is a denial. `request` defaults to the call's request.

@@ -23,6 +23,7 @@ from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.api.method import GroupHandler, Method, Policy
 from kvstore.api.metrics import RequestMetrics
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.api.session import SessionService
 from kvstore.api.watch import PROGRESS_INTERVAL_S, WatchService
 
@@ -48,17 +49,18 @@ def all_methods(
     Returns:
         The methods of these services by gRPC path, each wrapped in a check of the `Policy` that says who may call it.
     """
-    tokens = TokenProvider(backend, ttl_s=token_ttl_s)
-    auth = AuthService(backend, tokens)
-    sessions = SessionService(backend, metrics)
-    kv = KvService(backend)
-    maintenance = MaintenanceService(backend)
+    tokens = TokenProvider(backend, WritePath(backend), ttl_s=token_ttl_s)
+    auth = AuthService(backend, WritePath(backend), tokens)
+    sessions = SessionService.create(backend, metrics)
+    kv = KvService.create(backend)
+    maintenance = MaintenanceService(backend, WritePath(backend))
     history = HistoryService(backend)
     cluster = ClusterService(backend, peer_scheme=peer_scheme)
     watches = WatchService(backend, progress_interval_s=watch_progress_interval_s)
     if metrics is not None:
         metrics.add_gauge("etcd_debugging_mvcc_watcher_total", "Active watches.", watches.count_watches)
-    leases = LeaseService(backend)
+    lease_writes = WritePath(backend)
+    leases = LeaseService(backend, lease_writes)
     queues = WaitQueues(backend, kv, leases, watches)  # where clients wait their turn for a lock or an election
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
@@ -66,13 +68,13 @@ def all_methods(
     methods = (
         _method("KV/Range", Policy.USER, kv.range_in_parts, kv.range_group),
         _method("KV/Put", Policy.USER, kv.put, kv.put_group),
-        _method("KV/DeleteRange", Policy.USER, kv.delete_range, kv.write),
-        _method("KV/Txn", Policy.USER, kv.txn, kv.read_or_write),
+        _method("KV/DeleteRange", Policy.USER, kv.delete_range, kv.writes.write),
+        _method("KV/Txn", Policy.USER, kv.txn, kv.txn_group),
         _method("KV/RangeStream", Policy.USER, kv.range_stream),
         _method("KV/Compact", Policy.ROOT, kv.compact),
         _method("Watch/Watch", Policy.USER, watches.watch, ends_without_leader=True),
-        _method("Lease/LeaseGrant", Policy.USER, leases.grant, leases.write),
-        _method("Lease/LeaseRevoke", Policy.USER, leases.revoke, leases.write),
+        _method("Lease/LeaseGrant", Policy.USER, leases.grant, lease_writes.write),
+        _method("Lease/LeaseRevoke", Policy.USER, leases.revoke, lease_writes.write),
         _method("Lease/LeaseKeepAlive", Policy.USER, leases.keep_alive, ends_without_leader=True),
         _method("Lease/LeaseTimeToLive", Policy.USER, leases.time_to_live),
         _method("Lease/LeaseLeases", Policy.USER, leases.leases),

@@ -12,7 +12,7 @@ require. So neither step can be skipped:
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, Self, TypeVar
 
 from google.protobuf.message import Message
 from kvproto.command_pb2 import Entry
@@ -20,11 +20,13 @@ from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
+from kvstore.callers import Ticket, drop_tracebacks
 from kvstore.state.auth.footprint import Footprint
 
 # For each type of command, the name of the field of `Entry` that holds it.
 _ENTRY_FIELDS: Final = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
 
+_MessageT = TypeVar("_MessageT", bound=Message)
 MessageT_co = TypeVar("MessageT_co", bound=Message, covariant=True)
 
 Outcome = Message | bytes | list[bytes] | ApiError
@@ -58,6 +60,11 @@ class Request(ABC, Generic[MessageT_co]):
     def audit(self, denial: str) -> None:
         """Write a denial to the audit log without answering the request."""
 
+    def refuse(self, error: ApiError) -> None:
+        """Answer with an error that has been raised and caught."""
+        drop_tracebacks(error)  # avoids a cycle: the frames refer to the request, and the request may keep the error
+        self.answer(error)
+
     def to_entry(self) -> Entry:
         """Return a log entry that contains the message of a write."""
         entry = Entry()
@@ -87,6 +94,19 @@ class Request(ABC, Generic[MessageT_co]):
 
 
 RequestT = TypeVar("RequestT", bound=Request[Message])
+
+
+class SessionWrite(Request[Message]):
+    """A write of a session stream. The write path sets these attributes, and the stream waits for the result.
+
+    Attributes:
+        is_submitted: Whether the write has passed all checks and gone to the replica.
+        ticket: The place in the write window, which the stream must give up. Writes that enter the window together
+            share a ticket, and the last of them holds it.
+    """
+
+    is_submitted = False
+    ticket: Ticket | None = None
 
 
 class Gets(ABC):
@@ -191,3 +211,12 @@ class DirectRequest(Request[MessageT_co]):
             raise outcome
         finally:
             del outcome  # the error's traceback refers to this frame, which would make a reference cycle
+
+
+async def call_with_one(
+    handler: Callable[[Sequence[Request[_MessageT]], Context], Awaitable[None]], message: _MessageT, context: Context
+) -> Any:
+    """Pass one message to a handler of lists of requests. Return its response or raise its error."""
+    request = DirectRequest(message, context)
+    await handler([request], context)
+    return request.take_response()

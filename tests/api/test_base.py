@@ -12,11 +12,11 @@ import pytest
 from kvproto.etcd.rpc_pb2 import WatchCreateRequest
 from kvproto.session_pb2 import Read
 
-from kvstore.api import Context, all_methods, base, pacing
-from kvstore.api.base import Deadlines
+from kvstore.api import Context, all_methods, pacing, waits
 from kvstore.api.concurrency import _watch_events
 from kvstore.api.errors import ClusterIdMismatch, NoLeader, TimedOut
 from kvstore.api.kv import KvService
+from kvstore.api.waits import Deadlines
 from kvstore.api.watch import WatchService
 from kvstore.callers.accounts import SLICE_S, Scheduler
 from kvstore.state.mvcc import ranges
@@ -117,7 +117,7 @@ async def test_deadline_applies_during_cleanup_of_cancelled_task():
 
 
 async def test_calls_and_streams_outlast_an_election(monkeypatch):
-    monkeypatch.setattr(base, "NO_LEADER_DELAY_S", 0)  # how long sessions wait for a leader; must not apply here
+    monkeypatch.setattr(waits, "NO_LEADER_DELAY_S", 0)  # how long sessions wait for a leader; must not apply here
     replica, context = FakeReplica(), Context(metadata=REQUIRE_LEADER)
     watches, creates = WatchService(replica), [WatchCreateRequest(key=b"a", start_revision=1)]
     streams = [_watch_events(watches, creates, context) for _ in range(2)]
@@ -158,7 +158,7 @@ async def test_wait_for_a_leader_is_bounded(grace_s, context, replica):
 async def test_concurrent_reads_share_one_budget_per_iteration(replica):
     """All reads together may do only a limited amount of work in each event loop iteration."""
     replica.apply_all([entry(put(b"k%d" % n)) for n in range(900)])
-    kv, request = KvService(replica), get(b"k", b"l", serializable=True)
+    kv, request = KvService.create(replica), get(b"k", b"l", serializable=True)
     scheduler = Scheduler(clock=itertools.count(step=SLICE_S / 8).__next__)
     account = scheduler.open(scheduler.pool("test"), "host")
     reads = [account.spawn(kv.range(request, Context(account=account))) for _ in range(20)]
@@ -172,7 +172,7 @@ async def test_concurrent_reads_share_one_budget_per_iteration(replica):
 
 
 async def test_small_reads_finish_in_one_event_loop_iteration():
-    kv, request = KvService(FakeReplica()), get(b"k", b"l", serializable=True)
+    kv, request = KvService.create(FakeReplica()), get(b"k", b"l", serializable=True)
     reads = [asyncio.create_task(kv.range(request, Context())) for _ in range(200)]
     await asyncio.sleep(0)
     assert [read.result().count for read in reads] == [0] * 200
@@ -202,7 +202,7 @@ async def test_concurrent_large_ranges_use_bounded_memory(monkeypatch):
 
     monkeypatch.setattr(ranges.RangeScan, "run", measured_run)
     monkeypatch.setattr(pacing, "_READ_MEMORY_UNITS_MAX", 4 * MB // BYTES_PER_WORK_UNIT)
-    kv = KvService(replica_with_data(10))
+    kv = KvService.create(replica_with_data(10))
 
     async def count() -> int:
         return len((await kv.range(get(b"k", b"l"), Context())).kvs)

@@ -11,6 +11,7 @@ from kvstore.api.concurrency import WaitQueues
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.pacing import ReadPacer
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.api.session import SessionService
 from kvstore.callers import WINDOW_UNITS, write_units
 from kvstore.state.leases import PAGE_LEASES
@@ -29,7 +30,7 @@ async def window_units(replica, request) -> int:
     """Make a write, and return what it has counted towards the window."""
     context = Context(account=Node().connect("user"))
     with patch.object(context.account.scheduler.writes, "leave") as leave:
-        await KvService(replica).write([RecordedRequest(request, context)], context)
+        await KvService.create(replica).writes.write([RecordedRequest(request, context)], context)
     return leave.call_args.args[0].units
 
 
@@ -45,7 +46,7 @@ async def window_units(replica, request) -> int:
     ],
 )
 async def test_values_that_a_write_reads_count_towards_the_window(request_, megabytes, replica):
-    kv = KvService(replica)
+    kv = KvService.create(replica)
     await kv.put(put(b"large", bytes(MB)), Context())
 
     units = await window_units(replica, request_)
@@ -110,8 +111,8 @@ async def test_large_reads_queue_under_a_low_memory_limit():
 
 
 async def test_lock_waiter_holds_the_copies_of_its_name(replica):
-    account, leases = Node().connect("waiter"), LeaseService(replica)
-    queues = WaitQueues(replica, KvService(replica), leases, watches=None)
+    account, leases = Node().connect("waiter"), LeaseService(replica, WritePath(replica))
+    queues = WaitQueues(replica, KvService.create(replica), leases, watches=None)
     lease = (await leases.grant(LeaseGrantRequest(TTL=60), Context())).ID
     replica.lose_quorum()
 
@@ -133,7 +134,7 @@ async def test_expensive_writes_enter_the_log_one_at_a_time_even_as_retries_of_a
         submitted.extend(entries)
 
     replica.submit_writes = submit_without_applying
-    client = SessionClient(SessionService(replica).stream, context=Context(account=account))
+    client = SessionClient(SessionService.create(replica).stream, context=Context(account=account))
     await client.open()
     scan = txn(compare=[Compare(key=b"k", range_end=b"l", result="GREATER")] * 8, success=[put(b"a")])
     client.send(*(client.entry(n, txn=scan) for n in range(1, 50)), first_new_sequence=50)
@@ -154,7 +155,7 @@ async def test_cancelled_write_keeps_its_place_in_the_window(replica):
     account, window = node.connect("user"), node.scheduler.writes
     replica.lose_quorum()
     replica.limits = replica.limits._replace(request_bytes_max=4 * MB)
-    call = account.spawn(KvService(replica).put(put(b"a", bytes(2 * MB)), Context(account=account)))
+    call = account.spawn(KvService.create(replica).put(put(b"a", bytes(2 * MB)), Context(account=account)))
     await replica.has_blocked_calls.wait()
     call.cancel()
     await asyncio.wait([call])
@@ -168,6 +169,6 @@ async def test_leases_are_listed_by_expiry_across_pages(replica):
     ttls = {lease_id or -9999: 10 + lease_id * 7919 % 100 for lease_id in range(-PAGE_LEASES, PAGE_LEASES + 5)}
     replica.apply_all([entry(LeaseGrantRequest(ID=lease_id, TTL=ttl)) for lease_id, ttl in ttls.items()])
 
-    response = await LeaseService(replica).leases(LeaseLeasesRequest(), Context())
+    response = await LeaseService(replica, WritePath(replica)).leases(LeaseLeasesRequest(), Context())
 
     assert [lease.ID for lease in response.leases] == sorted(ttls, key=lambda lease_id: (ttls[lease_id], lease_id))

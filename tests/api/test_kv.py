@@ -20,7 +20,7 @@ FUTURE_REVISION = "etcdserver: mvcc: required revision is a future revision"
 
 
 async def test_put_then_range(replica):
-    kv = KvService(replica)
+    kv = KvService.create(replica)
 
     put_response = await kv.put(put(b"a", b"1"), Context())
     range_response = await kv.range(get(b"a"), Context())
@@ -33,7 +33,7 @@ async def test_put_then_range(replica):
 
 
 async def test_delete_range_returns_count(replica):
-    kv = KvService(replica)
+    kv = KvService.create(replica)
     await kv.put(put(b"a"), Context())
     await kv.put(put(b"b"), Context())
 
@@ -45,7 +45,7 @@ async def test_delete_range_returns_count(replica):
 
 async def test_physical_compaction_deletes_old_rows(replica):
     """`collect_garbage` returns whether compacted rows remain to be deleted."""
-    kv = KvService(replica)
+    kv = KvService.create(replica)
     for value in range(5):
         await kv.put(put(b"a", b"%d" % value), Context())
 
@@ -58,7 +58,7 @@ async def test_physical_compaction_deletes_old_rows(replica):
 
 
 async def test_physical_compaction_sleeps_while_a_read_needs_the_old_rows(replica):
-    kv, store = KvService(replica), replica.store
+    kv, store = KvService.create(replica), replica.store
     for _ in range(3):
         await kv.put(put(b"a"), Context())
 
@@ -73,14 +73,14 @@ async def test_physical_compaction_sleeps_while_a_read_needs_the_old_rows(replic
 
 
 async def test_compaction_of_future_revision_is_rejected():
-    assert await api_error(KvService(FakeReplica()).compact(compact(2), Context())) == (
+    assert await api_error(KvService.create(FakeReplica()).compact(compact(2), Context())) == (
         Code.OUT_OF_RANGE,
         FUTURE_REVISION,
     )
 
 
 async def test_nested_txn_headers_carry_only_a_revision():
-    kv = KvService(FakeReplica())
+    kv = KvService.create(FakeReplica())
 
     response = await kv.txn(txn(success=[put(b"a", b"1"), get(b"a")]), Context())
 
@@ -94,7 +94,7 @@ async def test_nested_txn_headers_carry_only_a_revision():
 
 async def test_linearizable_read_sees_writes_applied_while_it_waits(replica):
     replica.lose_quorum()
-    task = asyncio.create_task(KvService(replica).range(get(b"a"), Context()))
+    task = asyncio.create_task(KvService.create(replica).range(get(b"a"), Context()))
     await replica.has_blocked_calls.wait()
     replica.apply(Entry(put=put(b"a", b"new")))
     replica.regain_quorum()
@@ -109,7 +109,7 @@ async def test_serializable_read_needs_no_leader(replica):
     replica.has_leader = False
     replica.lose_quorum()
 
-    response = await KvService(replica).range(get(b"a", serializable=True), Context())
+    response = await KvService.create(replica).range(get(b"a", serializable=True), Context())
 
     assert response.header == header(revision=1)
     assert replica.read_index_requests == 0
@@ -128,7 +128,7 @@ async def test_serializable_read_needs_no_leader(replica):
     ],
 )
 async def test_read_only_txn_is_not_proposed(request_, read_index_requests, replica):
-    response = await KvService(replica).txn(request_, Context())
+    response = await KvService.create(replica).txn(request_, Context())
 
     assert response.header == header(revision=1)
     assert replica.proposed == []
@@ -138,7 +138,7 @@ async def test_read_only_txn_is_not_proposed(request_, read_index_requests, repl
 async def test_txn_with_unused_write_branch_is_proposed(replica):
     request = txn(compare=[Compare(key=b"a", version=1)], success=[put(b"a")], failure=[get(b"a")])
 
-    response = await KvService(replica).txn(request, Context())
+    response = await KvService.create(replica).txn(request, Context())
 
     assert (response.header, response.succeeded) == (header(revision=1), False)
     assert replica.proposed == [Entry(txn=request)]
@@ -160,7 +160,10 @@ async def test_txn_with_unused_write_branch_is_proposed(replica):
     ],
 )
 async def test_invalid_request_is_rejected_before_proposing(method, request_, text, replica):
-    assert await api_error(getattr(KvService(replica), method)(request_, Context())) == (Code.INVALID_ARGUMENT, text)
+    assert await api_error(getattr(KvService.create(replica), method)(request_, Context())) == (
+        Code.INVALID_ARGUMENT,
+        text,
+    )
 
     assert replica.proposed == []
     assert replica.read_index_requests == 0
@@ -171,7 +174,7 @@ async def test_request_at_size_limit_is_accepted():
     request = put(b"a", b"x" * (REQUEST_BYTES_MAX - overhead))
     assert request.ByteSize() == REQUEST_BYTES_MAX
 
-    response = await KvService(FakeReplica()).put(request, Context())
+    response = await KvService.create(FakeReplica()).put(request, Context())
 
     assert response.header == header(revision=2)
 
@@ -186,7 +189,7 @@ async def test_request_at_size_limit_is_accepted():
     ],
 )
 async def test_state_machine_rejection_keeps_code_and_message(method, request_, code, text):
-    assert await api_error(getattr(KvService(FakeReplica()), method)(request_, Context())) == (code, text)
+    assert await api_error(getattr(KvService.create(FakeReplica()), method)(request_, Context())) == (code, text)
 
 
 SAMPLE_CALLS = [("range", get(b"a")), ("put", put(b"a")), ("delete_range", delete(b"a")), ("txn", txn())]
@@ -219,7 +222,7 @@ def test_only_the_first_value_of_hasleader_counts(metadata):
 @pytest.mark.parametrize(("server_timeout_s", "client_timeout_s"), [(0.01, 3600), (3600, 0.01)])
 async def test_request_ends_at_shorter_timeout(method, request_, server_timeout_s, client_timeout_s, replica):
     replica.lose_quorum()
-    call = getattr(KvService(replica, request_timeout_s=server_timeout_s), method)(
+    call = getattr(KvService.create(replica, request_timeout_s=server_timeout_s), method)(
         request_, Context(timeout_s=client_timeout_s)
     )
 
@@ -230,4 +233,4 @@ async def test_request_ends_at_shorter_timeout(method, request_, server_timeout_
 async def test_raised_transaction_limit_travels_in_the_log_entry():
     replica, request = FakeReplica(), txn(success=[put(b"%d" % number) for number in range(200)])
     replica.limits = NodeLimits(txn_operations_max=200)
-    assert (await KvService(replica).txn(request, Context())).succeeded
+    assert (await KvService.create(replica).txn(request, Context())).succeeded

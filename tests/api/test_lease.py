@@ -24,6 +24,8 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.api import lease as lease_service
 from kvstore.api.lease import LeaseService
+from kvstore.api.pipeline.write_path import WritePath
+from kvstore.api.waits import ConsensusWaits
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, etcd_methods, header
 from tests.api.helpers import api_error
 from tests.state.helpers import grant, put, revoke
@@ -48,7 +50,7 @@ def open_stream(*lease_ids: int) -> tuple[AsyncIterator[LeaseKeepAliveRequest], 
 
 
 async def test_grant_and_revoke(replica):
-    leases = LeaseService(replica)
+    leases = LeaseService(replica, WritePath(replica))
 
     assert await leases.grant(grant(7), Context()) == LeaseGrantResponse(header=header(), ID=7, TTL=60)
     assert await leases.revoke(revoke(7), Context()) == LeaseRevokeResponse(header=header())
@@ -56,7 +58,7 @@ async def test_grant_and_revoke(replica):
 
 
 async def test_grant_assigns_missing_id(replica):
-    leases = LeaseService(replica)
+    leases = LeaseService(replica, WritePath(replica))
 
     grants = [await leases.grant(grant(0), Context()) for _ in range(3)]
 
@@ -74,14 +76,16 @@ async def test_grant_assigns_missing_id(replica):
 async def test_invalid_grant_is_rejected(ttl_s, code, text, replica):
     replica.apply(Entry(lease_grant=grant(7)))
 
-    error = await api_error(LeaseService(replica).grant(grant(7, ttl_s), Context()))
+    error = await api_error(LeaseService(replica, WritePath(replica)).grant(grant(7, ttl_s), Context()))
     assert error == (code, text)
 
 
 async def test_keep_alive_responses_keep_request_order(replica):
     replica.apply_all([Entry(lease_grant=grant(7)), Entry(lease_grant=grant(8, 10))])
 
-    responses = [item async for item in LeaseService(replica).keep_alive(renewals(8, 9, 7), Context())]
+    responses = [
+        item async for item in LeaseService(replica, WritePath(replica)).keep_alive(renewals(8, 9, 7), Context())
+    ]
 
     assert responses == [
         LeaseKeepAliveResponse(header=header(), ID=8, TTL=10),
@@ -94,7 +98,7 @@ async def test_keep_alive_batches_are_bounded(monkeypatch):
     monkeypatch.setattr(lease_service, "PENDING_RENEWALS_MAX", 3)
     replica = FakeReplica()
     replica.lose_quorum()
-    responses = LeaseService(replica).keep_alive(renewals(*range(1, 9)), Context())
+    responses = LeaseService(replica, WritePath(replica)).keep_alive(renewals(*range(1, 9)), Context())
     first = asyncio.ensure_future(anext(responses))
     await until(lambda: replica.blocked_calls)
     in_flight = replica.blocked_calls
@@ -108,7 +112,7 @@ async def test_keep_alive_batches_are_bounded(monkeypatch):
 
 async def test_leader_loss_ends_only_require_leader_streams(replica):
     replica.apply(Entry(lease_grant=grant(7)))
-    leases = LeaseService(replica)
+    leases = LeaseService(replica, WritePath(replica))
     requests, close = open_stream(7)
     strict = leases.keep_alive(open_stream(7)[0], REQUIRE_LEADER)
     lenient = leases.keep_alive(requests, Context())
@@ -133,14 +137,15 @@ async def test_require_leader_stream_is_rejected_without_leader(replica):
 
 async def test_renewal_timeout_ends_stream(replica):
     replica.lose_quorum()
+    writes = WritePath(replica, ConsensusWaits(replica, request_timeout_s=0.01))
     with pytest.raises(ApiError, match="etcdserver: request timed out"):
-        await anext(LeaseService(replica, request_timeout_s=0.01).keep_alive(renewals(7), Context()))
+        await anext(LeaseService(replica, writes).keep_alive(renewals(7), Context()))
 
 
 async def test_time_to_live(replica):
     replica.apply(Entry(lease_grant=grant(7)))
     replica.apply_all([Entry(put=put(key, lease=7)) for key in (b"b", b"a")])
-    leases = LeaseService(replica)
+    leases = LeaseService(replica, WritePath(replica))
 
     def expected(**fields: object) -> LeaseTimeToLiveResponse:
         return LeaseTimeToLiveResponse(header=header(revision=3), **fields)
@@ -158,7 +163,7 @@ async def test_leases_are_listed_by_expiry(replica):
     ttls_s = {1: 300, 2: 100, 3: 200}
     replica.apply_all([Entry(lease_grant=LeaseGrantRequest(ID=lease, TTL=ttl_s)) for lease, ttl_s in ttls_s.items()])
 
-    response = await LeaseService(replica).leases(LeaseLeasesRequest(), Context())
+    response = await LeaseService(replica, WritePath(replica)).leases(LeaseLeasesRequest(), Context())
 
     assert [item.ID for item in response.leases] == [2, 3, 1]
 
@@ -166,7 +171,7 @@ async def test_leases_are_listed_by_expiry(replica):
 async def test_listing_leases_is_linearizable(replica):
     replica.apply_all([Entry(lease_grant=grant(lease)) for lease in (9, 7)])
 
-    response = await LeaseService(replica).leases(LeaseLeasesRequest(), Context())
+    response = await LeaseService(replica, WritePath(replica)).leases(LeaseLeasesRequest(), Context())
 
     assert [item.ID for item in response.leases] == [7, 9]
     assert response.header == header()
@@ -184,7 +189,8 @@ async def test_stalled_renewal_does_not_block_other_leases_on_its_stream():
             await revoked.wait()
             return await super().keep_alive(lease_ids)
 
-    responses = LeaseService(RevokingReplica()).keep_alive(renewals(1, 2), Context())
+    replica = RevokingReplica()
+    responses = LeaseService(replica, WritePath(replica)).keep_alive(renewals(1, 2), Context())
     assert (await anext(responses)).ID == 2
     revoked.set()
     assert [response.ID async for response in responses] == [1]

@@ -20,6 +20,8 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context, Policy
 from kvstore.api.errors import NoLeader
 from kvstore.api.maintenance import MaintenanceService
+from kvstore.api.pipeline.write_path import WritePath
+from kvstore.api.waits import ConsensusWaits
 from kvstore.state.resumable import finish
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica, etcd_methods, header, members
 from tests.api.helpers import api_error, stream_of
@@ -27,10 +29,14 @@ from tests.state.accounts import enable_auth
 from tests.state.helpers import batch, compact, entry, put
 
 
+def service(replica: FakeReplica) -> MaintenanceService:
+    return MaintenanceService(replica, WritePath(replica))
+
+
 async def test_status(replica):
     replica.apply(Entry(put=put(b"a")))
 
-    response = await MaintenanceService(replica).status(StatusRequest(), Context())
+    response = await service(replica).status(StatusRequest(), Context())
 
     assert response == StatusResponse(
         header=header(revision=2),
@@ -53,7 +59,7 @@ async def test_status_reports_missing_leader(replica):
     replica.lose_quorum()
     replica.is_learner = True
 
-    response = await MaintenanceService(replica).status(StatusRequest(), Context())
+    response = await service(replica).status(StatusRequest(), Context())
 
     assert (response.leader, list(response.errors), response.isLearner) == (0, ["etcdserver: no leader"], True)
 
@@ -69,7 +75,7 @@ async def test_require_leader_fails_without_leader(path, replica):
 
 def test_alarm_lifecycle(replica):
     replica.apply(Entry(publish_member=PublishMember(node_id=1)))
-    maintenance = MaintenanceService(replica)
+    maintenance = service(replica)
 
     def alarm(action):
         response = asyncio.run(maintenance.alarm(AlarmRequest(action=action, memberID=1, alarm="NOSPACE"), Context()))
@@ -90,7 +96,7 @@ def test_hash_depends_on_applied_entries():
     hashes = []
     for replica in (first, second, first):
         replica.apply(Entry(put=put(b"a")))
-        hashes.append(asyncio.run(MaintenanceService(replica).hash(HashRequest(), Context())))
+        hashes.append(asyncio.run(service(replica).hash(HashRequest(), Context())))
 
     assert hashes[0].hash == hashes[1].hash != hashes[2].hash
     assert hashes[2].header == header(revision=3)
@@ -99,17 +105,17 @@ def test_hash_depends_on_applied_entries():
 async def test_hash_kv_after_compaction(replica):
     for command in ({"put": put(b"a")}, {"put": put(b"a")}, {"compaction": compact(2)}):
         replica.apply(Entry(**command))
-    response = await MaintenanceService(replica).hash_kv(HashKVRequest(), Context())
+    response = await service(replica).hash_kv(HashKVRequest(), Context())
 
     assert (response.header.revision, response.compact_revision, response.hash_revision) == (3, 2, 3)
     assert response.hash
     with pytest.raises(ApiError, match="has been compacted"):
-        await MaintenanceService(replica).hash_kv(HashKVRequest(revision=2), Context())
+        await service(replica).hash_kv(HashKVRequest(revision=2), Context())
 
 
 async def test_backup_is_padded_and_followed_by_its_sha256(replica):
     replica.apply_all([Entry(put=put(b"%d" % number, bytes(1000))) for number in range(500)])
-    parts = [part async for part in MaintenanceService(replica).snapshot(stream_of(SnapshotRequest()), Context())]
+    parts = [part async for part in service(replica).snapshot(stream_of(SnapshotRequest()), Context())]
 
     backup = b"".join(part.blob for part in parts)
     assert len(parts) > 2
@@ -131,7 +137,8 @@ async def test_snapshot_waits_for_acknowledged_writes(case):
 
     replica = Lagging()
     replica.has_leader = case != "no leader"
-    parts = MaintenanceService(replica, request_timeout_s=0.01).snapshot(None, Context())
+    writes = WritePath(replica, ConsensusWaits(replica, request_timeout_s=0.01))
+    parts = MaintenanceService(replica, writes).snapshot(None, Context())
     if case != "catches up":
         with pytest.raises(ApiError, match="did not catch up"):
             await anext(parts)
@@ -143,7 +150,7 @@ def test_move_leader_requires_leader_and_voting_target(replica):
     replica.members = members(1, 2, learners=(3,))
 
     def move(target: int) -> None:
-        asyncio.run(MaintenanceService(replica).move_leader(MoveLeaderRequest(targetID=target), Context()))
+        asyncio.run(service(replica).move_leader(MoveLeaderRequest(targetID=target), Context()))
 
     move(1)
     assert replica.transferee is None, "member 1 is already the leader"
@@ -162,7 +169,7 @@ async def test_hash_waits_for_the_end_of_a_slot(replica):
     work = store.apply_in_steps(store.applied_end, batch(entry(put(b"a", bytes(100_000))), entry(put(b"b"))))
     while store.revision < 2:  # stop between the two puts
         next(work)
-    task = asyncio.create_task(MaintenanceService(replica).hash(HashRequest(), Context()))
+    task = asyncio.create_task(service(replica).hash(HashRequest(), Context()))
     await asyncio.sleep(0)
     finish(work)  # runs the remaining steps
     assert (await task).header.revision == 3
@@ -175,4 +182,4 @@ async def test_status_that_cannot_confirm_a_denial_reports_the_missing_leader(re
     anonymous = Context(policy=Policy.USER, timeout_s=0.01)
 
     with pytest.raises(NoLeader):
-        await MaintenanceService(replica).status(StatusRequest(with_caller=True), anonymous)
+        await service(replica).status(StatusRequest(with_caller=True), anonymous)

@@ -9,8 +9,10 @@ from typing import Final
 
 from kvstore.api.base import Service
 from kvstore.api.cluster import ClusterService
-from kvstore.api.pipeline import Pipeline
+from kvstore.api.pipeline.read_path import ReadPath
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.api.session import SessionService
+from kvstore.api.waits import ConsensusWaits
 from kvstore.api.watch.hub import WatchStream
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.apply import Executor
@@ -27,7 +29,7 @@ _COST_TEST: Final = (
     f"{_NON_INTERFERENCE}::test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data[ample memory]"
 )
 _LEADER_COUNTS_ALL: Final = Edit(Quota._added_bytes, "entries = _without_denied(entries, auth)", "pass")
-_NODE_PERMITS_ALL: Final = Edit(Pipeline._write_valid, "await self._authorize_writes(valid, context)", "valid")
+_NODE_PERMITS_ALL: Final = Edit(WritePath.write_valid, "await self._authorize_writes(valid, context)", "valid")
 
 MUTANTS: Final = (
     Mutant(
@@ -43,7 +45,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a denied write take the room of others",
-        Edit(Pipeline._dry_run, "await self._catch_up(context)", "pass"),
+        Edit(WritePath._dry_run, "await self.waits.catch_up(context)", "pass"),
         _NODE_PERMITS_ALL,
         _LEADER_COUNTS_ALL,
         test=f"{_NON_INTERFERENCE}::test_small_denied_transaction_neither_compacts_nor_raises_nospace[1h]",
@@ -61,26 +63,26 @@ MUTANTS: Final = (
     Mutant(
         "authorizes a write before it has bounded it",
         Edit(
-            Pipeline.write,
-            "_validate(requests,",
-            "_validate([write.request for write in await self._authorize_writes("
+            WritePath.write,
+            "validate(requests,",
+            "validate([write.request for write in await self._authorize_writes("
             "deque(ValidWrite(request, request.message, ()) for request in requests), context)],",
         ),
         test="tests/api/contract/test_bounded_work.py::test_user_without_a_role_is_refused_400_000_operations_by_their_number",
     ),
     Mutant(
         "proposes a forbidden write of a session as it is",
-        Edit(Pipeline._authorize_writes, "write.request.withhold_command()", "pass"),
+        Edit(WritePath._authorize_writes, "write.request.withhold_command()", "pass"),
         test=f"{_API_TESTS}::test_forbidden_write_of_a_session_brings_no_data_into_the_log",
     ),
     Mutant(
         "denies a write of a session on stale permissions",
-        Edit(Pipeline._authorize_writes, "await self._catch_up(context)", "pass"),
+        Edit(WritePath._authorize_writes, "await self.waits.catch_up(context)", "pass"),
         test="tests/api/auth/test_stale_permissions.py::test_node_catches_up_before_it_denies_a_pipelined_request[put]",
     ),
     Mutant(
         "does not audit a forbidden get of a batch if the client hangs up",
-        Edit(Pipeline._abandon_reads, "read.request.audit(PermissionDenied.message)", "pass"),
+        Edit(ReadPath._abandon_reads, "read.request.audit(PermissionDenied.message)", "pass"),
         test="tests/api/auth/test_authorization.py::test_forbidden_gets_of_an_unanswered_batch_are_audited[hang-up]",
     ),
     Mutant(
@@ -121,7 +123,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "believes the identity in a client's entry",
-        Edit(Pipeline.log_entry, "entry.principal = ", "entry.principal = entry.principal or "),
+        Edit(WritePath._log_entry, "entry.principal = ", "entry.principal = entry.principal or "),
         test=f"{_API_TESTS}::test_session_ignores_a_claimed_identity",
     ),
     Mutant(
@@ -146,12 +148,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "authorizes a read only before its read index",
-        Edit(Service.wait_for_read_index, "self._check_policy(context)", "pass"),
+        Edit(ConsensusWaits.wait_for_read_index, "context.check_policy(self._backend.store.auth)", "pass"),
         test="tests/api/auth/test_stale_permissions.py::test_read_is_authorized_after_its_read_index[AuthStatus]",
     ),
     Mutant(
         "authorizes a membership change on stale roles",
-        Edit(ClusterService._carry_out, "await self.wait_for_read_index(context)", "pass"),
+        Edit(ClusterService._carry_out, "await self._waits.wait_for_read_index(context)", "pass"),
         test=f"{_API_TESTS}::test_lagging_node_honours_grants_and_revocations_of_root",
     ),
 )

@@ -8,8 +8,8 @@ so that no revision seen by a client is reused.
 
 from typing import Final
 
-from kvstore.api.base import Service
 from kvstore.api.session import SessionService
+from kvstore.api.waits import ConsensusWaits
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.restore import bump_revision_after_restore, prepare_for_restore
 from tests.mutants.mutant import Edit, Mutant
@@ -25,12 +25,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "rejects a resume before catching up",
-        Edit(SessionService._authorize_resume, "await self.wait_for_read_index(Context())", "pass"),
+        Edit(SessionService._authorize_resume, "await self._waits.wait_for_read_index(Context())", "pass"),
         test=f"{_OWNERSHIP}::test_lagging_node_catches_up_before_it_rejects_a_resume",
     ),
     Mutant(
         "executes a write meant for the cluster before a restore",
-        Edit(Service._check_cluster_id, "expected != actual", "False"),
+        Edit(ConsensusWaits.check_cluster_id, "expected != actual", "False"),
         test=f"{_OWNERSHIP}::test_unary_write_for_another_cluster_is_not_proposed",
     ),
     Mutant(

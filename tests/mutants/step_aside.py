@@ -5,7 +5,7 @@ from typing import Final
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.client_requests import ClientRequests
 from kvstore.api.concurrency import WaitQueues
-from kvstore.api.pipeline import Pipeline
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.api.session import SessionService
 from kvstore.api.watch import WatchService
 from kvstore.paxos.core import Paxos
@@ -139,7 +139,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "takes writes although it cannot apply",
-        Edit(Pipeline.enter_window, "if self._backend.cannot_apply:", "if False:"),
+        Edit(WritePath.enter_window, "if self._backend.cannot_apply:", "if False:"),
         test=f"{_CLIENTS}::test_node_refuses_exactly_the_calls_that_would_wait",
     ),
     Mutant(

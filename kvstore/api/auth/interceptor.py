@@ -2,8 +2,8 @@
 
 `kvstore.api.registry` wraps each method with `AuthInterceptor.protect`. The wrapper sets `Context.principal`, the
 number that stands for the caller (see `kvstore.state.auth.access_control`). It also sets `Context.policy`, which
-`Service.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are not checked here. They are
-checked before a handler looks at any data, and again against the state that the handler reads or changes.
+`ConsensusWaits.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are not checked here. They
+are checked before a handler looks at any data, and again against the state that the handler reads or changes.
 
 The wrapper also enforces the gRPC metadata with which a client requires a leader or a particular cluster id.
 
@@ -117,7 +117,7 @@ class AuthInterceptor(Service):
         try:
             await self._enforce_policy(policy, context)
             is_audited = policy is Policy.ROOT or type(request) is rpc.AuthenticateRequest
-            await self._check_leader_and_cluster_id(context)
+            await self._waits.check_leader_and_cluster_id(context)
             response = await method.handler(request, context)
         except BaseException as error:
             outcome = error.message if isinstance(error, ApiError) else "unknown"
@@ -138,7 +138,7 @@ class AuthInterceptor(Service):
             # If there is a principal, the calls have logged in already, and the pipeline will authorize each call.
             if not context.principal:
                 await self._enforce_policy(method.policy, context)
-            await self._check_leader_and_cluster_id(context)
+            await self._waits.check_leader_and_cluster_id(context)
         except ApiError as error:
             for request in requests:
                 request.answer(error)
@@ -154,7 +154,7 @@ class AuthInterceptor(Service):
             await self._enforce_policy(method.policy, context)
             if needs_root:
                 self._record(method, context, "started")
-            await self._check_leader_and_cluster_id(context)
+            await self._waits.check_leader_and_cluster_id(context)
             responses = method.stream_handler(self._while_authenticated(requests, context), context)
             async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
                 async for response in responses:
@@ -210,7 +210,7 @@ class AuthInterceptor(Service):
             has_unknown_token = token and not context.principal
             if not has_unknown_token or not self._tokens.is_newer_than_local_state(token):
                 return
-            await self._catch_up(context)
+            await self._waits.catch_up(context)
         await self._authorize_or_catch_up_and_retry(lambda: self._identify(policy, token, context), context)
 
     def _identify(self, policy: Policy, token: str, context: Context) -> None:

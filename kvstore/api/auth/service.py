@@ -16,10 +16,10 @@ from kvproto.status import Code
 from kvstore.api.auth.passwords import PasswordChecker
 from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.backend import Backend
-from kvstore.api.base import ResponseT
+from kvstore.api.base import ResponseT, Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
-from kvstore.api.pipeline import Pipeline
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.state.auth.access_control import ROOT, Auth, AuthRejected, InvalidToken, User
 from kvstore.state.auth.permissions import ROOT_GRANT
 from kvstore.state.errors import RequestTooLarge
@@ -31,11 +31,12 @@ _COMMAND_FIELDS: Final = {field.message_type: field.name for field in AuthComman
 _LOGIN_FAILED: Final = Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
 
 
-class AuthService(Pipeline):
+class AuthService(Service):
     """Handlers of `etcdserverpb.Auth`."""
 
-    def __init__(self, backend: Backend, tokens: TokenProvider) -> None:
-        super().__init__(backend)
+    def __init__(self, backend: Backend, writes: WritePath, tokens: TokenProvider) -> None:
+        super().__init__(backend, writes.waits)
+        self._writes = writes
         self._tokens = tokens
         self._passwords = PasswordChecker()
 
@@ -98,7 +99,7 @@ class AuthService(Pipeline):
         field_name = _COMMAND_FIELDS[request.DESCRIPTOR]
         command = AuthCommand(**{field_name: request})
         # The state machine answers every auth command with an AuthStatusResponse, of which only the header is used.
-        result = await self.write_one(command, context)
+        result = await self._writes.write_one(command, context)
         response_class = getattr(rpc, request.DESCRIPTOR.name.replace("Request", "Response"))
         response: Message = response_class(header=result.header)
         return response
@@ -120,7 +121,7 @@ class AuthService(Pipeline):
 
     async def status(self, _request: rpc.AuthStatusRequest, context: Context) -> rpc.AuthStatusResponse:
         """Report whether authentication is enabled."""
-        await self.wait_for_read_index(context)
+        await self._waits.wait_for_read_index(context)
         auth = self._backend.store.auth
         return rpc.AuthStatusResponse(header=self._header(), enabled=auth.is_enabled, authRevision=auth.revision)
 
@@ -176,7 +177,7 @@ class AuthService(Pipeline):
             return describe(self._backend.store.auth)
 
         await self._authorize_or_catch_up_and_retry(check, context)
-        await self.wait_for_read_index(context)
+        await self._waits.wait_for_read_index(context)
         return await self._build_response(build, context)
 
 

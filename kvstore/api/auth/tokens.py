@@ -23,18 +23,19 @@ from kvproto.command_pb2 import AuthCommand, StoreToken
 from kvstore.api.backend import Backend
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
-from kvstore.api.pipeline import Pipeline
+from kvstore.api.pipeline.write_path import WritePath
 
 TOKEN_TTL_S: Final = 300
 
 _TOKEN_FORMAT: Final = re.compile(r"[0-9a-f]{32}\.([0-9]{1,20})")
 
 
-class TokenProvider(Pipeline):
+class TokenProvider:
     """Issues and validates tokens. A token expires between `ttl_s` and twice that long after its last use."""
 
-    def __init__(self, backend: Backend, *, ttl_s: int) -> None:
-        super().__init__(backend)
+    def __init__(self, backend: Backend, writes: WritePath, *, ttl_s: int) -> None:
+        self._backend = backend
+        self._writes = writes
         self._ttl_s = ttl_s
         self._renewals: dict[str, asyncio.Task[None]] = {}  # the renewals in progress, by the token's digest
 
@@ -72,7 +73,7 @@ class TokenProvider(Pipeline):
         """Replicate a token's digest, with an expiry time two TTLs from now."""
         now_s = math.floor(time.time())
         token = StoreToken(token_hash=bytes.fromhex(digest), now_s=now_s, expires_at_s=now_s + 2 * self._ttl_s)
-        await self.write_one(AuthCommand(store_token=token), context)
+        await self._writes.write_one(AuthCommand(store_token=token), context)
 
 
 def find_token(context: Context) -> str:

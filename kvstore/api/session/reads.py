@@ -1,4 +1,4 @@
-"""Decodes the reads of a session stream for the pipeline, and encodes their answers.
+"""Decodes the reads of a session stream for the read path, and encodes their answers.
 
 A message from the client has two kinds of reads. `reads` are ranges and read-only transactions. `gets` are reads of
 single keys, in a cheaper encoding as parallel lists. The client gives every read or get a `read_id`, by which it
@@ -19,7 +19,8 @@ from kvproto.status import Code
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.metrics import Measurement, RequestMetrics, SessionMeasurements
-from kvstore.api.pipeline import PART_UNITS, Pipeline
+from kvstore.api.pipeline.read_path import ReadPath
+from kvstore.api.pipeline.write_path import PART_UNITS
 from kvstore.api.request import Gets, MessageT_co, Outcome, Request
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import write_units
@@ -35,9 +36,9 @@ _GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys a
 class SessionReads:
     """Executes the reads of one stream, with one task per message, and adds their responses to `buffer`."""
 
-    def __init__(self, pipeline: Pipeline, buffer: ResponseBuffer, context: Context, metrics: RequestMetrics) -> None:
+    def __init__(self, read_path: ReadPath, buffer: ResponseBuffer, context: Context, metrics: RequestMetrics) -> None:
         self.context = context
-        self._pipeline = pipeline
+        self._read_path = read_path
         self.buffer = buffer
         self._metrics = metrics
         self.in_flight = 0  # reads whose response is not in the buffer yet
@@ -85,7 +86,7 @@ class SessionReads:
         try:
             await buffer.wait_for_read_capacity()  # wait before validating, because error responses fill the buffer too
             for requests, gets in self._decode(batch, measurements):
-                await self._pipeline.read(requests, context, gets)
+                await self._read_path.read(requests, context, gets)
         except BaseException as error:
             for measurement in measurements.values():
                 measurement.abort(error)
@@ -94,7 +95,7 @@ class SessionReads:
     def _decode(
         self, batch: ClientBatch, measurements: SessionMeasurements
     ) -> Iterator[tuple[list[Request[Message]], Gets | None]]:
-        """Yield the batch's reads and gets as arguments for `Pipeline.read`.
+        """Yield the batch's reads and gets as arguments for `ReadPath.read`.
 
         A batch with large transactions comes in several parts, so that their footprints are not all in memory at once.
         """

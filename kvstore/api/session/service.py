@@ -11,35 +11,57 @@ import hashlib
 import secrets
 from collections import deque
 from collections.abc import AsyncIterator
-from typing import Final
+from typing import Final, Self
 
 from kvproto.session_pb2 import ClientBatch, Open, ServerBatch
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import NO_LEADER_DELAY_S, NoLeaderMonitor
+from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.metrics import RequestMetrics
-from kvstore.api.pipeline import Pipeline
+from kvstore.api.pacing import ReadPacer
+from kvstore.api.pipeline.read_path import ReadPath
+from kvstore.api.pipeline.write_path import ClientSession, WritePath
 from kvstore.api.session.stream import SessionStream
+from kvstore.api.waits import NO_LEADER_DELAY_S, ConsensusWaits, NoLeaderMonitor
 
 _TOKEN_BYTES: Final = 16  # the random part of a token, which the user's id follows
 
 
-class SessionService(Pipeline):
+class SessionService(Service):
     """Handler of `kvstore.session.v1.Session`. Create it on the event loop that will run it."""
 
-    def __init__(self, backend: Backend, metrics: RequestMetrics | None = None) -> None:
-        # kvclient can safely repeat any request on another node, so no request waits here while there is no leader.
-        self.leader_monitor = NoLeaderMonitor(backend)
-        super().__init__(backend, leader_guard=self.leader_monitor.fail_if_leaderless)
-        self._metrics = metrics or RequestMetrics()
+    def __init__(
+        self,
+        backend: Backend,
+        reads: ReadPath,
+        writes: WritePath,
+        leader_monitor: NoLeaderMonitor,
+        metrics: RequestMetrics,
+    ) -> None:
+        super().__init__(backend, writes.waits)
+        self._reads = reads
+        self._writes = writes
+        self.leader_monitor = leader_monitor
+        self._metrics = metrics
         self._streams: dict[int, SessionStream] = {}  # the newest stream of each session on this node
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
         """Transient sessions that have ended. Opening a new session deletes one of them, so closing needs no write."""
         self._report_due_at = 0.0  # the earliest loop time of the next `_report_progress`
         backend.progress_listeners.add(self._report_progress)
+
+    @classmethod
+    def create(cls, backend: Backend, metrics: RequestMetrics | None = None) -> Self:
+        """Create the service with a read path and a write path that share one timeout and one memory allowance."""
+        # kvclient can safely repeat any request on another node, so no request waits here while there is no leader.
+        leader_monitor = NoLeaderMonitor(backend)
+        waits = ConsensusWaits(backend, leader_guard=leader_monitor.fail_if_leaderless)
+        pacer = ReadPacer()
+        reads = ReadPath(backend, waits, pacer)
+        writes = WritePath(backend, waits, pacer)
+        return cls(backend, reads, writes, leader_monitor, metrics or RequestMetrics())
 
     async def stream(
         self, batches: AsyncIterator[ClientBatch], context: Context
@@ -72,7 +94,13 @@ class SessionService(Pipeline):
         if session in self._streams:
             self._streams[session].abandon()
         stream = SessionStream(
-            self._backend, session, self, context, self._metrics, leader_monitor=self.leader_monitor, batches=batches
+            self._backend,
+            ClientSession(session, self.leader_monitor),
+            context,
+            self._metrics,
+            read_path=self._reads,
+            write_path=self._writes,
+            batches=batches,
         )
         self._streams[session] = stream
         self._backend.attach_session(session, stream.on_results)
@@ -113,9 +141,9 @@ class SessionService(Pipeline):
         # A rejection makes the client abandon the session, so it must not come from a node that has yet to apply the
         # command that opened the session, or that still belongs to the old cluster after a restore. Waiting for a read
         # index ensures that this node is up to date and that its cluster has a quorum.
-        await self.wait_for_read_index(Context())
+        await self._waits.wait_for_read_index(Context())
         if request.cluster_id:
-            self._check_cluster_id(request.cluster_id)
+            self._waits.check_cluster_id(request.cluster_id)
         # This raises if the login was revoked, so that the client logs in again instead of abandoning the session.
         self._backend.store.auth.permissions(context.principal)
         if not self._owns_session(request, context):

@@ -1,11 +1,13 @@
 """One session stream, kvclient's RPC for pipelined requests: decoding, sequence numbers and flow control.
 
-`SessionService` creates a `SessionStream` once the session is open. A reader task decodes the client's messages and
-passes their requests to the pipeline. Answers collect in a `ResponseBuffer`, from which `responses` yields them.
+`SessionService` creates a `SessionStream` once the session is open. A put takes these steps:
+
+1. The reader task, `_receive`, decodes it and passes it to `WritePath.write`, which checks and proposes it.
+2. Once it is applied, the backend calls `on_results`, which adds its result to a `ResponseBuffer`.
+3. `responses` yields the contents of that buffer to the client.
 
 The client sends each write as a log entry with a sequence number. A put batch takes one number for each put. A write is
-*pending* from when it is decoded until its result is in the buffer. It is *submitted* once it has passed the pipeline's
-checks and gone to the replica.
+*pending* from when it is decoded until its result is in the buffer. Reads are left to `SessionReads`.
 
 A client that exceeds the in-flight limits loses its stream. While the replica is overloaded, the stream stops reading
 and HTTP/2 flow control blocks the client.
@@ -23,15 +25,15 @@ from kvproto.session_pb2 import ClientBatch, ServerBatch
 from kvproto.status import Code
 
 from kvstore.api.backend import Backend
-from kvstore.api.base import NoLeaderMonitor
 from kvstore.api.errors import ApiError, CannotApply, NoLeader
 from kvstore.api.method import Context
 from kvstore.api.metrics import Measurement, RequestMetrics, SessionMeasurements
-from kvstore.api.pipeline import PART_UNITS, Pipeline
-from kvstore.api.request import MeasuredWrite, Outcome, Request
+from kvstore.api.pipeline.read_path import ReadPath
+from kvstore.api.pipeline.write_path import PART_UNITS, ClientSession, WritePath
+from kvstore.api.request import Outcome, SessionWrite
 from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer
-from kvstore.callers import Reservation, Ticket, write_units
+from kvstore.callers import Reservation, write_units
 from kvstore.state.auth.access_control import PermissionDenied
 from kvstore.state.results import PutBatchResult, Rejection, Result
 from kvstore.state.retry_sessions import result_query
@@ -49,32 +51,28 @@ _SEQUENCE_LIMIT: Final = 2**63
 
 
 class SessionStream:
-    """Decodes the requests in `batches` for the pipeline, and tracks each request until it is answered."""
+    """Decodes the requests in `batches`, and tracks each request until it is answered."""
 
     def __init__(
         self,
         backend: Backend,
-        session: int,
-        pipeline: Pipeline,
+        session: ClientSession,
         context: Context,
         metrics: RequestMetrics,
         *,
-        leader_monitor: NoLeaderMonitor,
+        read_path: ReadPath,
+        write_path: WritePath,
         batches: AsyncIterator[ClientBatch],
     ) -> None:
         self.context = context.for_request()
-        self._pipeline = pipeline
-        self._leader_monitor = leader_monitor
+        self._write_path = write_path
         self._backend = backend
         self._session = session
         self._metrics = metrics
         self.buffer = ResponseBuffer(context.account)
-        self.reads = SessionReads(pipeline, self.buffer, context, metrics)
+        self.reads = SessionReads(read_path, self.buffer, context, metrics)
 
-        # These two fields are copied from the client's message that is being decoded.
-        self._first_new_sequence = 0  # a write with a lower sequence number may be a retry
-        self._acknowledged_below = 0  # the client has received the results of all lower sequence numbers
-
+        self._first_new_sequence = 0  # from the client's latest message: a write with a lower number may be a retry
         self._writes_in_flight = 0
         self._write_bytes_in_flight = 0
         self._pending: dict[int, _Write] = {}  # by sequence number
@@ -88,10 +86,126 @@ class SessionStream:
         self._reader = context.account.spawn(self._receive(batches))
         self._reader.add_done_callback(lambda _: self.buffer.wake_sender())  # so that the responses end or fail too
 
+    # Receive requests
+
+    async def _receive(self, batches: AsyncIterator[ClientBatch]) -> None:
+        """Process messages until the client half-closes."""
+        async for batch in batches:
+            if batch.HasField("open"):
+                raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the session stream is already open")
+            if len(batch.entries) > IN_FLIGHT_REQUESTS_MAX:  # fail before any of the entries is submitted
+                self._check_in_flight_limits(len(batch.entries))
+            if batch.entries:
+                await self.buffer.wait_for_write_capacity()
+                await self._decode_writes(batch)
+            if batch.reads or batch.HasField("gets"):  # `gets` is a compact encoding of single-key reads
+                self._start_reads(batch)
+                await self.reads.wait_for_capacity()
+            del batch  # an idle stream must not keep memory that is no longer charged
+
+    async def _decode_writes(self, batch: ClientBatch) -> None:
+        """Make the batch's writes pending, and pass them to the write path in parts of about `PART_UNITS`."""
+        self._first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT
+        self._session.acknowledged_below = batch.acknowledged_below
+        measurements = SessionMeasurements(self._metrics, self._write_context)
+        writes = []
+        count = 0
+        size_bytes = 0
+        for entry in batch.entries[:]:
+            command = entry.WhichOneof("command") or ""
+            self._check_protocol(entry, command)
+            if entry.sequence in self._pending:
+                continue  # a duplicate, which the response to the pending write will answer too
+            message = getattr(entry, command)
+            write = _Write(self, entry, message, measurements[type(message)])
+            self._check_in_flight_limits(write.count, write.size_bytes)
+            write.measurement.add(write.count)
+            writes.append(self._track(write))
+            count += write.count
+            size_bytes += write.size_bytes
+            if write_units(count, size_bytes) >= PART_UNITS:
+                await self._write(writes)
+                writes = []
+                count = 0
+                size_bytes = 0
+        await self._write(writes)
+
+    async def _write(self, writes: "list[_Write]") -> None:
+        """Have writes checked and proposed. The stream reads on while they are replicated."""
+        self._count_writes()
+        try:
+            await self._write_path.write(writes, self.context, self._session)
+        except (NoLeader, CannotApply) as error:  # the stream stays open for serializable reads
+            unsubmitted = [sequence for sequence, write in self._pending.items() if not write.is_submitted]
+            self.reject(unsubmitted, error)
+
+    def _start_reads(self, batch: ClientBatch) -> None:
+        read_id_count = len(batch.gets.read_ids)
+        key_count = len(batch.gets.keys)
+        if read_id_count != key_count:
+            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: gets have {key_count} keys but {read_id_count} read ids")
+        self._check_in_flight_limits(len(batch.reads) + key_count)
+        self.reads.start(batch)
+
+    def _check_protocol(self, entry: Entry, command: str) -> None:
+        """Raise `ApiError`, which ends the stream, if no correct client would send `entry`."""
+        puts = entry.put_batch
+        requests = count_requests(entry)
+        if entry.session != self._session.id:
+            problem = f"names session {entry.session}"
+        elif command not in _COMMANDS:
+            problem = f"has the unsupported command {command!r}"
+        elif not 0 < entry.sequence <= _SEQUENCE_LIMIT - requests:
+            problem = "needs sequence numbers from 1 to below 2^63"
+        elif command == "put_batch" and not 0 < requests == len(puts.values) <= PUT_BATCH_MAX:
+            problem = f"has {requests} keys and {len(puts.values)} values; expected 1 to {PUT_BATCH_MAX} pairs"
+        elif command == "increment" and len(entry.increment.deltas) != 1:
+            problem = f"has {len(entry.increment.deltas)} deltas; expected 1"
+        elif len(puts.leases) not in (0, requests):
+            problem = f"has {requests} keys and {len(puts.leases)} leases"
+        else:
+            return
+        raise ApiError(
+            Code.INVALID_ARGUMENT, f"kvstore: write {entry.sequence} of session {self._session.id} {problem}"
+        )
+
+    def _check_in_flight_limits(self, new_requests: int, new_write_bytes: int = 0) -> None:
+        requests = self._writes_in_flight + self.reads.in_flight + new_requests
+        size = self._write_bytes_in_flight + new_write_bytes
+        if requests > IN_FLIGHT_REQUESTS_MAX or size > IN_FLIGHT_BYTES_MAX:
+            raise ApiError(
+                Code.RESOURCE_EXHAUSTED,
+                f"kvstore: session {self._session.id} has {requests} requests and {size} bytes "
+                f"in flight; the limits are {IN_FLIGHT_REQUESTS_MAX} requests and {IN_FLIGHT_BYTES_MAX} bytes",
+            )
+
+    # Send responses
+
+    def on_results(self, responses: Sequence[tuple[int, Result]], *, is_from_log: bool = True) -> None:
+        """Buffer the results of writes, given as (sequence number, result)."""
+        for sequence, result in responses:
+            write = self._pending.get(sequence)
+            if write is None:
+                continue
+            if is_from_log and not write.is_submitted:
+                continue  # a late result for an earlier stream must not end a retry that is still being checked
+            self._untrack(write)
+            write.record(result)
+            if write.ticket is not None:
+                self._window.leave(write.ticket, is_applied=type(result) is not Rejection)
+            self.buffer.add_write_result(sequence, result, write.count)
+        self._count_writes()
+        self.buffer.wake_sender()
+
+    def reject(self, sequences: list[int], error: ApiError) -> None:
+        """Answer writes that were not proposed."""
+        rejection = Rejection.from_error(error)
+        self.on_results([(sequence, rejection) for sequence in sequences], is_from_log=False)
+
     def first_response(self, token: bytes) -> ServerBatch:
         """Return the response that tells the client its session, the token for resuming it and the limits."""
         batch, _ = self.buffer.take()
-        batch.opened.session = self._session
+        batch.opened.session = self._session.id
         batch.opened.token = token
         batch.opened.requests_max = IN_FLIGHT_REQUESTS_MAX
         batch.opened.bytes_max = IN_FLIGHT_BYTES_MAX
@@ -134,6 +248,33 @@ class SessionStream:
         header.cluster_id, header.member_id, header.raft_term = self._backend.header_fields()
         header.revision = self._backend.store.revision
 
+    # Track pending writes
+
+    def _track(self, write: "_Write") -> "_Write":
+        write.may_be_retry = write.sequence < self._first_new_sequence
+        self._pending[write.sequence] = write
+        self._writes_in_flight += write.count
+        self._write_bytes_in_flight += write.size_bytes
+        return write
+
+    def _untrack(self, write: "_Write") -> None:
+        del self._pending[write.sequence]
+        self._writes_in_flight -= write.count
+        self._write_bytes_in_flight -= write.size_bytes
+
+    def _count_writes(self) -> None:
+        """Charge the account for the memory of the pending writes."""
+        self._reservation.set(2 * self._write_bytes_in_flight + _WRITE_BYTES * len(self._pending))
+
+    def split(self, puts: "_Write") -> "list[_Write]":
+        """Replace a pending put batch with its puts. Skip any put whose sequence number is already pending."""
+        self._untrack(puts)
+        entries = [entry for entry in split_entry(puts.entry) if entry.sequence not in self._pending]
+        puts.measurement.end(puts.count - len(entries), Code.CANCELLED)
+        return [self._track(_Write(self, entry, entry.put, puts.measurement)) for entry in entries]
+
+    # React to changes in the node's state
+
     def on_leadership_change(self) -> None:
         """Announce the new leader to the client."""
         self._has_sent_leader_urls = False
@@ -145,13 +286,32 @@ class SessionStream:
             self._has_progress = True
             self.buffer.wake_sender()
 
+    def reject_unproposed_writes(self) -> None:
+        """Fail the writes that were certainly not proposed, so that the client can retry them on another node."""
+        withdrawn = []
+        for sequence in self._pending:
+            is_withdrawn = self._backend.withdraw_write(self._session.id, sequence)
+            if is_withdrawn:
+                withdrawn.append(sequence)
+        self.reject(withdrawn, NoLeader())
+
+    def on_cannot_apply(self) -> None:
+        """End the stream, so that the client resumes its session on another node.
+
+        If the client opens a new stream to this node instead, that stream serves only serializable reads.
+        """
+        self.reads.failure = CannotApply(self._backend.cannot_apply)
+        self.buffer.wake_sender()
+
+    # Close
+
     def abandon(self) -> None:
         """Stop receiving and give up the unanswered writes, because the stream has ended or been replaced."""
         self.reads.failure = ApiError(
-            Code.UNAVAILABLE, f"kvstore: session {self._session} was resumed on another stream"
+            Code.UNAVAILABLE, f"kvstore: session {self._session.id} was resumed on another stream"
         )
         self._reader.cancel()
-        self._backend.detach_session(self._session, self.on_results)
+        self._backend.detach_session(self._session.id, self.on_results)
         for write in self._pending.values():
             if write.ticket is not None:
                 self._backend.after_abandoned_writes(partial(self._window.leave, write.ticket, is_applied=False))
@@ -168,183 +328,12 @@ class SessionStream:
         del self._reader  # avoids a reference cycle: the reader's exception refers to this object
         self.buffer.take()
 
-    def reject_unproposed_writes(self) -> None:
-        """Fail the writes that were certainly not proposed, so that the client can retry them on another node."""
-        withdrawn = []
-        for sequence in self._pending:
-            is_withdrawn = self._backend.withdraw_write(self._session, sequence)
-            if is_withdrawn:
-                withdrawn.append(sequence)
-        self.reject(withdrawn, NoLeader())
-
-    def on_cannot_apply(self) -> None:
-        """End the stream, so that the client resumes its session on another node.
-
-        If the client opens a new stream to this node instead, that stream serves only serializable reads.
-        """
-        self.reads.failure = CannotApply(self._backend.cannot_apply)
-        self.buffer.wake_sender()
-
-    def reject(self, sequences: list[int], error: ApiError) -> None:
-        """Answer writes that were not proposed."""
-        rejection = Rejection.from_error(error)
-        self.on_results([(sequence, rejection) for sequence in sequences], is_from_log=False)
-
-    def on_results(self, responses: Sequence[tuple[int, Result]], *, is_from_log: bool = True) -> None:
-        """Buffer the results of writes, given as (sequence number, result)."""
-        for sequence, result in responses:
-            write = self._pending.get(sequence)
-            if write is None:
-                continue
-            if is_from_log and not write.is_submitted:
-                continue  # a late result for an earlier stream must not end a retry that is still in the pipeline
-            self._untrack(write)
-            write.record(result)
-            if write.ticket is not None:
-                self._window.leave(write.ticket, is_applied=type(result) is not Rejection)
-            self.buffer.add_write_result(sequence, result, write.count)
-        self._count_writes()
-        self.buffer.wake_sender()
-
-    def _count_writes(self) -> None:
-        """Charge the account for the memory of the pending writes."""
-        self._reservation.set(2 * self._write_bytes_in_flight + _WRITE_BYTES * len(self._pending))
-
-    async def _receive(self, batches: AsyncIterator[ClientBatch]) -> None:
-        """Process messages until the client half-closes."""
-        async for batch in batches:
-            if batch.HasField("open"):
-                raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the session stream is already open")
-            if len(batch.entries) > IN_FLIGHT_REQUESTS_MAX:  # fail before any of the entries is submitted
-                self._check_in_flight_limits(len(batch.entries))
-            if batch.entries:
-                await self.buffer.wait_for_write_capacity()
-                await self._decode_writes(batch)
-            if batch.reads or batch.HasField("gets"):  # `gets` is a compact encoding of single-key reads
-                self._start_reads(batch)
-                await self.reads.wait_for_capacity()
-            del batch  # an idle stream must not keep memory that is no longer charged
-
-    async def _decode_writes(self, batch: ClientBatch) -> None:
-        """Make the batch's writes pending, and pass them to the pipeline in parts of about `PART_UNITS`."""
-        self._first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT
-        self._acknowledged_below = batch.acknowledged_below
-        measurements = SessionMeasurements(self._metrics, self._write_context)
-        writes = []
-        count = 0
-        size_bytes = 0
-        for entry in batch.entries[:]:
-            command = entry.WhichOneof("command") or ""
-            self._check_protocol(entry, command)
-            if entry.sequence in self._pending:
-                continue  # a duplicate, which the response to the pending write will answer too
-            message = getattr(entry, command)
-            write = _Write(self, entry, message, measurements[type(message)])
-            self._check_in_flight_limits(write.count, write.size_bytes)
-            write.measurement.add(write.count)
-            writes.append(self._track(write))
-            count += write.count
-            size_bytes += write.size_bytes
-            if write_units(count, size_bytes) >= PART_UNITS:
-                await self._write(writes)
-                writes = []
-                count = 0
-                size_bytes = 0
-        await self._write(writes)
-
-    async def _write(self, writes: "list[_Write]") -> None:
-        self._count_writes()
-        try:
-            await self._pipeline.write(writes, self.context, self._submit)
-        except (NoLeader, CannotApply) as error:  # the stream stays open for serializable reads
-            unsubmitted = [sequence for sequence, write in self._pending.items() if not write.is_submitted]
-            self.reject(unsubmitted, error)
-
-    def _track(self, write: "_Write") -> "_Write":
-        write.may_be_retry = write.sequence < self._first_new_sequence
-        self._pending[write.sequence] = write
-        self._writes_in_flight += write.count
-        self._write_bytes_in_flight += write.size_bytes
-        return write
-
-    def _untrack(self, write: "_Write") -> None:
-        del self._pending[write.sequence]
-        self._writes_in_flight -= write.count
-        self._write_bytes_in_flight -= write.size_bytes
-
-    def split(self, puts: "_Write") -> "list[_Write]":
-        """Replace a pending put batch with its puts. Skip any put whose sequence number is already pending."""
-        self._untrack(puts)
-        entries = [entry for entry in split_entry(puts.entry) if entry.sequence not in self._pending]
-        puts.measurement.end(puts.count - len(entries), Code.CANCELLED)
-        return [self._track(_Write(self, entry, entry.put, puts.measurement)) for entry in entries]
-
-    async def _submit(self, writes: "Sequence[MeasuredWrite[_Write]]", context: Context) -> None:
-        """Wait for room, without a deadline, and pass writes to the replica.
-
-        The stream goes on to its next writes while these are replicated. Their results go to `on_results`.
-        """
-        # If the node cannot apply, `enter_window` raises the more specific `CannotApply`.
-        if self._leader_monitor.is_leaderless and not self._backend.cannot_apply:
-            raise NoLeader
-        writes[-1].request.ticket = await self._pipeline.enter_window(context.account, writes)
-        if self._leader_monitor.is_leaderless:
-            raise NoLeader
-
-        entries = []
-        for write in writes:
-            entries.append(self._pipeline.log_entry(write, context))
-            write.request.is_submitted = True
-        if self._acknowledged_below:  # lets the state machine drop the results that the client has received
-            entries[0].acknowledged_below = self._acknowledged_below
-        await self._backend.submit_writes(self._session, entries)
-
-    def _check_protocol(self, entry: Entry, command: str) -> None:
-        """Raise `ApiError`, which ends the stream, if no correct client would send `entry`."""
-        puts = entry.put_batch
-        requests = count_requests(entry)
-        if entry.session != self._session:
-            problem = f"names session {entry.session}"
-        elif command not in _COMMANDS:
-            problem = f"has the unsupported command {command!r}"
-        elif not 0 < entry.sequence <= _SEQUENCE_LIMIT - requests:
-            problem = "needs sequence numbers from 1 to below 2^63"
-        elif command == "put_batch" and not 0 < requests == len(puts.values) <= PUT_BATCH_MAX:
-            problem = f"has {requests} keys and {len(puts.values)} values; expected 1 to {PUT_BATCH_MAX} pairs"
-        elif command == "increment" and len(entry.increment.deltas) != 1:
-            problem = f"has {len(entry.increment.deltas)} deltas; expected 1"
-        elif len(puts.leases) not in (0, requests):
-            problem = f"has {requests} keys and {len(puts.leases)} leases"
-        else:
-            return
-        raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: write {entry.sequence} of session {self._session} {problem}")
-
-    def _start_reads(self, batch: ClientBatch) -> None:
-        read_id_count = len(batch.gets.read_ids)
-        key_count = len(batch.gets.keys)
-        if read_id_count != key_count:
-            raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: gets have {key_count} keys but {read_id_count} read ids")
-        self._check_in_flight_limits(len(batch.reads) + key_count)
-        self.reads.start(batch)
-
-    def _check_in_flight_limits(self, new_requests: int, new_write_bytes: int = 0) -> None:
-        requests = self._writes_in_flight + self.reads.in_flight + new_requests
-        size = self._write_bytes_in_flight + new_write_bytes
-        if requests > IN_FLIGHT_REQUESTS_MAX or size > IN_FLIGHT_BYTES_MAX:
-            raise ApiError(
-                Code.RESOURCE_EXHAUSTED,
-                f"kvstore: session {self._session} has {requests} requests and {size} bytes "
-                f"in flight; the limits are {IN_FLIGHT_REQUESTS_MAX} requests and {IN_FLIGHT_BYTES_MAX} bytes",
-            )
-
 
 @final
-class _Write(Request[Message]):
+class _Write(SessionWrite):
     """An entry of the stream that has no result yet."""
 
-    is_submitted = False
     is_command_withheld = False  # see `Request.withhold_command`
-    ticket: Ticket | None = None  # writes that enter the write window together share a ticket; the last write holds it
 
     def __init__(self, stream: SessionStream, entry: Entry, message: Message, measurement: Measurement) -> None:
         self.stream = stream

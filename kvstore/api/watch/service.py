@@ -54,7 +54,7 @@ class WatchService(Service):
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:
         """Yield tuples of encoded `WatchResponse` messages. A half-closed stream continues while it has watches."""
         # `AuthInterceptor` checked this when the call arrived, but a Lock call may start its watches much later.
-        await self._check_leader_and_cluster_id(context)
+        await self._waits.check_leader_and_cluster_id(context)
         if self._backend.cannot_apply:
             raise CannotApply(self._backend.cannot_apply)
 

@@ -21,6 +21,7 @@ from kvstore.api.errors import ApiError, NoLeader, NotProposed, TooManyRequests
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.method import Context
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.api.watch import WatchService
 from kvstore.paxos.types import node_id_of
 from kvstore.replica.replica import Replica
@@ -67,8 +68,9 @@ class SimulatedNode(ClientRequests):
         self._loop = loop
         self._wake = wake
         backend = cast("Backend", self)
-        kv = KvService(backend)
-        self._locks = LockService(kv, WaitQueues(backend, kv, LeaseService(backend), WatchService(backend)))
+        kv = KvService.create(backend)
+        leases = LeaseService(backend, WritePath(backend))
+        self._locks = LockService(kv, WaitQueues(backend, kv, leases, WatchService(backend)))
         self._tasks: dict[Hashable, asyncio.Task[Any]] = {}
         self._responders: dict[Hashable, Callable[[Any], None]] = {}  # only for calls whose client still waits
         self._session_writes: dict[tuple[int, int], asyncio.Future[Result]] = {}  # by (session, sequence number)

@@ -29,6 +29,7 @@ from kvstore.api import Context, Policy
 from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.backend import Backend
 from kvstore.api.frontend.gateway.connection import ROUTES
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.net.http2 import frames
 from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, INTERNAL_PRINCIPAL
 from kvstore.state.results import Rejection
@@ -122,7 +123,9 @@ class RawClient:
             permit("reader", "READ", b"\0", b"\0"),
         )
         for name, user in node.store.auth.users.items():
-            self.tokens[name] = await TokenProvider(node, ttl_s=3600).issue(Context(principal=user.password_id))
+            self.tokens[name] = await TokenProvider(node, WritePath(node), ttl_s=3600).issue(
+                Context(principal=user.password_id)
+            )
             async with self._connection(self._grpc(name, PATHS["Session/Stream"], ClientBatch(open={}))) as reader:
                 first = ServerBatch.FromString((await _read_grpc(reader))[0][0])
             opened = first.opened

@@ -12,6 +12,7 @@ from kvstore.api import Context, all_methods
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.frontend import Frontend
+from kvstore.api.pipeline.write_path import WritePath
 from tests.api.fake_replica import FakeReplica
 from tests.state.accounts import enable_auth
 from tests.waiting import WAIT_S
@@ -42,7 +43,7 @@ class SecuredNode(FakeReplica):
 
     async def log_in(self, user: str) -> None:
         principal = self.store.auth.users[user].password_id  # identifies the user and their current password
-        self.tokens[user] = await TokenProvider(self, ttl_s=300).issue(Context(principal=principal))
+        self.tokens[user] = await TokenProvider(self, WritePath(self), ttl_s=300).issue(Context(principal=principal))
 
     def context(self, user: str) -> Context:
         return Context(metadata=[("token", self.tokens[user])])

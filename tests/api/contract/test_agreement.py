@@ -15,9 +15,9 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
 from kvstore.api.auth.audit import AuditLog
-from kvstore.api.base import Service
 from kvstore.api.errors import NoLeader, TimedOut
 from kvstore.api.frontend.item_count import is_repeated
+from kvstore.api.waits import ConsensusWaits
 from tests.api.auth.denied_calls import write_as_node
 from tests.api.contract.ways import NEIGHBOUR_KEY, WAYS, Outcome, Ways
 from tests.seeds import seeds
@@ -160,7 +160,7 @@ async def test_every_way_in_has_the_same_results_errors_audit_records_and_effect
 
     monkeypatch.setattr(AuditLog, "record", record)
     if condition == "no quorum":  # where most calls wait for it
-        monkeypatch.setitem(Service.__init__.__kwdefaults__, "request_timeout_s", 0.2)
+        monkeypatch.setitem(ConsensusWaits.__init__.__kwdefaults__, "request_timeout_s", 0.2)
     calls = [*generated_calls(seed, 100 if condition == "leader" else 30), *KNOWN]
 
     seen = {way: await observe(tmp_path / way, way, condition, calls, records) for way in WAYS}

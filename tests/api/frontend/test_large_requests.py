@@ -78,7 +78,7 @@ async def test_large_response_is_written_as_fast_as_the_socket_takes_it():
 
 async def test_expensive_writes_are_not_proposed():
     replica = fill(FakeReplica(), keys=40)
-    kv = KvService(replica)
+    kv = KvService.create(replica)
     for handle, request in (
         (kv.txn, EXPENSIVE),
         (kv.txn, txn(success=[EXPENSIVE])),
@@ -92,7 +92,7 @@ async def test_expensive_writes_are_not_proposed():
 
 async def test_cheap_transaction_needs_no_read_index():
     replica = FakeReplica()
-    await KvService(replica).txn(txn(success=[put(b"k"), get(b"k", b"l")]), Context())
+    await KvService.create(replica).txn(txn(success=[put(b"k"), get(b"k", b"l")]), Context())
     assert replica.read_index_requests == 0
 
 
@@ -101,7 +101,7 @@ async def test_write_is_not_rejected_because_of_stale_state():
         async def wait_for_read_index(self) -> None:
             self.apply(entry(delete(b"k", b"l")))
 
-    assert (await KvService(fill(Lagging())).txn(EXPENSIVE, Context())).succeeded
+    assert (await KvService.create(fill(Lagging())).txn(EXPENSIVE, Context())).succeeded
 
 
 async def test_retry_of_an_applied_write_is_not_rejected():

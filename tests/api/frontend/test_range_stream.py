@@ -53,7 +53,7 @@ async def test_errors() -> None:
 async def test_stream_ignores_later_writes_and_fails_once_its_revision_is_compacted() -> None:
     replica = FakeReplica()
     fill(replica)
-    fast, slow = (KvService(replica).range_stream(stream_of(get(b"k", b"l")), Context()) for _ in range(2))
+    fast, slow = (KvService.create(replica).range_stream(stream_of(get(b"k", b"l")), Context()) for _ in range(2))
     pages, _ = [await anext(fast)], await anext(slow)
     replica.apply(entry(delete(b"k", b"l")))
     pages += [page async for page in fast]

@@ -80,7 +80,7 @@ class SessionClient:
 
 @asynccontextmanager
 async def session_client(replica: FakeReplica, *, resume: Open | None = None) -> AsyncIterator[SessionClient]:
-    client = SessionClient(SessionService(replica).stream, resume=resume)
+    client = SessionClient(SessionService.create(replica).stream, resume=resume)
     try:
         yield client
     finally:

@@ -36,7 +36,7 @@ async def test_forged_resume_is_rejected_without_disturbing_the_owner(forged, co
     Sessions 2 and 3 belong to clients. Session 1 stands for one that a node opened for itself, and has no token.
     """
     replica.apply(Entry(open_session=OpenRetrySession()))
-    sessions = SessionService(replica)
+    sessions = SessionService.create(replica)
     owners = [SessionClient(sessions.stream), SessionClient(sessions.stream)]
     for owner in owners:
         await owner.open()
@@ -78,7 +78,7 @@ async def test_lagging_node_catches_up_before_it_rejects_a_resume():
 
 
 async def test_resume_ends_the_previous_stream():
-    sessions = SessionService(FakeReplica())
+    sessions = SessionService.create(FakeReplica())
     old = SessionClient(sessions.stream)
     await old.open()
     new = SessionClient(sessions.stream, resume=old.resume_request)

@@ -16,6 +16,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.errors import TooManyRequests
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.api.session import SessionService
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
 from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
@@ -210,7 +211,7 @@ async def test_progress_is_reported_to_a_waiting_writer(lacking, monkeypatch):
 
 
 async def test_new_stream_on_leaderless_node_rejects_writes_immediately(replica):
-    sessions = SessionService(replica)
+    sessions = SessionService.create(replica)
     first = SessionClient(sessions.stream)
     await first.open()
     replica.change_leadership(has_leader=False)
@@ -254,7 +255,7 @@ async def test_pending_responses_are_sent_after_half_close(replica):
 @pytest.mark.parametrize("batch", [ClientBatch(), ClientBatch(entries=[Entry(session=1, sequence=1, put=put(b"a"))])])
 async def test_first_batch_must_be_open(batch):
     with pytest.raises(ApiError) as caught:
-        await anext(SessionService(FakeReplica()).stream(stream_of(batch), Context()))
+        await anext(SessionService.create(FakeReplica()).stream(stream_of(batch), Context()))
     assert caught.value.code is Code.INVALID_ARGUMENT
 
 
@@ -447,7 +448,7 @@ async def test_unread_errors_hold_back_further_reads(monkeypatch, replica, read_
 
 async def test_late_result_of_an_earlier_stream_does_not_leak_the_retrys_place_in_the_window(replica, monkeypatch):
     """A result can wait behind a long slot while its client resumes the session and repeats the write."""
-    enter_window, tickets = SessionService.enter_window, []
+    enter_window, tickets = WritePath.enter_window, []
 
     async def enter_after_late_result(*arguments):
         (deliver,) = replica.session_callbacks.values()
@@ -455,7 +456,7 @@ async def test_late_result_of_an_earlier_stream_does_not_leak_the_retrys_place_i
         tickets.append(await enter_window(*arguments))
         return tickets[-1]
 
-    monkeypatch.setattr(SessionService, "enter_window", enter_after_late_result)
+    monkeypatch.setattr(WritePath, "enter_window", enter_after_late_result)
     monkeypatch.setattr(WriteWindow, "leave", lambda _window, ticket, **_: tickets.remove(ticket))
     async with open_session(replica) as client:
         (result,) = replica.apply_all([write := client.entry(1, put=put(b"k"))])

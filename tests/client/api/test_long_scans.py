@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from kvclient import DeadlineExceeded, KvError
 
-from kvstore.api.history import HistoryService
 from kvstore.api.maintenance import MaintenanceService
+from kvstore.api.pacing import ReadPacer
 from tests.client.cli.runner import CliRunner
 
 pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
@@ -17,9 +17,14 @@ SCAN_S = 20
 @pytest.fixture(params=["usage", "hash_kv"])
 def scan(request, monkeypatch):
     """Return a function that runs a scan of `SCAN_S`, and raises its error."""
+    read = ReadPacer.run
 
     async def wait(*_arguments):
         await asyncio.sleep(SCAN_S)
+
+    async def read_slowly(*arguments):
+        await wait()
+        return await read(*arguments)
 
     async def run(client, **options):
         results = await getattr(client.maintenance, request.param)(**options)
@@ -27,7 +32,7 @@ def scan(request, monkeypatch):
             raise results[0].error
         return results
 
-    monkeypatch.setattr(HistoryService, "wait_for_read_index", wait)
+    monkeypatch.setattr(ReadPacer, "run", read_slowly)
     monkeypatch.setattr(MaintenanceService, "_delete_compacted_rows", wait)
     return run
 

@@ -1,0 +1,367 @@
+"""The steps of a write: validate -> authorize -> measure -> wait for room -> execute.
+
+To *measure* a write is to estimate its cost in the *units* of `kvstore.callers.write_window`. This may take a
+*dry run*, which evaluates the write against the local state without changing anything. *Room* is a place in the write
+window, and memory for the response. `kvstore.api.pipeline` has the rules for all steps.
+
+A plain put reads nothing, so it needs no dry run. It leaves for the replica in `_submit` if it came by a session
+stream, and otherwise in `_replicate`.
+"""
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, cast
+
+from google.protobuf.message import Message
+from kvproto.command_pb2 import Entry, PutBatch
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvstore.api.backend import Backend
+from kvstore.api.errors import CannotApply, NoLeader, write_rejection_to_error
+from kvstore.api.method import Context
+from kvstore.api.pacing import ReadPacer, result_if_cheap, run_in_slices
+from kvstore.api.pipeline.validation import Validator, validate
+from kvstore.api.request import (
+    MeasuredWrite,
+    RequestT,
+    SessionWrite,
+    ValidWrite,
+    call_with_one,
+)
+from kvstore.api.waits import ConsensusWaits, NoLeaderMonitor
+from kvstore.callers import WINDOW_UNITS, Account, Ticket, write_units
+from kvstore.state.auth.access_control import AccessDenied
+from kvstore.state.auth.footprint import Footprint
+from kvstore.state.errors import LimitExceeded, RequestRejected
+from kvstore.state.limits.state_limits import (
+    RESPONSE_BYTES_MAX,
+    SMALL_COMMAND_BYTES,
+    TXN_OPERATIONS_MAX,
+)
+from kvstore.state.results import Rejection, Result
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, with_cost
+from kvstore.state.transactions.put_batch import split_result
+
+PART_UNITS: Final = 128
+"""A long list of writes enters the write window in parts of about this size."""
+_SMALL_READ_UNITS: Final = 8  # the write window does not count a write's reads up to this size
+_WORK_PER_WRITE: Final = 6  # a scan of this many work units takes about as long to apply as a put
+_KEYS_PER_WORK_UNIT: Final = 2  # a scan counts as at least one work unit for this many keys
+
+_Denials = dict[ValidWrite[RequestT], type[AccessDenied] | None]
+"""For each write, the error with which the local state denies it, or None."""
+
+
+@dataclass(slots=True)
+class ClientSession:
+    """A retry session in which the client numbers its writes itself.
+
+    Attributes:
+        leader_monitor: Tells when to refuse writes, so that the client retries them on another node.
+        acknowledged_below: The client has received the results of all lower sequence numbers.
+    """
+
+    id: int
+    leader_monitor: NoLeaderMonitor
+    acknowledged_below: int = 0
+
+
+class WritePath:
+    """Checks puts, deletes, transactions and all other commands that a client can put in the log, and proposes them.
+
+    Args:
+        waits: Limits the waits for the leader and for results. By default, the server's usual timeout applies.
+        pacer: Bounds the memory of dry runs. Pass that of a `ReadPath` to count them together with its reads.
+    """
+
+    def __init__(self, backend: Backend, waits: ConsensusWaits | None = None, pacer: ReadPacer | None = None) -> None:
+        self._backend = backend
+        self.waits = waits or ConsensusWaits(backend)
+        self._pacer = pacer or ReadPacer()
+        self._validator = Validator(backend)
+
+    async def write_one(self, message: Message, context: Context) -> Any:
+        """Write one command, and return its response or raise its error."""
+        return await call_with_one(self.write, message, context)
+
+    async def write(self, requests: Sequence[RequestT], context: Context, session: ClientSession | None = None) -> None:
+        """Check and propose writes, and answer each with its result or its refusal.
+
+        Args:
+            session: The session of `requests`, if they are `SessionWrite`s. The call then returns as soon as the
+                replica has them, and their results go to the callback of `Backend.attach_session`.
+
+        Raises:
+            ApiError: If the node cannot serve the requests that are still unanswered.
+        """
+        valid = await validate(requests, self._validator.check_write, context)
+        await self.write_valid(valid, context, session)
+
+    async def write_valid(
+        self, valid: deque[ValidWrite[RequestT]], context: Context, session: ClientSession | None = None
+    ) -> None:
+        """Take writes through all the steps after validation."""
+        # Authorize: permissions for the keys and leases. The node catches up with the leader before it denies.
+        permitted = await self._authorize_writes(valid, context)
+        while permitted:
+            # Measure: how much the writes would read and return. Expensive writes go on a few at a time.
+            measured = await self._measure(permitted, context)
+            if not measured:
+                continue
+            # Wait for room and execute. Every replica checks permissions and limits again, and also the quota.
+            if session is None:
+                await self._replicate(measured, context)
+            else:
+                await self._submit(cast("list[MeasuredWrite[SessionWrite]]", measured), session, context)
+
+    def _write_alone(self, write: ValidWrite[RequestT]) -> None:
+        """Move a write that holds up others to its own task. A session's writes never move, to keep their order."""
+        write.request.continue_alone(partial(self.write_valid, deque([write])))
+
+    # Authorize
+
+    async def _authorize_writes(
+        self, writes: deque[ValidWrite[RequestT]], context: Context
+    ) -> deque[ValidWrite[RequestT]]:
+        """Answer the writes that are denied, and return the others."""
+        if not self._backend.store.auth.is_enabled:
+            return writes
+        denials: _Denials[RequestT] = {}
+        confirmed: _Denials[RequestT] = {}
+        try:
+            await self._find_denials(writes, context, denials)
+            if not any(denials.values()):
+                return deque(denials)
+            await self.waits.catch_up(context)  # the permission may be new
+            await self._find_denials(deque(denials), context, confirmed)
+        except BaseException:
+            for write, denial in (denials | confirmed).items():
+                if denial:
+                    write.request.audit(denial().message)  # otherwise a client could avoid the record by hanging up
+            raise
+
+        permitted: deque[ValidWrite[RequestT]] = deque()
+        for write, denial in confirmed.items():
+            if denial is None:
+                permitted.append(write)
+            elif write.request.may_be_retry:  # its first attempt may have been permitted, which only the log can tell
+                write.request.withhold_command()
+                permitted.append(ValidWrite(write.request, write.command, read_keys=()))
+            else:
+                write.request.answer(denial())
+        return permitted
+
+    async def _find_denials(
+        self, writes: deque[ValidWrite[RequestT]], context: Context, denials: _Denials[RequestT]
+    ) -> None:
+        """Check each write in order, and enter it in `denials`, which the caller still has after a cancellation.
+
+        `auth.permits` is a quick check. A write that does not pass it gets the full check, which may be slow. Before
+        the full check, a put batch is split into its puts. A write that would hold up others moves to its own task
+        instead, and is left out.
+        """
+        store = self._backend.store
+        while writes:
+            write = writes.popleft()
+            if store.auth.permits(context.principal, write.command):
+                denials[write] = None
+            elif type(write.command) is PutBatch:
+                puts = deque(ValidWrite(put, put.message, read_keys=()) for put in write.request.split())
+                await self._find_denials(puts, context, denials)
+            elif write.request.holds_up_others:
+                self._write_alone(write)
+            else:
+                try:
+                    await run_in_slices(store.authorize_in_steps(context.principal, write.command), context.account)
+                    denials[write] = None
+                except AccessDenied as error:
+                    denials[write] = type(error)
+            if context.account.is_slice_over():
+                await asyncio.sleep(0)
+
+    # Measure
+
+    async def _measure(self, writes: deque[ValidWrite[RequestT]], context: Context) -> list[MeasuredWrite[RequestT]]:
+        """Remove and measure writes until their reads add up to `PART_UNITS`, and return the measured writes.
+
+        The result omits writes that are refused as too expensive, and writes that move to a task of their own.
+        """
+        measured = []
+        total_units = 0
+        while writes and total_units < PART_UNITS:
+            write = writes.popleft()
+            units = write_units(0, self._value_bytes(write.read_keys)) if write.read_keys else 0
+            if write.read_keys is not None and units <= _SMALL_READ_UNITS:
+                measured.append(MeasuredWrite(write.request, write.read_keys))
+                continue
+            if write.request.holds_up_others:
+                self._write_alone(write)
+                continue
+            if write.read_keys is None:
+                try:
+                    units = await self._dry_run(write, context)
+                except LimitExceeded as error:
+                    write.request.refuse(error)
+                    continue
+            measured.append(MeasuredWrite(write.request, write.read_keys or (), units))
+            total_units += units
+        return measured
+
+    async def _dry_run(self, write: ValidWrite[RequestT], context: Context) -> int:
+        """Return the units of a write's operations, scans and reads, or raise `LimitExceeded`.
+
+        The state machine enforces the same limits, but only while executing the write, which holds up later writes.
+        """
+        if context.account.is_slice_over():
+            await asyncio.sleep(0)
+        store = self._backend.store
+        start = partial(self._dry_run_in_steps, write.command, context)
+        units = result_if_cheap(start())
+        if units is not None:
+            return units
+
+        try:
+            applied_end_before = store.applied_end
+            try:
+                return await self._pacer.run(start, context.account)
+            except RequestRejected:
+                # The local state may be stale. Catching up costs a round trip, so only a rejection is checked again.
+                await self.waits.catch_up(context)
+                if store.applied_end == applied_end_before:
+                    raise
+            return await self._pacer.run(start, context.account)
+        except RequestRejected as error:
+            if isinstance(error, LimitExceeded) and not write.request.may_be_retry:
+                raise
+            # Leave the decision to the state machine. The cost is unknown, so assume the worst.
+            return WINDOW_UNITS + write_units(0, RESPONSE_BYTES_MAX)
+
+    def _dry_run_in_steps(self, command: Message | Footprint, context: Context) -> Resumable[int]:
+        assert isinstance(command, (Footprint, rpc.DeleteRangeRequest)), "no other write can read a range of keys"
+        store = self._backend.store
+        # Access may have been revoked while the write waited, and a dry run's duration reveals how its compares went.
+        store.auth.check(context.principal, command)
+        steps = store.dry_run_in_steps(command.txn if isinstance(command, Footprint) else command)
+        work, (operations, keys, read_bytes) = yield from with_cost(steps)
+        scan_work = max(work, keys // _KEYS_PER_WORK_UNIT)
+        return write_units(operations + scan_work // _WORK_PER_WRITE, read_bytes)
+
+    # Wait for room and execute
+
+    async def _submit(
+        self, writes: Sequence[MeasuredWrite[SessionWrite]], session: ClientSession, context: Context
+    ) -> None:
+        """Wait for room, without a deadline, and propose writes in their client's session. Do not wait for results."""
+        # If the node cannot apply, `enter_window` raises the more specific `CannotApply`.
+        if session.leader_monitor.is_leaderless and not self._backend.cannot_apply:
+            raise NoLeader
+        writes[-1].request.ticket = await self.enter_window(context.account, writes)
+        if session.leader_monitor.is_leaderless:
+            raise NoLeader
+
+        entries = []
+        for write in writes:
+            entries.append(self._log_entry(write, context))
+            write.request.is_submitted = True
+        if session.acknowledged_below:  # lets the state machine drop the results that the client has received
+            entries[0].acknowledged_below = session.acknowledged_below
+        await self._backend.submit_writes(session.id, entries)
+
+    async def _replicate(self, writes: Sequence[MeasuredWrite[RequestT]], context: Context) -> None:
+        """Wait for room, propose writes in the node's own retry session, and answer them once they are applied."""
+        with self.waits.deadlines.limit(context):
+            try:
+                ticket = await self.enter_window(context.account, writes)
+            except asyncio.CancelledError:
+                raise self.waits.not_proposed_error() from None
+            leave_window = partial(context.account.scheduler.writes.leave, ticket)
+            try:
+                results = await self._backend.write_all([self._log_entry(write, context) for write in writes])
+            except BaseException:
+                # The writes may have entered the log despite the error, so they keep their place in the window until
+                # they are applied or lost.
+                self._backend.after_abandoned_writes(partial(leave_window, is_applied=False))
+                raise
+            leave_window(is_applied=True)
+            self._answer_writes(writes, results)
+
+    def _answer_writes(self, writes: Sequence[MeasuredWrite[RequestT]], results: Sequence[Result]) -> None:
+        fields = self._backend.header_fields()
+        for write, result in zip(writes, results, strict=True):
+            responses: list[Any] = split_result(result, write.request.count)
+            for request, response in zip(write.request.split(), responses, strict=True):
+                if type(response) is Rejection:
+                    request.answer(write_rejection_to_error(response))
+                else:
+                    header = response.header
+                    header.cluster_id, header.member_id, header.raft_term = fields
+                    request.answer(response)
+
+    async def enter_window(self, account: Account, writes: Sequence[MeasuredWrite[RequestT]]) -> Ticket:
+        """Wait for a place in the write window and for the memory of the responses, and reserve both.
+
+        Once a write is in the log, its response will be built whether or not there is room for it.
+
+        Raises:
+            CannotApply: If this node could not answer the writes.
+        """
+        if self._backend.cannot_apply:
+            raise CannotApply(self._backend.cannot_apply)
+        count = 0
+        size_bytes = 0
+        read_units = 0
+        for write in writes:
+            count += write.request.count
+            size_bytes += write.request.size_bytes
+            read_units += write.read_units
+        request_units = write_units(count, size_bytes)
+
+        window = account.scheduler.writes
+        units = request_units + read_units
+        ticket = window.try_enter(account, units)
+        may_lack_memory = read_units or account.scheduler.is_under_pressure
+        if ticket is not None and not may_lack_memory:
+            return ticket
+
+        while True:
+            if ticket is None:
+                ticket = await window.wait(account, units)
+            # The values may have grown while the writes were waiting.
+            value_bytes = sum(self._value_bytes(write.read_keys) for write in writes if write.read_keys)
+            response_bytes = max(read_units * BYTES_PER_WORK_UNIT, value_bytes)
+            if response_bytes <= request_units * BYTES_PER_WORK_UNIT:  # the responses fit into the requests' memory
+                return ticket
+
+            is_large = response_bytes > SMALL_COMMAND_BYTES
+            can_respond = account.can_build_large_response if is_large else account.can_build_response
+            if can_respond():
+                ticket.reserve(min(response_bytes, RESPONSE_BYTES_MAX))
+                return ticket
+            window.leave(ticket, is_applied=False)  # otherwise the caller's other connections would wait too
+            await account.wait_until(can_respond)
+            ticket = window.try_enter(account, units)
+
+    def _value_bytes(self, keys: Sequence[bytes]) -> int:
+        """Return the total size of the keys' current values."""
+        return sum(map(self._backend.store.key_index.value_length, keys))
+
+    def _log_entry(self, write: MeasuredWrite[RequestT], context: Context) -> Entry:
+        """Return the entry to propose for a write, with the fields that the node sets and the client must not."""
+        message = write.request.message
+        entry = write.request.to_entry()
+        entry.principal = context.principal  # overwrites any identity that the client claims
+        if type(message) is rpc.TxnRequest:  # all replicas enforce this node's `--max-txn-ops`
+            limit = self._backend.limits.txn_operations_max
+            entry.txn_operations_max = 0 if limit == TXN_OPERATIONS_MAX else limit
+        elif type(message) is rpc.LeaseGrantRequest and not message.ID:
+            entry.lease_grant.ID = random_lease_id()
+        return entry
+
+
+def random_lease_id() -> int:
+    """Return an id for a lease whose client has chosen none."""
+    return secrets.randbits(63) or 1

@@ -209,9 +209,8 @@ class MaintenanceService(Service):
         await context.account.wait_until(context.account.can_build_large_response)
         with closing(Reservation(context.account, _LOG_PAGE_BYTES)):
             page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
-        context.check_policy(
-            self._backend.store.auth
-        )  # the page may include slots that were applied after the previous check
+        # The page may include slots that were applied after the previous check.
+        context.check_policy(self._backend.store.auth)
         return fill_header(self._backend, page)
 
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:

@@ -37,9 +37,7 @@ from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.leadership.health import Fitness, HealthStatus, judge
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.replica import Replica
-from kvstore.replica.steps import (
-    ReadLog,
-)
+from kvstore.replica.steps import ReadLog
 from kvstore.server.node.inbox import Inbox
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.slots.timeline import RUNS_MAX

@@ -28,6 +28,7 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
+from kvstore.state import work_units
 from kvstore.state.alarms import AlarmTable
 from kvstore.state.auth.access_control import AccessDenied, Auth
 from kvstore.state.errors import LeaseNotFound, RequestRejected, UnknownCommand
@@ -47,7 +48,7 @@ from kvstore.state.results import (
     Response,
     Result,
 )
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, STEP_WORK_MIN, Resumable
+from kvstore.state.resumable import STEP_WORK_MIN, Resumable
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.transactions.put_batch import split_entry
 from kvstore.state.transactions.txn import (
@@ -107,7 +108,7 @@ class Executor:
         except RequestRejected as error:
             return Rejection.from_error(error)  # not cached: the command was never executed
         if cached is not None:
-            yield logical_size(cached) // BYTES_PER_WORK_UNIT  # a retry's cost depends on the keys and values returned
+            yield work_units.for_bytes(logical_size(cached))  # a retry's cost depends on the keys and values returned
             return cached
 
         result: CommandResult | EncodedTxnResponse
@@ -151,7 +152,7 @@ class Executor:
         self._sessions.record_puts(session, sequence, put_revisions, slot, entry.acknowledged_below)
         if self._keyspace.index.detached_leases:
             yield from self._end_leases_without_keys()
-        yield len(keys) // 2  # a put in bulk costs about half as much as a single one
+        yield work_units.bulk_puts(len(keys))
         return PutBatchResult(put_revisions)
 
     def _apply_puts_singly(self, slot: int, entry: Entry) -> Resumable[PutBatchResult | Rejection]:
@@ -193,7 +194,7 @@ class Executor:
                 return (yield from self._delete_range(entry.delete_range))
             case "increment":
                 response = execute_increment(self._keyspace, entry.increment)
-                yield len(response.values) // 2 + len(entry.increment.key) // BYTES_PER_WORK_UNIT
+                yield work_units.bulk_puts(len(response.values), len(entry.increment.key))
                 return response
             case "lease_grant":
                 grant = entry.lease_grant
@@ -276,7 +277,7 @@ class Executor:
             if leases.is_due(lease_id):  # it may have been renewed or granted again since the leader looked
                 yield from self._revoke(lease_id)
                 expired.append(lease_id)
-            yield 2  # the cost of removing the lease itself
+            yield work_units.LEASE_EXPIRY
         return LeasesExpired(tuple(expired))
 
     def _revoke(self, lease_id: int) -> Resumable[bool]:
@@ -303,6 +304,6 @@ class Executor:
             lease_id, _ = index.detached_leases.popitem()
             if leases.ends_with_keys(lease_id) and not index.lease_has_keys(lease_id):
                 leases.remove(lease_id)
-            self._budget.work += 1
+            self._budget.work += work_units.LOOKUP
             if self._budget.work >= STEP_WORK_MIN:
                 yield self._budget.take_work()

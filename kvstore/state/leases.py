@@ -19,6 +19,7 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import Origin
 
+from kvstore.state import work_units
 from kvstore.state.database.connection import Database
 from kvstore.state.database.tables import LEASES
 from kvstore.state.errors import LeaseExists, LeaseNotFound, LeaseTtlTooLarge
@@ -32,11 +33,6 @@ TICK_MS: Final = 400
 """While a lease is close to its deadline, the leader proposes a batch at least this often."""
 PAGE_LEASES: Final = 512
 """The number of leases that are listed in one step."""
-PAGE_UNITS: Final = 16
-"""The work units charged for listing `PAGE_LEASES` leases.
-
-The charge stands for memory: about 64 bytes per lease, including the response.
-"""
 
 _TICK_MAX_MS: Final = 20_000
 _DELETE: Final = "DELETE FROM leases WHERE id = ?"
@@ -166,7 +162,7 @@ class Leases:
             pages.append(zip(array("q", expiries), array("q", ids), strict=True))  # an eighth of the size of tuples
             if len(rows) < PAGE_LEASES:
                 break
-            yield PAGE_UNITS
+            yield work_units.LEASE_PAGE
             last_id, _, _ = rows[-1]
             rows = list(self._read("WHERE id > ? ORDER BY id LIMIT ?", last_id, PAGE_LEASES))
         return (id_ for _, id_ in heapq.merge(*pages))
@@ -290,7 +286,7 @@ class LeaseTable(Leases):
             if lease is not None:
                 renewed = self._start(lease_id, lease.signed_ttl_s)
                 self._hash.add_event("lease renewed", lease_id, renewed.expires_at_ms)
-            yield 1
+            yield work_units.LEASE_WRITE
 
     def remove(self, lease_id: int) -> None:
         """Delete an existing lease whose keys have already been deleted."""

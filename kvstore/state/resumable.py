@@ -5,9 +5,9 @@ returns its result. The caller adds up the costs, and suspends the generator onc
 iteration is spent. The points at which an operation is suspended never affect its result, so replicas may use different
 budgets.
 
-One *work unit* is about the cost of writing one small row, roughly 10 microseconds, so counts of cheaper operations are
-divided by a constant. A generator must not keep an SQLite cursor open across a `yield`, because other code uses the
-connection in between.
+One *work unit* is about the cost of writing one small row, roughly 10 microseconds. `work_units` has the cost of each
+kind of step. A generator must not keep an SQLite cursor open across a `yield`, because other code uses the connection
+in between.
 """
 
 from collections.abc import Generator

@@ -43,6 +43,7 @@ from typing import Final, Protocol
 from kvproto.command_pb2 import AuthCommand, CommandBatch
 from kvproto.etcd.rpc_pb2 import AlarmRequest, KeyValue
 
+from kvstore.state import work_units
 from kvstore.state.apply import Executor
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.database.checkpointer import Checkpointer
@@ -470,7 +471,7 @@ class Store(StoreMaintainer):
                         yield self._budget.take_work()
                     result = yield from self._executor.apply(slot, entry)
                     results.append(result)
-                    self._budget.work += 1
+                    self._budget.work += work_units.OPERATION
             if configuration is not None:
                 self._hash.add_event("configuration", configuration)
             if members is not None:

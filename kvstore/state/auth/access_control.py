@@ -24,6 +24,7 @@ from kvproto.command_pb2 import AuthCommand, Entry, PutBatch, StoreToken
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.status import Code
 
+from kvstore.state import work_units
 from kvstore.state.auth.footprint import Footprint
 from kvstore.state.auth.permissions import UNRESTRICTED, Grant, Permissions, flatten_txn
 from kvstore.state.database.tables import AUTHORS, META, delete_meta_value
@@ -212,7 +213,7 @@ class Auth:
             if interval is None:
                 raise PermissionDenied
             start = interval.end
-            yield 1
+            yield work_units.LOOKUP
 
     def may_read(self, principal: int, request: Message | Footprint) -> bool:
         """Return whether `check` would pass."""
@@ -288,8 +289,8 @@ class Auth:
                 raise PermissionDenied
             if type(part) is rpc.PutRequest and part.lease:
                 leases.add(part.lease)
-            if count % 8 == 0:
-                yield 1  # eight checks cost one work unit
+            if count % work_units.PERMISSION_CHECKS_PER_UNIT == 0:
+                yield 1
         if leases:
             yield from self.authorize_leases(principal, leases)
 

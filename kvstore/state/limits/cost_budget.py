@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from kvproto.etcd.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
+from kvstore.state import work_units
 from kvstore.state.errors import LimitExceeded, ResponseDropped
 from kvstore.state.limits.state_limits import (
     ITEM_OVERHEAD_BYTES,
@@ -131,7 +132,7 @@ class CostBudget:
             yield from self._charge_scan(scan)
         else:
             self._charge_key(compare.key, with_value=True, returned=False)
-            yield 1
+            yield work_units.LOOKUP
 
     def charge_access(self, size_bytes: int) -> None:
         """Charge for a key that an extension reads or writes."""
@@ -322,7 +323,7 @@ class CostBudget:
             if row_id_end is not None:
                 # The first field of a header is the row id.
                 changed += len([header for header in index.headers(page) if ROW_HEADER.unpack(header)[0] >= row_id_end])
-            yield 1 + len(page) // 8
+            yield work_units.measure_index_page(len(page))
             if self._gc is not None and self._gc.has_garbage:
                 yield self._assist_gc(self._gc, len(page) - len(charged_keys))
 
@@ -338,12 +339,12 @@ class CostBudget:
         """
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
-            return garbage // _KEY_POINTS
+            return work_units.skip_tombstones(garbage)
         rows = garbage // 2 + 1
         # Keep the rows that a compaction within this slot has discarded: the slot's scans are still charged for them.
         with self._keyspace.pin(self._compacted):
             gc.step(rows)
-        return rows
+        return work_units.for_rows(rows)
 
     def _charge_own_puts(self, request: RangeRequest, puts: list[tuple[bytes, int]]) -> None:
         """Charge for the keys in a range that the same transaction has put before."""
@@ -378,7 +379,7 @@ class CostBudget:
 
     def _charge(self, points: int = 0, *, read_bytes: int = 0, response_bytes: int = 0) -> None:
         """Add to the current command's cost, and raise `LimitExceeded` if the cost now exceeds a limit."""
-        self.work += points / (2 * _KEY_POINTS)
+        self.work += points / work_units.MEASURED_POINTS_PER_UNIT
         self._points += points
         self._read_bytes += read_bytes
         self._response_bytes += response_bytes

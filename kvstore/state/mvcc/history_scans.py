@@ -11,12 +11,13 @@ from contextlib import closing
 
 from xxhash import xxh32
 
+from kvstore.state import work_units
 from kvstore.state.database.connection import Database
 from kvstore.state.errors import Compacted, StateCorrupt
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.mvcc.keyspace import Keyspace
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+from kvstore.state.resumable import Resumable
 
 # Limits of `measure_usage`: the number of groups, and the length of a group's name after the requested prefix.
 _PREFIXES_MAX = 10_000
@@ -161,7 +162,7 @@ class KvHash:
         for page in self._keyspace.pages_by_id(range(self._row_id_end)):
             records = b"".join(self._keyspace.rows.records([header.row for _, header in page]))
             hasher.update(records)
-            yield len(page) + len(records) // BYTES_PER_WORK_UNIT
+            yield work_units.for_rows(len(page), len(records))
         return hasher.intdigest()
 
 
@@ -186,7 +187,7 @@ def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, li
                     _add_usage(usage, name, keys=1, live_bytes=size_bytes)
                 else:
                     _add_usage(usage, name, history_bytes=size_bytes)
-        yield len(page)
+        yield work_units.for_rows(len(page))
 
         while len(usage) > _PREFIXES_MAX:
             length_max = max(map(len, usage)) - 1
@@ -194,7 +195,7 @@ def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, li
             usage = {}
             for name, sums in unmerged_usage.items():
                 _add_usage(usage, name[:length_max], *sums)
-            yield len(unmerged_usage)
+            yield work_units.for_rows(len(unmerged_usage))
     return usage
 
 

@@ -18,12 +18,13 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import KeyValue
 
+from kvstore.state import work_units
 from kvstore.state.errors import Compacted, FutureRevision, StateCorrupt
 from kvstore.state.leases import LeaseTable
 from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
 from kvstore.state.mvcc.history_table import KEY_CHANGES_PER_SKIP_LINK, ROW_HEADER, HistoryTable, RowHeader, make_header
 from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, finish
+from kvstore.state.resumable import Resumable, finish
 from kvstore.state.slots.state_hash import StateHash
 from kvstore.state.transactions.intervals import Interval
 
@@ -175,7 +176,7 @@ class Keyspace:
         with_deleted = self.index.last_tombstone_row >= row_id_end
         keys, rest = self.index.page(span, size, descending=descending, with_deleted=with_deleted)
         headers = self.index.headers(keys)
-        yield 1 + len(keys) // 16
+        yield work_units.index_page(len(keys))
         # A packed header starts with its big-endian row id, so `max` finds the newest row's header.
         if headers and (with_deleted or _unpack(max(headers))[0] >= row_id_end):
             headers = yield from self._walk_back(headers, row_id_end)
@@ -204,7 +205,7 @@ class Keyspace:
             older_headers = self.rows.headers(list(next_rows.values()))
             for position, header in zip(positions, older_headers, strict=True):
                 headers[position] = header
-            yield (len(positions) + 3) // 4
+            yield work_units.step_back(len(positions))
         return headers
 
     def count(self, span: Interval, row_id_end: int) -> Resumable[int]:
@@ -213,7 +214,7 @@ class Keyspace:
         index_result = self.index.count_live_before_row(span, row_id_end)
         if index_result is not None:
             count, changes_examined = index_result
-            yield 1 + changes_examined // 128
+            yield work_units.count_from_journal(changes_examined)
             return count
         count = 0
         rest: Interval | None = span
@@ -250,7 +251,7 @@ class Keyspace:
                     # The header's first field is its row id.
                     if _unpack(packed)[0] < row_id_end:
                         keys[key] = None
-                    yield 1 + len(key) // BYTES_PER_WORK_UNIT
+                    yield work_units.for_rows(1, len(key))
 
             # Then look at the keys that have changed. `replaced` maps each key's last row before the scan to the key.
             for page in self.pages_by_id(range(row_id_end, self.rows.next_row_id)):
@@ -261,7 +262,7 @@ class Keyspace:
                     previous = make_header(_unpack(packed))
                     if previous.lease == lease_id:
                         keys[replaced[previous.row]] = None
-                yield len(page) + sum(len(key) for key, _ in page) // BYTES_PER_WORK_UNIT
+                yield work_units.for_rows(len(page), sum(len(key) for key, _ in page))
         return sorted(keys)
 
     def pages_by_id(self, ids: range) -> Iterator[list[tuple[bytes, RowHeader]]]:
@@ -393,7 +394,7 @@ class Keyspace:
             old_headers = map(_unpack, self.index.headers(keys))
             tombstones = self._extend(keys, [b""] * len(keys), records, old_headers, (zeros, zeros, zeros))
             self.index.delete(keys, tombstones)
-        yield 1 + len(keys) // 2 + sum(map(len, keys)) // BYTES_PER_WORK_UNIT
+        yield work_units.delete_page(len(keys), sum(map(len, keys)))
 
     def import_pair(self, pair: KeyValue) -> None:
         """Append a row with the pair's own revisions and version, bypassing the Paxos log."""

@@ -18,12 +18,13 @@ from typing import Any, Final
 
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
+from kvstore.state import work_units
 from kvstore.state.errors import LimitExceeded
 from kvstore.state.limits.state_limits import ITEM_OVERHEAD_BYTES, RANGE_BYTES_MAX
 from kvstore.state.mvcc.encoding import encode_record
 from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
 from kvstore.state.mvcc.keyspace import Keyspace
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+from kvstore.state.resumable import Resumable
 from kvstore.state.transactions.intervals import Interval, interval
 
 _PAGE_ROWS = 1000  # the most keys that are examined in one step
@@ -88,7 +89,7 @@ class RangeScan:
         is_single_key = not (request.range_end or has_filters)
         if is_single_key and self._row_id_end == keyspace.rows.next_row_id:
             self._read_key()
-            yield 1 + self.response_bytes // BYTES_PER_WORK_UNIT
+            yield work_units.for_rows(1, self.response_bytes)
             return
 
         keys = interval(request.key, request.range_end)
@@ -170,8 +171,8 @@ class RangeScan:
                     # Fail unless there is room to grow by an eighth, or every further row could cause another sort.
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
-                    yield 1 + size // BYTES_PER_WORK_UNIT
-            yield len(keys) // 4
+                    yield work_units.for_rows(1, size)
+            yield work_units.sort_page(len(keys))
 
         sort()
         while rows and not self._more:
@@ -188,7 +189,7 @@ class RangeScan:
             matches = match_filters(self._request, headers)
             keys = list(compress(keys, matches))
             headers = list(compress(headers, matches))
-            yield len(matches) // 16
+            yield work_units.filter_page(len(matches))
         return keys, headers, rest
 
     def _add(self, keys: Sequence[bytes], headers: Sequence[bytes]) -> Resumable[None]:
@@ -225,7 +226,7 @@ class RangeScan:
                 records = self._keyspace.rows.records(rows[start:end])
             self.parts.append(b"".join(records))
             self._count += end - start
-            yield 1 + (end - start) // 8 + size // BYTES_PER_WORK_UNIT
+            yield work_units.response_part(end - start, size)
             start = end
 
     def _check_size(self, size_bytes: int) -> None:

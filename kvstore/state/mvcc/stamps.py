@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import Origin
 
+from kvstore.state import work_units
 from kvstore.state.database.connection import Database
 from kvstore.state.database.tables import AUTHORS, TIME_RESETS
 from kvstore.state.errors import StateCorrupt
@@ -131,14 +132,14 @@ class Stamps:
                     header = make_header(ROW_HEADER.unpack(packed)) if packed else None
                 while header is not None and header.revision > revision:
                     header = self._step_back(header, revision, first_row=first_row, compacted=compacted)
-                    yield 2
+                    yield work_units.HEADER_READ
                 if header is not None and header.revision == revision:
                     # A tombstone from before the compaction may or may not have been collected.
                     is_garbage = not header.version and revision < compacted
                     if not is_garbage:
                         _, time_ms, author = self._read(header.row)
                         stamps[key, revision] = Stamp(time_ms, self._name(author))
-                yield 4
+                yield work_units.STAMP_READ
         return [stamps.get(change, Stamp()) for change in changes]
 
     def _step_back(self, header: RowHeader, revision: int, *, first_row: int, compacted: int) -> RowHeader | None:

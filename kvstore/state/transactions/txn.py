@@ -27,6 +27,7 @@ from kvproto.etcd.rpc_pb2 import (
     TxnResponse,
 )
 
+from kvstore.state import work_units
 from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
 from kvstore.state.limits.cost_budget import CostBudget
 from kvstore.state.limits.state_limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
@@ -96,7 +97,7 @@ def scanned_keys_bound(index: KeyIndex, txn: ParsedTxn) -> Resumable[int]:
         if is_read and kind != "request_put" and part.range_end:
             keys = interval(part.key, part.range_end)
             count += index.count(keys) + index.count_deleted(keys)
-            yield 1
+            yield work_units.LOOKUP
     return count
 
 
@@ -146,7 +147,7 @@ def plan_txn(
             check_key_exists_if_required(keyspace, operation)
             if write_set is None or operation.lease not in write_set.leases:
                 check_put_lease(keyspace, operation)
-            budget.work += 1
+            budget.work += work_units.LOOKUP
             if budget.work >= STEP_WORK_MIN:
                 yield budget.take_work()
     if plan.only_puts:
@@ -182,7 +183,8 @@ def _plan_extension(write_set: WriteSet, kind: str, operation: ParsedExtension) 
     operation.response = EXTENSIONS[kind].plan(write_set, operation.request)
     operation.write_set = write_set
     operation.keys = write_set.keys[keys_before:]
-    return 1 + len(operation.keys) + (write_set.budget.measured_bytes - bytes_before) // BYTES_PER_WORK_UNIT
+    size_bytes = write_set.budget.measured_bytes - bytes_before
+    return work_units.OPERATION + work_units.for_rows(len(operation.keys), size_bytes)
 
 
 def check_put_lease(keyspace: Keyspace, request: PutRequest) -> None:
@@ -221,7 +223,7 @@ def execute_put(keyspace: Keyspace, request: PutRequest, response: PutResponse, 
             lease = header.lease
     keyspace.put(key, value, lease)
     response.header.revision = keyspace.revision + 1
-    return 1 + (size + len(value)) // BYTES_PER_WORK_UNIT
+    return work_units.for_rows(1, size + len(value))
 
 
 def execute_delete_range(
@@ -241,7 +243,7 @@ def execute_delete_range(
                 if header := keyspace.live_header(key):
                     record = _previous_record(keyspace, key, header, budget)
                     response.MergeFromString(as_prev_kv(record))
-                    yield 1 + header.value_length // BYTES_PER_WORK_UNIT
+                    yield work_units.for_rows(1, header.value_length)
         yield from keyspace.delete(keys)
         deleted += len(keys)
     response.deleted = deleted
@@ -282,7 +284,7 @@ def _choose_branches(
             header = keyspace.live_header(compare.key)
             succeeded = _compare_holds(keyspace, compare, header)
             if header is not None and compare.target == _VALUE:
-                yield header.value_length // BYTES_PER_WORK_UNIT
+                yield work_units.for_bytes(header.value_length)
         if not succeeded:
             break
 
@@ -292,7 +294,7 @@ def _choose_branches(
             nested = yield from _choose_branches(keyspace, operation, budget, pinned_revision)
             plan.nested.append(nested)
 
-    budget.work += (2 + len(compares) + len(plan.operations)) / 4
+    budget.work += work_units.choose_branch(len(compares), len(plan.operations))
     if budget.work >= STEP_WORK_MIN:
         yield budget.take_work()
     return plan
@@ -337,14 +339,14 @@ def execute_puts(keyspace: Keyspace, plan: Plan, budget: CostBudget) -> Resumabl
             key = put.key
             value = put.value
             keyspace.put(key, value, put.lease)
-            budget.work += 1 + (len(key) + len(value)) // BYTES_PER_WORK_UNIT
+            budget.work += work_units.for_rows(1, len(key) + len(value))
     else:
         for start in range(0, count, _PUTS_PER_STEP):
             puts = [put for _, put in plan.operations[start : start + _PUTS_PER_STEP]]
             keys = [put.key for put in puts]
             values = [put.value for put in puts]
             keyspace.put_distinct_keys(keys, values, [put.lease for put in puts])
-            yield len(puts) + sum(map(len, keys + values)) // BYTES_PER_WORK_UNIT
+            yield work_units.for_rows(len(puts), sum(map(len, keys + values)))
     revision = keyspace.revision + 1
     return EncodedTxnResponse(revision, count, encode_txn_response(revision, count, succeeded=plan.succeeded))
 
@@ -364,13 +366,13 @@ def _execute(
             case "request_range":
                 scan = yield from _scan(keyspace, operation, budget, pinned_revision)
                 scan.fill(add_response().response_range)
-                budget.work += 1
+                budget.work += work_units.OPERATION
             case "request_delete_range":
                 yield from execute_delete_range(keyspace, operation, add_response().response_delete_range, budget)
-                budget.work += 1
+                budget.work += work_units.OPERATION
             case "request_txn":
                 yield from _execute(keyspace, next(nested), add_response().response_txn, budget, pinned_revision)
-                budget.work += 1
+                budget.work += work_units.OPERATION
             case _:  # an extension, whose writes and response were computed during planning
                 yield from operation.write_set.execute(operation.keys)
                 getattr(add_response(), RESPONSE_FIELDS[kind]).CopyFrom(operation.response)
@@ -385,11 +387,11 @@ def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int 
     rest: Interval | None = interval(compare.key, compare.range_end)
     while rest is not None:
         _, headers, rest = yield from keyspace.page(rest, row_id_end, _COMPARED_KEYS_PER_STEP)
-        yield len(headers)
+        yield work_units.for_rows(len(headers))
         for header in map(make_header, map(ROW_HEADER.unpack, headers)):
             has_keys = True
             if header.value_length >= BYTES_PER_WORK_UNIT and compare.target == _VALUE:
-                yield header.value_length // BYTES_PER_WORK_UNIT
+                yield work_units.for_bytes(header.value_length)
             if not _compare_holds(keyspace, compare, header):
                 return False
     return has_keys or _compare_holds(keyspace, compare, None)

@@ -7,10 +7,11 @@ still be rejected. The writes reach the key space only when the transaction is e
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from kvstore.state import work_units
 from kvstore.state.errors import DuplicateKey
 from kvstore.state.limits.cost_budget import CostBudget
 from kvstore.state.mvcc.keyspace import Keyspace
-from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
+from kvstore.state.resumable import Resumable
 
 
 @dataclass(slots=True)
@@ -49,8 +50,8 @@ class WriteSet:
         while self.leases:
             lease_id, terms = self.leases.popitem()
             self.keyspace.leases.add(lease_id, *terms)
-            yield 1
+            yield work_units.LEASE_WRITE
         for key in keys:
             value, lease = self.puts[key]
             self.keyspace.put(key, value, lease)
-            yield 1 + (len(key) + len(value)) // BYTES_PER_WORK_UNIT
+            yield work_units.for_rows(1, len(key) + len(value))

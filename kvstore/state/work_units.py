@@ -1,0 +1,96 @@
+"""What each step of the state machine costs, in work units (see `kvstore.state.resumable`).
+
+The rates are estimates. They decide when an operation pauses and how callers share a node, but never what a command
+does. The limits that can reject a command are in `kvstore.state.limits.cost_budget`.
+
+Arguments are counts, except `size_bytes`, which is the total length of the keys and values that the step handles.
+"""
+
+from typing import Final
+
+from kvstore.state.resumable import BYTES_PER_WORK_UNIT
+
+OPERATION: Final = 1  # the overhead of a log entry, or of an operation in a transaction
+LOOKUP: Final = 1  # finding a key, the bounds of a range, or a lease
+LEASE_WRITE: Final = 1  # granting or renewing a lease
+LEASE_EXPIRY: Final = 2  # removing a lease, apart from deleting its keys
+LEASE_PAGE: Final = 16  # reading and sorting one page of the list of leases
+HEADER_READ: Final = 2  # following one link to an earlier row of a key
+STAMP_READ: Final = 4  # reading the time and the author of a change
+PERMISSION_CHECKS_PER_UNIT: Final = 8
+
+
+def for_bytes(size_bytes: int) -> int:
+    """Return the cost of copying or comparing data."""
+    return size_bytes // BYTES_PER_WORK_UNIT
+
+
+def for_rows(rows: int, size_bytes: int = 0) -> int:
+    """Return the cost of reading or writing rows, where no cheaper rate below applies."""
+    return rows + size_bytes // BYTES_PER_WORK_UNIT
+
+
+# Writing
+
+
+def bulk_puts(puts: int, size_bytes: int = 0) -> int:
+    """Return the cost of puts that share a log entry. Each costs about half as much as a single put."""
+    return puts // 2 + size_bytes // BYTES_PER_WORK_UNIT
+
+
+def delete_page(keys: int, size_bytes: int) -> int:
+    """Return the cost of deleting a page of keys."""
+    return 1 + keys // 2 + size_bytes // BYTES_PER_WORK_UNIT
+
+
+def choose_branch(compares: int, operations: int) -> float:
+    """Return the cost of choosing a transaction's branch, apart from reading values and ranges."""
+    return (2 + compares + operations) / 4
+
+
+# Reading ranges
+
+
+def index_page(keys: int) -> int:
+    """Return the cost of taking a page of keys and their headers from the key index."""
+    return 1 + keys // 16
+
+
+def step_back(keys: int) -> int:
+    """Return the cost of reading one earlier header for each of several keys at once."""
+    return (keys + 3) // 4
+
+
+def filter_page(keys: int) -> int:
+    """Return the cost of applying a range's revision filters."""
+    return keys // 16
+
+
+def sort_page(keys: int) -> int:
+    """Return a page's share of the cost of sorting a range."""
+    return keys // 4
+
+
+def response_part(pairs: int, size_bytes: int) -> int:
+    """Return the cost of adding key-value pairs to a range's response."""
+    return 1 + pairs // 8 + size_bytes // BYTES_PER_WORK_UNIT
+
+
+def count_from_journal(entries: int) -> int:
+    """Return the cost of counting a range with the key index's journal of creations and deletions."""
+    return 1 + entries // 128
+
+
+# Measuring a command before it runs
+
+MEASURED_POINTS_PER_UNIT: Final = 40  # the points that `CostBudget` charges for reading two keys
+
+
+def measure_index_page(keys: int) -> int:
+    """Return the cost of finding which keys of a page a command is charged for."""
+    return 1 + keys // 8
+
+
+def skip_tombstones(tombstones: int) -> int:
+    """Return the cost of passing over compacted tombstones."""
+    return tombstones // 20

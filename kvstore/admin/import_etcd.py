@@ -240,7 +240,7 @@ def _build_state(
         count = store.range(rpc.RangeRequest(key=_FIRST_KEY, range_end=b"\0", count_only=True)).count
         if (store.revision, count, store.leases.all()) != (revision, key_count, leases):
             return False
-        return all((pair.key, *store.get(pair.key)) == _row(pair) for pair in pairs("verifying the backup"))
+        return all(store.get(pair.key) == _row(pair) for pair in pairs("verifying the backup"))
 
     with closing(open_state(state_db)) as connection:
         Store(connection).import_keys(pairs("writing"), leases, revision, time_ms=time.time_ns() // 1_000_000)

@@ -23,6 +23,7 @@ from kvproto.status import Code
 from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
+from kvstore.state.mvcc.history_scans import Usage
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 _CHANGES_MAX: Final = 1000  # in one StampList request
@@ -79,11 +80,13 @@ class HistoryService(Service):
     def _measure_usage(self, prefix: bytes) -> Resumable[UsageResponse]:
         usages = yield from self._backend.store.usage_in_steps(prefix)
         response = UsageResponse(header=self._header())
-        for name, (keys, live_bytes, history_bytes) in sorted(usages.items(), key=_total_bytes, reverse=True):
-            response.prefixes.add(prefix=name, keys=keys, live_bytes=live_bytes, history_bytes=history_bytes)
+        for name, usage in sorted(usages.items(), key=_total_bytes, reverse=True):
+            response.prefixes.add(
+                prefix=name, keys=usage.keys, live_bytes=usage.live_bytes, history_bytes=usage.history_bytes
+            )
         return response
 
 
-def _total_bytes(usage: tuple[bytes, list[int]]) -> int:
-    _prefix, (_keys, live_bytes, history_bytes) = usage
-    return live_bytes + history_bytes
+def _total_bytes(group: tuple[bytes, Usage]) -> int:
+    _prefix, usage = group
+    return usage.live_bytes + usage.history_bytes

@@ -26,6 +26,7 @@ from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.pipeline import Pipeline
 from kvstore.api.request import Gets, Outcome, Request
+from kvstore.state.mvcc.history_table import PairColumns
 from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.transactions.put_batch import merge_puts
 
@@ -192,13 +193,12 @@ class _MergedGets(Gets):
         self._gets = gets
         self._backend = backend
 
-    def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
+    def answer_first(self, pairs: PairColumns) -> None:
         header = _encode_empty_range(self._backend.header_fields(), self._backend.store.revision)
-        for get, value in zip(self._gets, values, strict=False):
-            record = value[0]
+        for get, record in zip(self._gets, pairs.values, strict=False):
             get.answer(b"".join((header, record, _COUNT_OF_ONE)) if record else header)
-        del self.keys[: len(values)]
-        del self._gets[: len(values)]
+        del self.keys[: len(pairs.values)]
+        del self._gets[: len(pairs.values)]
 
     def pop(self, index: int) -> Request[RangeRequest]:
         del self.keys[index]

@@ -21,6 +21,7 @@ from kvproto.etcd.rpc_pb2 import RangeRequest
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.state.auth.footprint import Footprint
+from kvstore.state.mvcc.history_table import PairColumns
 
 # For each type of command, the name of the field of `Entry` that holds it.
 _ENTRY_FIELDS: Final = {field.message_type: field.name for field in Entry.DESCRIPTOR.fields}
@@ -101,8 +102,8 @@ class Gets(ABC):
     as_records = False
 
     @abstractmethod
-    def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
-        """Answer and remove the first `len(values)` keys. Each value has the form that `StoreReader.get` returns."""
+    def answer_first(self, pairs: PairColumns) -> None:
+        """Answer and remove the first keys, one for each of `pairs`."""
 
     @abstractmethod
     def pop(self, index: int) -> Request[RangeRequest]:

@@ -119,14 +119,13 @@ class _Rows:
                         self.close()
                         return None
                     self._end = checkpointed_end
-                stored_row = try_read_row(self._connection, row)
+                pair = try_read_row(self._connection, row)
             except (sqlite3.Error, UnicodeDecodeError):
-                stored_row = None
-            if stored_row is None:
+                pair = None
+            if pair is None:
                 self.close()  # its cached pages may be the cause
                 return None
-        key, header, value = stored_row
-        return KeyValue(key, value, header.create_revision, header.revision, header.version, header.lease)
+        return KeyValue(pair.key, pair.value, pair.create_revision, pair.mod_revision, pair.version, pair.lease)
 
     def close(self) -> None:
         """Close the connection. This takes no lock, because a finalizer calls it."""

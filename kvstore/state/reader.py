@@ -27,9 +27,9 @@ from kvstore.state.limits.cost_budget import CostBudget
 from kvstore.state.limits.state_limits import RESPONSE_BYTES_MAX, StateLimits
 from kvstore.state.members import Members, MemberTable
 from kvstore.state.mvcc.garbage_collection import GarbageCollector, ScatteredWrites
-from kvstore.state.mvcc.history_scans import ChangeReader, KvHash, measure_usage
+from kvstore.state.mvcc.history_scans import ChangeReader, KvHash, Usage, measure_usage
 from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES
-from kvstore.state.mvcc.history_table import HistoryTable
+from kvstore.state.mvcc.history_table import HistoryTable, Pair, PairColumns
 from kvstore.state.mvcc.key_index import KeyIndex, load_key_index
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
@@ -200,8 +200,8 @@ class StoreReader:
 
     # Keys
 
-    def get(self, key: bytes) -> tuple[bytes, int, int, int, int]:
-        """Return a key's current (value, create revision, mod revision, version, lease). An absent key has version 0.
+    def get(self, key: bytes) -> Pair:
+        """Return a key's current value, revisions, version and lease. An absent key has version 0.
 
         Raises:
             KeyNotProvided: If `key` is empty.
@@ -213,24 +213,15 @@ class StoreReader:
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
 
-    def get_first(
-        self, keys: Sequence[bytes], bytes_max: int, *, as_records: bool
-    ) -> list[tuple[bytes, int, int, int, int]]:
+    def get_first(self, keys: Sequence[bytes], bytes_max: int, *, as_records: bool) -> PairColumns:
         """Read `keys` in order like `get`, and stop once the values exceed `bytes_max`. No key may be empty.
 
         With `as_records`, each value is replaced by the whole pair, encoded as an item of `RangeResponse.kvs`.
         """
-        rows = []
         try:
-            for key in keys:
-                row = self._keyspace.get(key, as_record=as_records)
-                rows.append(row)
-                bytes_max -= len(row[0])
-                if bytes_max < 0:
-                    break
+            return self._keyspace.get_first(keys, bytes_max, as_records=as_records)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
-        return rows
 
     def range(self, request: RangeRequest) -> RangeResponse:
         """Run `range_in_steps` to its end without pausing."""
@@ -368,7 +359,7 @@ class StoreReader:
             self.auth.check_get(principal, key)
         return (yield from self._read(self._stamps.find(changes)))
 
-    def usage_in_steps(self, prefix: bytes) -> Resumable[dict[bytes, list[int]]]:
+    def usage_in_steps(self, prefix: bytes) -> Resumable[dict[bytes, Usage]]:
         """Measure the space that the keys under `prefix` take. See `measure_usage`."""
         return self._read(measure_usage(self._keyspace, prefix))
 

@@ -50,7 +50,7 @@ _EDITS: Final = {
     "remembers the room of an earlier batch": Edit(AlarmTable.begin_batch, "self._room_bytes = None", "pass"),
     "keeps ended alarms on disk": Edit(AlarmTable._deactivate, "_DELETE_ALARM, alarms", "_DELETE_ALARM, []"),
     "evicts sessions by their order within a slot": Edit(RetrySessions._least_recently_used, "session.id)", "0)"),
-    "loses the leases of keys when it loads the index": Edit(KeyIndexLoader.add, " or lease != _ZERO", ""),
+    "loses the leases of keys when it loads the index": Edit(KeyIndexLoader.add, " or lease != 0", ""),
     "replays an archive without its members": Edit(archive._apply, "member_set(value)", "None"),
     "replays an outdated configuration from an archive": Edit(archive._apply, " and value.epoch > epoch", ""),
 }

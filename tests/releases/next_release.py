@@ -32,8 +32,8 @@ class AppendRules(CountRules):
         return Access(request.key, b"", reads=False, writes=True)
 
     def plan(self, write_set, request):
-        value, *_, lease = write_set.keyspace.get(request.key, as_record=False)
-        write_set.put(request.key, value + request.value, lease)
+        pair = write_set.keyspace.get(request.key)
+        write_set.put(request.key, pair.value + request.value, pair.lease)
         return PutResponse()
 
     def new_rows(self, request):

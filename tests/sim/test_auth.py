@@ -1,7 +1,7 @@
 """Authorization in a simulated cluster, whose checkers compare the results and state hashes of all replicas.
 
 A log entry's `principal` is its sender's user id or, after a password login, the id of that password. `enable_auth`
-lets alice write under a/ and bob under b/. `store.get` returns a tuple that starts with the key's value.
+lets alice write under a/ and bob under b/.
 """
 
 import re
@@ -60,14 +60,14 @@ def test_partitioned_node_cannot_write_for_a_revoked_user(kind: str) -> None:
     )
 
     world.heal()
-    wait(world, lambda: world.machines[stale].store.get(b"b/2")[0] == b"done")
+    wait(world, lambda: world.machines[stale].store.get(b"b/2").value == b"done")
     assert world.machines[stale].store.installed_snapshot_end, "expected a snapshot install"
     world.crash(leader, power_lost=True)
     world.restart(leader)
     wait_for_election(world)
     wait_until_caught_up(world)
 
-    assert [machine.store.get(b"a/1")[0] for machine in world.machines.values()] == [b"before"] * 3
+    assert [machine.store.get(b"a/1").value for machine in world.machines.values()] == [b"before"] * 3
 
 
 def test_leader_still_expires_leases_and_compacts() -> None:

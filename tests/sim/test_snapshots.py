@@ -275,7 +275,7 @@ def test_follower_with_room_for_one_database_keeps_its_state_and_votes(leader_di
     world.crash(leader)
     wait(world, lambda: world.leader() == third)
     assert call(world, third, Delete(b"1")).deleted == 1  # a put could meet the NOSPACE alarm
-    assert machine.store.get(b"0")[0] == old_value
+    assert machine.store.get(b"0").value == old_value
     wait(world, lambda: machine.snapshot_problem)
     assert "kv-admin rebuild" in machine.snapshot_problem
 
@@ -317,4 +317,4 @@ def test_joiner_finishes_after_every_member_that_it_knew_was_replaced(learns_fro
         world.machines[3].process.peer_machines.clear()  # as if the joiner had moved to another address
     joiner.start()
     wait(world, lambda: joiner.state is ProcessState.RUNNING)
-    assert joiner.store.get(b"key")[0] == b"value"
+    assert joiner.store.get(b"key").value == b"value"

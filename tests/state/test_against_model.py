@@ -172,7 +172,7 @@ def test_results_match_model_with_tiny_buffers_and_concurrent_gc(requests, commi
         patch.setattr(key_index, "_JOURNAL_BYTES_MAX", 500)  # the list of recent key creations and deletions
         patch.setattr(key_index, "_PAGE_KEY_BYTES", 2)  # total length of the keys in one step of a scan
         # A read at an old revision jumps back through a key's history by up to this many rows at a time.
-        patch.setattr(keyspace, "KEY_CHANGES_PER_SKIP_LINK", 2)
+        patch.setattr(history_table, "KEY_CHANGES_PER_SKIP_LINK", 2)
         # A write of at least this many rows builds them all together instead of one by one.
         patch.setattr("kvstore.state.transactions.txn.BULK_ROWS_MIN", 1)
         patch.setattr(keyspace, "BULK_ROWS_MIN", 1)

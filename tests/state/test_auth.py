@@ -134,7 +134,7 @@ def test_revoking_a_missing_lease_earns_no_right_to_its_later_keys(restarts):
         store = crash_and_reopen(store)
     assert outcome(store, "alice", Increment(key=b"a/n", deltas=[1], lease_if_missing=grant(77))) == "ok"
     assert outcome(store, "nobody", revoke(77)) == DENIED
-    assert store.get(b"a/n")[0] == b"1"
+    assert store.get(b"a/n").value == b"1"
 
 
 def test_check_of_a_lease_costs_one_step_per_permitted_interval():

@@ -13,6 +13,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.auth.permissions import Permissions
+from kvstore.state.mvcc.history_table import Pair
 from kvstore.state.results import Rejection
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from tests.state.helpers import batch, crash_and_reopen, delete, footprint, get, grant, put, run, txn, verify
@@ -30,7 +31,7 @@ def test_retry_gets_the_first_values_after_a_restart(store):
     first = increment(store, b"n", [2, 3], session=session, sequence=1)
     store = crash_and_reopen(store)
     assert increment(store, b"n", [2, 3], session=session, sequence=1) == first
-    assert (list(first.values), store.get(b"n")[0], store.revision) == ([2, 5], b"5", 3)
+    assert (list(first.values), store.get(b"n").value, store.revision) == ([2, 5], b"5", 3)
 
 
 def test_only_the_increment_that_creates_a_counter_grants_its_lease(store):
@@ -54,7 +55,7 @@ def test_counter_is_not_created_if_its_lease_cannot_be(store, lease):
 def test_stored_increment_with_several_deltas_makes_a_revision_for_each_that_fits(store):
     result = increment(store, b"n", [2, 2**63 - 1, 3])
     assert (list(result.values), list(result.overflowed)) == ([2, 2, 5], [1])
-    assert (store.get(b"n")[0], store.revision) == (b"5", 3)
+    assert (store.get(b"n").value, store.revision) == (b"5", 3)
 
 
 def test_empty_key_is_rejected(store):
@@ -83,7 +84,8 @@ def test_increment_in_a_transaction_runs_in_order_and_keeps_the_lease(store):
     before, inner, _, after = run(store, txn(success=[get(b"n"), nested, put(b"k"), get(b"n")])).responses
     assert inner.response_txn.responses[0].response_increment.value == -2
     assert [read.response_range.kvs[0].value for read in (before, after)] == [b"4", b"-2"]
-    assert (store.get(b"n"), store.revision) == ((b"-2", 2, 3, 2, 7), 3)
+    assert store.get(b"n") == Pair(b"n", b"-2", create_revision=2, mod_revision=3, version=2, lease=7)
+    assert store.revision == 3
     verify(store)
 
 
@@ -104,4 +106,4 @@ def test_rejected_transaction_increments_nothing(store, other):
     operations = [IncrementOp(key=b"n", delta=1), other]
     for order in (operations, operations[::-1]):
         assert isinstance(run(store, txn(success=order)), Rejection)
-    assert (store.revision, store.get(b"n")[0]) == (2, b"")
+    assert (store.revision, store.get(b"n").value) == (2, b"")

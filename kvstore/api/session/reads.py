@@ -23,6 +23,7 @@ from kvstore.api.pipeline import PART_UNITS, Pipeline
 from kvstore.api.request import Gets, MessageT_co, Outcome, Request
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import write_units
+from kvstore.state.mvcc.history_table import PairColumns
 from kvstore.state.results import Rejection
 
 _REQUEST_BYTES_MAX: Final = 32 << 20
@@ -166,21 +167,20 @@ class _Gets(Gets):
         self.keys = keys
         self._measurement = measurement
 
-    def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
+    def answer_first(self, pairs: PairColumns) -> None:
         buffer = self._reads.buffer
         results = buffer.batch.get_results
-        for read_id, record in zip(self._read_ids, values, strict=False):
-            value, create_revision, mod_revision, version, lease = record
-            results.read_ids.append(read_id)
-            results.values.append(value)
-            results.create_revisions.append(create_revision)
-            results.mod_revisions.append(mod_revision)
-            results.versions.append(version)
-            results.leases.append(lease)
-            buffer.read_response_bytes += len(value) + _GET_OVERHEAD_BYTES
-        del self._read_ids[: len(values)]
-        del self.keys[: len(values)]
-        self._reads.complete(self._measurement, len(values))
+        count = len(pairs.values)
+        results.read_ids.extend(self._read_ids[:count])
+        results.values.extend(pairs.values)
+        results.create_revisions.extend(pairs.create_revisions)
+        results.mod_revisions.extend(pairs.mod_revisions)
+        results.versions.extend(pairs.versions)
+        results.leases.extend(pairs.leases)
+        buffer.read_response_bytes += sum(map(len, pairs.values)) + count * _GET_OVERHEAD_BYTES
+        del self._read_ids[:count]
+        del self.keys[:count]
+        self._reads.complete(self._measurement, count)
 
     def pop(self, index: int) -> Request[RangeRequest]:
         read_id = self._read_ids.pop(index)

@@ -26,7 +26,7 @@ from kvstore.state.limits.state_limits import (
     SMALL_COMMAND_BYTES,
 )
 from kvstore.state.mvcc.garbage_collection import GarbageCollector
-from kvstore.state.mvcc.history_table import ROW_HEADER, make_header
+from kvstore.state.mvcc.history_table import header_fields, row_id_of, unpack_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import STEP_WORK_MIN, Resumable
@@ -50,6 +50,8 @@ _PAGE_KEYS: Final = 1024  # the most keys that a scan visits between two pauses
 
 _TOMBSTONES_PASSED_MAX: Final = 500_000
 """Number of compacted tombstones that a slot's scans may skip before they start to garbage-collect them."""
+
+_REVISION_AND_VERSION: Final = header_fields("revision", "version")
 
 _REMEDY: Final = "use narrower ranges, or read the keys with paginated Range requests outside a transaction"
 
@@ -274,10 +276,11 @@ class CostBudget:
         rest: Interval | None = keys
         page_size = 4  # pages start small because a range with a limit needs only its first keys
         while rest is not None:
-            page, headers, rest = yield from keyspace.page(rest, row_id_end, page_size, descending=descending)
+            page = yield from keyspace.page(rest, row_id_end, page_size, descending=descending)
+            rest = page.rest
             page_size = min(8 * page_size, _PAGE_KEYS)
-            for key, packed, matches in zip(page, headers, match_filters(request, headers), strict=True):
-                value_length = make_header(ROW_HEADER.unpack(packed)).value_length
+            for key, packed, matches in zip(page.keys, page.headers, match_filters(request, page.headers), strict=True):
+                value_length = unpack_header(packed).value_length
                 read_bytes = value_length if matches and reads_values else value_length // _SKIPPED_VALUE_DIVISOR
                 self._charge(_KEY_POINTS - 1, read_bytes=read_bytes)  # `_charge_index` has already charged one point
                 if not matches:
@@ -313,16 +316,13 @@ class CostBudget:
             end = keys.end if rest is None else rest.start
             charged_keys = page
             if compacted and index.count_deleted(Interval(start, end)):
-                headers = zip(page, map(ROW_HEADER.unpack, index.headers(page)), strict=True)
+                headers = zip(page, map(_REVISION_AND_VERSION.unpack, index.headers(page)), strict=True)
                 # Tombstones (version 0) from before the compacted revision are garbage, so they are not charged.
-                charged_keys = [
-                    key for key, (_, revision, _, version, *_) in headers if version or revision >= compacted
-                ]
+                charged_keys = [key for key, (revision, version) in headers if version or revision >= compacted]
             entries += len(charged_keys)
             key_bytes += sum(map(len, charged_keys))
             if row_id_end is not None:
-                # The first field of a header is the row id.
-                changed += len([header for header in index.headers(page) if ROW_HEADER.unpack(header)[0] >= row_id_end])
+                changed += len([header for header in index.headers(page) if row_id_of(header) >= row_id_end])
             yield work_units.measure_index_page(len(page))
             if self._gc is not None and self._gc.has_garbage:
                 yield self._assist_gc(self._gc, len(page) - len(charged_keys))

@@ -7,7 +7,9 @@ After a compaction, garbage collection deletes old rows gradually. All changes f
 """
 
 import sqlite3
+from collections import defaultdict
 from contextlib import closing
+from dataclasses import dataclass
 
 from xxhash import xxh32
 
@@ -166,16 +168,25 @@ class KvHash:
         return hasher.intdigest()
 
 
-def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, list[int]]]:
+@dataclass(slots=True)
+class Usage:
+    """The number of live keys in a group, and the lengths of the keys and values in its live and older rows."""
+
+    keys: int = 0
+    live_bytes: int = 0
+    history_bytes: int = 0
+
+
+def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, Usage]]:
     """Measure the space that the keys under `prefix` take, grouped by their text up to the next slash.
 
     If there are more than `_PREFIXES_MAX` groups, the longest names are shortened until enough groups have merged. That
     bounds the memory and keeps the sums exact. A value that is overwritten during the scan may count as history.
 
     Returns:
-        [live keys, live bytes, history bytes] for each group, by the prefix that its keys share.
+        The usage of each group, by the prefix that its keys share.
     """
-    usage: dict[bytes, list[int]] = {}
+    usage: dict[bytes, Usage] = defaultdict(Usage)
     length_max = len(prefix) + _PREFIX_BYTES_MAX
     for page in keyspace.pages_by_id(range(keyspace.rows.next_row_id)):
         for key, header in page:
@@ -184,25 +195,20 @@ def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, li
                 name = key[:length_max] if slash < 0 else key[: slash + 1]
                 size_bytes = len(key) + header.value_length
                 if keyspace.live_header(key) == header:
-                    _add_usage(usage, name, keys=1, live_bytes=size_bytes)
+                    usage[name].keys += 1
+                    usage[name].live_bytes += size_bytes
                 else:
-                    _add_usage(usage, name, history_bytes=size_bytes)
+                    usage[name].history_bytes += size_bytes
         yield work_units.for_rows(len(page))
 
         while len(usage) > _PREFIXES_MAX:
             length_max = max(map(len, usage)) - 1
             unmerged_usage = usage
-            usage = {}
-            for name, sums in unmerged_usage.items():
-                _add_usage(usage, name[:length_max], *sums)
+            usage = defaultdict(Usage)
+            for name, group in unmerged_usage.items():
+                merged = usage[name[:length_max]]
+                merged.keys += group.keys
+                merged.live_bytes += group.live_bytes
+                merged.history_bytes += group.history_bytes
             yield work_units.for_rows(len(unmerged_usage))
-    return usage
-
-
-def _add_usage(
-    usage: dict[bytes, list[int]], name: bytes, keys: int = 0, live_bytes: int = 0, history_bytes: int = 0
-) -> None:
-    sums = usage.setdefault(name, [0, 0, 0])
-    sums[0] += keys
-    sums[1] += live_bytes
-    sums[2] += history_bytes
+    return dict(usage)

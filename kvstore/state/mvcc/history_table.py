@@ -12,23 +12,27 @@ Each row has separate checksums, so that the key index can be loaded without rea
 - `stamp_checksum` covers the row's time and author (`kvstore.state.mvcc.stamps`).
 
 Keys, headers and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
+
+Only this module knows the positions of a header's fields. Others use `unpack_header`, or pick fields by name with
+`header_fields` and `header_slice`.
 """
 
 import sqlite3
 import struct
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
-from functools import partial
 from itertools import chain, islice, repeat
-from operator import lt
+from operator import itemgetter, lt
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 from xxhash import xxh3_64_digest
 
+from kvstore.state import work_units
 from kvstore.state.database.tables import META, read_meta_value
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.mvcc.encoding import value_of
+from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_of
+from kvstore.state.resumable import Resumable
 from kvstore.state.slots.state_hash import StateHash
 
 KEY_CHANGES_PER_SKIP_LINK = 64  # the most rows of one key that a read of an old revision jumps back at once
@@ -52,14 +56,99 @@ class RowHeader(NamedTuple):
     skip_count: int  # counts the key's rows, modulo `KEY_CHANGES_PER_SKIP_LINK`
 
 
-ROW_HEADER: Final = struct.Struct(">6qIqB")
-"""A packed `RowHeader`, which takes a third of the tuple's memory. Packed headers compare like their row ids."""
+class HeaderColumns(NamedTuple):
+    """The headers of several rows, with one sequence for each field of `RowHeader`."""
 
-_pack = ROW_HEADER.pack
-_unpack = ROW_HEADER.unpack
+    rows: Sequence[int]
+    revisions: Sequence[int]
+    create_revisions: Sequence[int]
+    versions: Sequence[int]
+    leases: Sequence[int]
+    previous_rows: Sequence[int]
+    value_lengths: Sequence[int]
+    skip_links: Sequence[int]
+    skip_counts: Sequence[int]
 
-make_header: Final = partial(tuple.__new__, RowHeader)
-"""Builds a `RowHeader` from a tuple twice as fast as the constructor."""
+
+# The `struct` format of each field of a *packed* header, which takes a third of a `RowHeader`'s memory. The row id
+# comes first and is big-endian, so packed headers compare like their row ids.
+_FIELD_FORMATS: Final = dict.fromkeys(RowHeader._fields, "q") | {"value_length": "I", "skip_count": "B"}
+
+
+def header_fields(*names: str) -> struct.Struct:
+    """Return a `Struct` that unpacks only the named fields of a packed header, for loops over many rows.
+
+    The names must be in the order of `RowHeader`. Prefer `unpack_header` where speed does not matter: building named
+    tuples almost doubles the time to read a cached key.
+    """
+    assert list(names) == [name for name in RowHeader._fields if name in names], f"unknown or out of order: {names}"
+    formats = [code if name in names else f"{struct.calcsize(code)}x" for name, code in _FIELD_FORMATS.items()]
+    return struct.Struct(">" + "".join(formats))
+
+
+def header_slice(name: str) -> slice:
+    """Return the slice of a packed header that holds the named field, as a big-endian integer."""
+    sizes = [struct.calcsize(code) for code in _FIELD_FORMATS.values()]
+    position = RowHeader._fields.index(name)
+    start = sum(sizes[:position])
+    return slice(start, start + sizes[position])
+
+
+_ALL_FIELDS: Final = header_fields(*RowHeader._fields)
+_pack = _ALL_FIELDS.pack
+_unpack = _ALL_FIELDS.unpack
+_unpack_row_id = header_fields("row").unpack
+_unpack_links = header_fields("row", "version", "previous", "skip_link").unpack
+_unpack_skip_fields = header_fields("row", "skip_link", "skip_count").unpack
+_unpack_change = header_fields("revision", "version", "previous").unpack
+_unpack_pair = header_fields("row", "revision", "create_revision", "version", "lease", "value_length").unpack
+_new_tuple = tuple.__new__  # builds a named tuple twice as fast as its constructor
+
+NO_HEADER: Final = bytes(_ALL_FIELDS.size)
+"""Stands in for the packed header of a key without rows. All its fields are 0."""
+_NO_FIELDS: Final = _unpack(NO_HEADER)
+
+
+def unpack_header(packed: bytes) -> RowHeader:
+    """Unpack all fields of a header."""
+    return _new_tuple(RowHeader, _unpack(packed))
+
+
+def unpack_columns(headers: Iterable[bytes | None]) -> HeaderColumns:
+    """Unpack one or more headers. None counts as `NO_HEADER`."""
+    unpacked = [_unpack(packed) if packed else _NO_FIELDS for packed in headers]
+    return _new_tuple(HeaderColumns, zip(*unpacked, strict=True))
+
+
+def row_id_of(packed: bytes) -> int:
+    """Return the row id in a packed header."""
+    row: int = _unpack_row_id(packed)[0]
+    return row
+
+
+class Pair(NamedTuple):
+    """A key-value pair, with the fields of etcd's `KeyValue`. The defaults describe an absent key."""
+
+    key: bytes
+    value: bytes = b""
+    create_revision: int = 0
+    mod_revision: int = 0
+    version: int = 0
+    lease: int = 0
+
+
+class PairColumns:
+    """Several pairs without their keys, with one list for each other field of `Pair`.
+
+    The lists are copied into a response whole, which halves the time to answer 64 gets.
+    """
+
+    def __init__(self) -> None:
+        self.values: list[bytes] = []
+        self.create_revisions: list[int] = []
+        self.mod_revisions: list[int] = []
+        self.versions: list[int] = []
+        self.leases: list[int] = []
 
 
 class Change(NamedTuple):
@@ -73,11 +162,9 @@ class Change(NamedTuple):
     record: bytes
 
 
-_make_change: Final = partial(tuple.__new__, Change)
-
 # Header fields that also have their own columns, for SQL queries. Only `check_rows` verifies these copies, because
 # responses are not built from them.
-_SQL_FIELDS: Final = RowHeader._fields[1:7]
+_SQL_FIELDS: Final = ("revision", "create_revision", "version", "lease", "previous", "value_length")
 # The record comes last, because SQLite has to pass over a long column to reach the columns after it.
 # The column `header` holds the packed `RowHeader`.
 HISTORY_COLUMNS: Final[dict[str, type]] = {
@@ -85,6 +172,8 @@ HISTORY_COLUMNS: Final[dict[str, type]] = {
     **dict.fromkeys(("record_checksum", "header", "key", "record"), bytes),
 }
 _WIDTH: Final = len(HISTORY_COLUMNS)  # the number of list items per row in the write buffer
+_CHANGE_COLUMNS: Final = ("id", "revision", "key", "version", "previous", "record")  # the fields of `Change`
+_change_columns = itemgetter(*map(list(HISTORY_COLUMNS).index, _CHANGE_COLUMNS))
 
 # Under this key, the `meta` table holds the number of rows that garbage collection has deleted.
 _GARBAGE_COLLECTED_COUNT_KEY: Final = "garbage_collected_count"
@@ -164,7 +253,8 @@ class HistoryTable:
         self.next_row_id = next_row_id
         self._connection = connection
         self._first_buffered_row = next_row_id  # rows from this id on are in `_pending`, and not yet in SQLite
-        self._pending: list[Any] = []  # the columns of all buffered rows, in one list
+        # The `HISTORY_COLUMNS` of all buffered rows, in one flat list, which is what a multi-row INSERT takes.
+        self._pending: list[Any] = []
         self._pending_bytes = 0
         self._records = _Cache(_RECORD_CACHE_BYTES)
         self._headers = _Cache(_HEADER_CACHE_BYTES)
@@ -185,17 +275,33 @@ class HistoryTable:
             return time_ms, author
         raise StateCorrupt(f"row {row} is missing")
 
-    def append(self, key: bytes, header: tuple[int, ...], record: bytes) -> bytes:
-        """Buffer and hash a row, and return its packed header. `header` has the fields of `RowHeader`."""
-        row = header[0]
-        packed = _pack(*header)
-        pending = self._pending
+    def append(
+        self,
+        key: bytes,
+        value: bytes,
+        previous: bytes,
+        *,
+        revision: int,
+        create_revision: int,
+        version: int,
+        lease: int,
+    ) -> bytes:
+        """Buffer and hash a row, and return its packed header. `previous` is the key's newest packed header so far."""
+        row = self.next_row_id
+        length = len(value)
+        previous_row, old_skip_link, old_skip_count = _unpack_skip_fields(previous)
+        skip_link = old_skip_link if old_skip_count else previous_row
+        skip_count = (old_skip_count + 1) % KEY_CHANGES_PER_SKIP_LINK
+        record = encode_record(key, value, create_revision, revision, version, lease)
+        packed = _pack(row, revision, create_revision, version, lease, previous_row, length, skip_link, skip_count)
+
         if self.observer is not None:
             self.observer(key, row)
         checksum = xxh3_64_digest(record, row)
         self._hash.add_rows(checksum)
 
-        pending += header[:7]  # the id and `_SQL_FIELDS`
+        pending = self._pending
+        pending += (row, revision, create_revision, version, lease, previous_row, length)
         pending += self._stamp
         pending += (crc32(key, crc32(packed, row)), checksum, packed, key, record)
         self.next_row_id = row + 1
@@ -204,13 +310,62 @@ class HistoryTable:
             self.flush()
         return packed
 
-    def extend(self, keys: Sequence[bytes], fields: Sequence[Sequence[int]], records: Sequence[bytes]) -> list[bytes]:
-        """Buffer and hash many rows without a Python loop, and return their packed headers.
+    def append_puts(
+        self,
+        keys: list[bytes],
+        values: list[bytes],
+        previous: HeaderColumns,
+        *,
+        revision: int,
+        create_revisions: list[int],
+        versions: list[int],
+        leases: list[int],
+    ) -> list[bytes]:
+        """Append a put for each of several distinct keys, like `append`, and return the packed headers."""
+        records = list(map(encode_record, keys, values, create_revisions, repeat(revision), versions, leases))
+        lengths = list(map(len, values))
+        headers = self._next_headers(
+            previous, revision, create_revisions=create_revisions, versions=versions, leases=leases, lengths=lengths
+        )
+        return self._extend(keys, headers, records)
 
-        `fields` has one sequence for each field of `RowHeader`, with that field's value for every row.
-        """
-        rows = fields[0]
-        packed = list(map(_pack, *fields))
+    def append_tombstones(self, keys: list[bytes], previous: HeaderColumns, *, revision: int) -> list[bytes]:
+        """Append a tombstone for each of several distinct keys, and return the packed headers."""
+        zeros = [0] * len(keys)
+        headers = self._next_headers(
+            previous, revision, create_revisions=zeros, versions=zeros, leases=zeros, lengths=zeros
+        )
+        return self._extend(keys, headers, encode_tombstones(keys, revision))
+
+    def _next_headers(
+        self,
+        previous: HeaderColumns,
+        revision: int,
+        *,
+        create_revisions: list[int],
+        versions: list[int],
+        leases: list[int],
+        lengths: list[int],
+    ) -> HeaderColumns:
+        """Return headers with the next row ids, linked to the rows `previous` as in `append`."""
+        count = len(previous.rows)
+        links = zip(previous.rows, previous.skip_links, previous.skip_counts, strict=True)
+        return HeaderColumns(
+            rows=list(range(self.next_row_id, self.next_row_id + count)),
+            revisions=[revision] * count,
+            create_revisions=create_revisions,
+            versions=versions,
+            leases=leases,
+            previous_rows=previous.rows,
+            value_lengths=lengths,
+            skip_links=[skip_link if skip_count else row for row, skip_link, skip_count in links],
+            skip_counts=[(skip_count + 1) % KEY_CHANGES_PER_SKIP_LINK for skip_count in previous.skip_counts],
+        )
+
+    def _extend(self, keys: list[bytes], headers: HeaderColumns, records: list[bytes]) -> list[bytes]:
+        """Buffer and hash many rows without a Python loop, and return their packed headers."""
+        rows = headers.rows
+        packed = list(map(_pack, *headers))
         if self.observer is not None:
             for key, row in zip(keys, rows, strict=True):
                 self.observer(key, row)
@@ -219,7 +374,8 @@ class HistoryTable:
         header_checksums = map(crc32, keys, map(crc32, packed, rows))
 
         stamps = (repeat(column, len(rows)) for column in self._stamp)
-        columns = (*fields[:7], *stamps, header_checksums, record_checksums, packed, keys, records)
+        id_and_sql_fields = headers[: 1 + len(_SQL_FIELDS)]
+        columns = (*id_and_sql_fields, *stamps, header_checksums, record_checksums, packed, keys, records)
         self._pending += chain.from_iterable(zip(*columns, strict=True))
         self.next_row_id += len(rows)
         self._pending_bytes += sum(map(len, records)) + len(rows) * _PENDING_ROW_BYTES
@@ -278,6 +434,30 @@ class HistoryTable:
         loaded = self._load_records(missing)
         return [hit or loaded.get(row) or self.record(row) for row, hit in zip(rows, cached, strict=True)]
 
+    def pairs(self, headers: Iterable[bytes | None], bytes_max: int, *, as_records: bool) -> PairColumns:
+        """Read the pair of each packed header, and stop once the values exceed `bytes_max`.
+
+        None or a tombstone gives an empty value and zeros. With `as_records`, records take the place of the values.
+        """
+        pairs = PairColumns()
+        for packed in headers:
+            row, revision, create_revision, version, lease, value_length = _unpack_pair(packed or NO_HEADER)
+            if version and as_records:
+                value = self.record(row)
+            elif version and value_length:
+                value = self.record(row)[-value_length:]  # a record ends with its value
+            else:
+                value = b""
+            pairs.values.append(value)
+            pairs.create_revisions.append(create_revision)
+            pairs.mod_revisions.append(revision if version else 0)
+            pairs.versions.append(version)
+            pairs.leases.append(lease)
+            bytes_max -= len(value)
+            if bytes_max < 0:
+                break
+        return pairs
+
     def _load_records(self, rows: list[int]) -> dict[int, bytes]:
         """Read records from SQLite, verify and cache them, and return them by row id."""
         loaded = {}
@@ -303,6 +483,30 @@ class HistoryTable:
         self._headers.add(loaded)
         return [hit or loaded[row] for row, hit in zip(rows, cached, strict=True)]
 
+    def walk_back(self, headers: list[bytes], row_id_end: int) -> Resumable[list[bytes]]:
+        """Replace each header by its key's last header before row `row_id_end`, or by empty bytes for an absent key."""
+        # Each round takes one step back for all the keys that are still unresolved, and reads their rows together.
+        positions: Sequence[int] = range(len(headers))
+        while positions:
+            next_rows: dict[int, int] = {}  # position -> the row to look at next
+            for position in positions:
+                row, version, previous, skip_link = _unpack_links(headers[position])
+                if row < row_id_end:
+                    if not version:
+                        headers[position] = b""
+                elif version == 1 and previous < row_id_end:
+                    # This row created the key. Its predecessor, if any, is a tombstone that may have been collected.
+                    headers[position] = b""
+                else:
+                    next_rows[position] = skip_link if skip_link >= row_id_end else previous
+
+            positions = list(next_rows)
+            older_headers = self.headers(list(next_rows.values()))
+            for position, header in zip(positions, older_headers, strict=True):
+                headers[position] = header
+            yield work_units.step_back(len(positions))
+        return headers
+
     def value_lengths(self, rows: list[int]) -> dict[int, int]:
         """Return the value length of each given row that still exists. No checksums are verified."""
         self.flush()
@@ -322,7 +526,7 @@ class HistoryTable:
         page = []
         with closing(self._connection.execute(f"{_HEADERS} {_BETWEEN}", (start, end))) as cursor:
             for _, packed, key in _verify_headers(cursor):
-                header = make_header(_unpack(packed))
+                header = unpack_header(packed)
                 if header.row < start:
                     raise StateCorrupt(f"row {header.row} is out of order")
                 page.append((key, header))
@@ -330,6 +534,12 @@ class HistoryTable:
                 if bytes_max <= 0 or len(page) == rows_max:
                     break
         return page
+
+    def first_header_from(self, start: int) -> RowHeader | None:
+        """Return the header of the first existing row with an id of at least `start`, or None."""
+        for _key, header in self.page(start, self.next_row_id, rows_max=1, bytes_max=0):
+            return header
+        return None
 
     def changes(self, start: int, end: int) -> Generator[Change, None, None]:
         """Yield the rows in [`start`, `end`) that exist. Close the generator before any other use of the table."""
@@ -339,8 +549,7 @@ class HistoryTable:
         buffer_start = max(start - self._first_buffered_row, 0) * _WIDTH
         buffer_end = (end - self._first_buffered_row) * _WIDTH
         for offset in range(buffer_start, buffer_end, _WIDTH):
-            row, revision, _, version, _, previous, *_, key, record = self._pending[offset : offset + _WIDTH]
-            yield _make_change((row, revision, key, version, previous, record))
+            yield _new_tuple(Change, _change_columns(self._pending[offset : offset + _WIDTH]))
 
     def all_keys_and_headers(
         self, on_progress: Callable[[float], None] = lambda _share: None
@@ -373,15 +582,15 @@ class HistoryTable:
         check_row_count(self._connection, count=count, last=last, next_row_id=self.next_row_id)
 
 
-def try_read_row(connection: sqlite3.Connection, row: int) -> tuple[bytes, RowHeader, bytes] | None:
-    """Return a row's key, header and value, or None if it is missing or fails a checksum. May raise `sqlite3.Error`."""
+def try_read_row(connection: sqlite3.Connection, row: int) -> Pair | None:
+    """Return a row's pair, or None if the row is missing or fails a checksum. May raise `sqlite3.Error`."""
     matches = connection.execute(_CHANGE_BY_ID, (row,)).fetchall()
     for _, header_checksum, packed, key, record_checksum, record in matches:
         if not type(packed) is type(key) is type(record) is bytes:
             return None
         if crc32(key, crc32(packed, row)) == header_checksum and xxh3_64_digest(record, row) == record_checksum:
-            header = make_header(_unpack(packed))
-            return key, header, value_of(record, header.value_length)
+            _row, revision, create_revision, version, lease, value_length = _unpack_pair(packed)
+            return _new_tuple(Pair, (key, value_of(record, value_length), create_revision, revision, version, lease))
     return None
 
 
@@ -441,8 +650,8 @@ def _verify_changes(cursor: sqlite3.Cursor) -> Iterator[Change]:
                 raise _mismatch(row)
         except TypeError:
             raise _mismatch(row) from None
-        _, revision, _, version, _, previous, _, _, _ = _unpack(header)
-        yield _make_change((row, revision, key, version, previous, record))
+        revision, version, previous = _unpack_change(header)
+        yield _new_tuple(Change, (row, revision, key, version, previous, record))
 
 
 def _check_found(rows: list[int], found: dict[int, bytes]) -> None:

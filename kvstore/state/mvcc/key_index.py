@@ -14,15 +14,15 @@ keys were deleted.
 The index also estimates sizes for the quotas. A row stores its key twice, hence the `2 * len(key)` in those estimates.
 """
 
-import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate, islice, repeat
+from itertools import accumulate, islice
 from typing import Final
 
 from sortedcontainers import SortedList
 
 from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES, HistorySize
+from kvstore.state.mvcc.history_table import header_fields, header_slice
 from kvstore.state.transactions.intervals import Interval
 
 _KEY_OVERHEAD_BYTES: Final = 210
@@ -37,17 +37,17 @@ _LARGE_DELETE_BYTES = 4 << 10  # `KeyIndex.deleted_bytes` may return 0 instead o
 
 # The journal is a list of recent key creations and deletions, used to count keys at an older revision.
 _JOURNAL_BYTES_MAX = 8 << 20
-_JOURNAL_ENTRY_BYTES = 150  # memory per entry in addition to the key's length
+_JOURNAL_ENTRY_BYTES = 150  # a bound on the memory per entry, in addition to the key's length
 _JOURNAL_ENTRIES_PER_LOOKUP = 8  # scanning this many entries costs about as much as looking up one key
 
 # Fields of a packed header.
-_ROW: Final = slice(0, 8)
-_REVISION: Final = slice(8, 16)
-_VERSION: Final = slice(24, 32)  # 0 in a tombstone
-_LEASE: Final = slice(32, 40)
+_ROW: Final = header_slice("row")
+_REVISION: Final = header_slice("revision")
+_VERSION: Final = header_slice("version")  # 0 in a tombstone
+_LEASE: Final = header_slice("lease")
 _ZERO: Final = bytes(8)  # any of these fields with the value 0
-_LENGTH: Final = slice(48, 52)  # of the value
-_VERSION_LEASE_LENGTH: Final = struct.Struct(">24xq8s8xI9x")  # faster than three slices
+_LENGTH: Final = header_slice("value_length")
+_VERSION_LEASE_LENGTH: Final = header_fields("version", "lease", "value_length")  # faster than three slices
 
 
 class KeyIndex:
@@ -74,9 +74,11 @@ class KeyIndex:
         self._live: SortedList[bytes] = SortedList()
         self._deleted: SortedList[bytes] = SortedList()
         self._leased: SortedList[bytes] = SortedList()  # the packed lease id, followed by the key
-        # The keys created (+1) and deleted (-1) from row `_journal_start` on, as (row id, key, +1 or -1).
+        # The keys created (+1) and deleted (-1) from row `_journal_start` on, in three parallel lists.
         # Subtracting them from the current count of a range gives its count at an older revision.
-        self._journal: list[tuple[int, bytes, int]] = []
+        self._journal_rows: list[int] = []
+        self._journal_keys: list[bytes] = []
+        self._journal_deltas: list[int] = []
         self._journal_start = 0
         self._journal_bytes = 0
         self._deleted_bytes: dict[int, int] = {}  # by ascending revision; see `deleted_bytes`
@@ -197,12 +199,15 @@ class KeyIndex:
         if row_id_end < self._journal_start:
             return None
         count = self.count(keys)
-        first = bisect_left(self._journal, (row_id_end,))
-        later_count = len(self._journal) - first
-        if later_count and later_count > _JOURNAL_ENTRIES_PER_LOOKUP * (count + self.count_deleted(keys)):
+        first = bisect_left(self._journal_rows, row_id_end)
+        later_count = len(self._journal_rows) - first
+        if not later_count:
+            return count, 0
+        if later_count > _JOURNAL_ENTRIES_PER_LOOKUP * (count + self.count_deleted(keys)):
             return None
         start, end = keys
-        added = sum([delta for _, key, delta in self._journal[first:] if start <= key and (end is None or key < end)])
+        later = zip(self._journal_keys[first:], self._journal_deltas[first:], strict=True)
+        added = sum([delta for key, delta in later if start <= key and (end is None or key < end)])
         return count - added, later_count
 
     def lease_page(self, lease_id: int, start: bytes, size: int) -> list[bytes]:
@@ -272,8 +277,9 @@ class KeyIndex:
         shard[key] = header
 
         old_lease = _ZERO if old_header is None else old_header[_LEASE]
-        if lease != old_lease:
-            self._change_lease(key, old_lease, lease)
+        new_lease = header[_LEASE] if lease else _ZERO
+        if new_lease != old_lease:
+            self._change_lease(key, old_lease, new_lease)
 
     def _count_history(self, key: bytes, old: bytes, header: bytes) -> None:
         """Add to the history's size when the row `header` supersedes the row `old`.
@@ -361,7 +367,9 @@ class KeyIndex:
     def _extend_journal(self, first_header: bytes, keys: list[bytes], delta: int) -> None:
         """Record the creation (`delta` 1) or deletion (-1) of `keys`, in consecutive rows from `first_header` on."""
         first_row = int.from_bytes(first_header[_ROW])
-        self._journal += zip(range(first_row, first_row + len(keys)), keys, repeat(delta))
+        self._journal_rows += range(first_row, first_row + len(keys))
+        self._journal_keys += keys
+        self._journal_deltas += [delta] * len(keys)
         self._journal_bytes += sum(map(len, keys)) + len(keys) * _JOURNAL_ENTRY_BYTES
         self._trim_journal()
 
@@ -377,9 +385,10 @@ class KeyIndex:
 
     def _add_to_journal(self, header: bytes, key: bytes, delta: int) -> None:
         """Record that the row `header` created (`delta` 1) or deleted (-1) the key."""
-        journal = self._journal
         row = int.from_bytes(header[_ROW])
-        journal.append((row, key, delta))
+        self._journal_rows.append(row)
+        self._journal_keys.append(key)
+        self._journal_deltas.append(delta)
         if delta < 0:
             self.last_tombstone_row = row
         self._journal_bytes += len(key) + _JOURNAL_ENTRY_BYTES
@@ -389,19 +398,19 @@ class KeyIndex:
     def _trim_journal(self) -> None:
         while self._journal_bytes > _JOURNAL_BYTES_MAX:
             # Discard the oldest eighth of the entries.
-            row, _, _ = self._journal[len(self._journal) // 8]
+            row = self._journal_rows[len(self._journal_rows) // 8]
             self.discard_journal_before(row + 1)
 
     def discard_journal_before(self, row_id_end: int) -> None:
         """Discard the journal's entries for the rows before `row_id_end`."""
-        count = bisect_left(self._journal, (row_id_end,))
+        count = bisect_left(self._journal_rows, row_id_end)
         if not count:
             return
-        discarded_entries = self._journal[:count]
-        del self._journal[:count]
-        last_row, _, _ = discarded_entries[-1]
-        self._journal_start = last_row + 1
-        self._journal_bytes -= sum([len(key) for _, key, _ in discarded_entries]) + count * _JOURNAL_ENTRY_BYTES
+        self._journal_start = self._journal_rows[count - 1] + 1
+        self._journal_bytes -= sum(map(len, self._journal_keys[:count])) + count * _JOURNAL_ENTRY_BYTES
+        del self._journal_rows[:count]
+        del self._journal_keys[:count]
+        del self._journal_deltas[:count]
 
     def on_collected(self, revision: int) -> None:
         """Stop counting the history up to `revision`, because garbage collection has deleted it."""
@@ -464,7 +473,7 @@ class KeyIndexLoader:
                     history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + old_length
                     if history.total_bytes >= history.next_mark_bytes:
                         history.mark(from_bytes(header[_REVISION]))
-            if not version or lease != _ZERO:
+            if not version or lease != 0:
                 deleted_or_leased[key] = header
         self._index.live_bytes += value_bytes  # `finish` adds the keys and the overhead of each row
         self._newest_header = headers[-1]

@@ -9,21 +9,21 @@ from etcd. Ties in the sort order are broken by key, so that all replicas agree.
 sorting, whereas etcd applies the limit first if a request has a sort target but no sort order.
 """
 
-import struct
 from bisect import bisect_right
 from collections.abc import Sequence
+from dataclasses import dataclass
 from itertools import accumulate, compress
-from operator import add, itemgetter
-from typing import Any, Final
+from operator import add, attrgetter
+from typing import Final
 
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
 
 from kvstore.state import work_units
 from kvstore.state.errors import LimitExceeded
 from kvstore.state.limits.state_limits import ITEM_OVERHEAD_BYTES, RANGE_BYTES_MAX
-from kvstore.state.mvcc.encoding import encode_record
-from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
-from kvstore.state.mvcc.keyspace import Keyspace
+from kvstore.state.mvcc.encoding import encode_record, value_of
+from kvstore.state.mvcc.history_table import header_fields
+from kvstore.state.mvcc.keyspace import KeyPage, Keyspace
 from kvstore.state.resumable import Resumable
 from kvstore.state.transactions.intervals import Interval, interval
 
@@ -32,13 +32,27 @@ _PAGE_BYTES = 1 << 20  # the approximate size of one item of `RangeScan.parts`
 _SORTED_ROW_BYTES = 256  # Python's overhead for a row that waits to be sorted
 _UNLIMITED: Final = 2**63
 
-_ROW_AND_VALUE_LENGTH: Final = struct.Struct(">q40xI9x")  # unpacks only `row` and `value_length` of a `ROW_HEADER`
-# The field of `RowHeader` for each sort target other than the key and the value.
-_SORT_FIELDS: Final[dict[int, str]] = {
-    RangeRequest.VERSION: "version",
-    RangeRequest.CREATE: "create_revision",
-    RangeRequest.MOD: "revision",
+# Cached, because looking up an enum value on a protobuf class is slow.
+_BY_KEY: Final = RangeRequest.KEY
+_DESCEND: Final = RangeRequest.DESCEND
+
+_ROW_AND_VALUE_LENGTH: Final = header_fields("row", "value_length")
+_FILTER_FIELDS: Final = header_fields("revision", "create_revision")
+_KEYS_ONLY_FIELDS: Final = header_fields("revision", "create_revision", "version", "lease")
+# The field for each sort target other than the key and the value.
+_SORT_FIELDS: Final = {
+    RangeRequest.VERSION: header_fields("version"),
+    RangeRequest.CREATE: header_fields("create_revision"),
+    RangeRequest.MOD: header_fields("revision"),
 }
+
+
+@dataclass(slots=True)
+class _RowToSort:
+    sort_value: int | bytes
+    key: bytes
+    header: bytes
+    size_bytes: int
 
 
 class RangeScan:
@@ -95,7 +109,7 @@ class RangeScan:
         keys = interval(request.key, request.range_end)
         with keyspace.pin(self._revision):
             if not request.count_only:
-                read = self._read_by_key if request.sort_target == RangeRequest.KEY else self._read_sorted
+                read = self._read_by_key if request.sort_target == _BY_KEY else self._read_sorted
                 yield from read(keys)
             may_have_skipped_keys = request.count_only or has_filters or self._more
             if with_count and may_have_skipped_keys:
@@ -119,7 +133,8 @@ class RangeScan:
         if header is None or request.count_only:
             return
         if request.keys_only:
-            self.parts.append(_without_value(key, header))
+            record = encode_record(key, b"", header.create_revision, header.revision, header.version, header.lease)
+            self.parts.append(record)
             self.response_bytes = len(key) + ITEM_OVERHEAD_BYTES
         else:
             self.parts.append(self._keyspace.rows.record(header.row))
@@ -127,12 +142,13 @@ class RangeScan:
 
     def _read_by_key(self, rest: Interval | None) -> Resumable[None]:
         """Read the interval `rest` in key order, page by page, until the interval ends or the response is full."""
-        descending = self._request.sort_order == RangeRequest.DESCEND
+        descending = self._request.sort_order == _DESCEND
         size = self._remaining + 1  # one more key shows whether to set `more`
         while rest is not None and not self._more:
             size = min(size, _PAGE_ROWS)
-            keys, headers, rest = yield from self._page(rest, size, descending=descending)
-            yield from self._add(keys, headers)
+            page = yield from self._page(rest, size, descending=descending)
+            yield from self._add(page.keys, page.headers)
+            rest = page.rest
             size *= 4  # if this page had too few matching keys, examine more at once
 
     def _read_sorted(self, rest: Interval | None) -> Resumable[None]:
@@ -141,27 +157,28 @@ class RangeScan:
         The rows arrive in key order and the sort is stable, so ties are broken by key.
         """
         field = _SORT_FIELDS.get(self._request.sort_target)  # None when sorting by value
-        rows: list[tuple[Any, bytes, bytes, int]] = []  # the value to sort by, key, packed header, size in bytes
+        rows: list[_RowToSort] = []
         held_bytes = 0
 
         def sort() -> int:
             """Sort the rows, keep one more than the limit, and return the bytes freed."""
-            rows.sort(key=itemgetter(0), reverse=self._request.sort_order == RangeRequest.DESCEND)
-            freed_bytes = sum(size for _, _, _, size in rows[self._remaining + 1 :])
+            rows.sort(key=attrgetter("sort_value"), reverse=self._request.sort_order == _DESCEND)
+            freed_bytes = sum(row.size_bytes for row in rows[self._remaining + 1 :])
             del rows[self._remaining + 1 :]
             return freed_bytes
 
         while rest is not None:
-            keys, headers, rest = yield from self._page(rest, _PAGE_ROWS)
-            for key, packed in zip(keys, headers, strict=True):
-                header = make_header(ROW_HEADER.unpack(packed))
+            page = yield from self._page(rest, _PAGE_ROWS)
+            rest = page.rest
+            for key, header in zip(page.keys, page.headers, strict=True):
                 if field:
-                    sort_value = getattr(header, field)
+                    (sort_value,) = field.unpack(header)
                     size = _SORTED_ROW_BYTES
                 else:
-                    sort_value = self._keyspace.value(header)
-                    size = _SORTED_ROW_BYTES + header.value_length
-                rows.append((sort_value, key, packed, size))
+                    row_id, value_length = _ROW_AND_VALUE_LENGTH.unpack(header)
+                    sort_value = value_of(self._keyspace.rows.record(row_id), value_length)
+                    size = _SORTED_ROW_BYTES + value_length
+                rows.append(_RowToSort(sort_value, key, header, size))
                 held_bytes += size
                 # Sort only once half of the rows can be dropped, which keeps the number of sorts low.
                 if len(rows) > 2 * self._remaining + 2:
@@ -172,25 +189,23 @@ class RangeScan:
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
                     yield work_units.for_rows(1, size)
-            yield work_units.sort_page(len(keys))
+            yield work_units.sort_page(len(page.keys))
 
         sort()
         while rows and not self._more:
-            _, sorted_keys, sorted_headers, _ = zip(*rows[:_PAGE_ROWS], strict=True)
+            first_rows = rows[:_PAGE_ROWS]
             del rows[:_PAGE_ROWS]
-            yield from self._add(sorted_keys, sorted_headers)
+            yield from self._add([row.key for row in first_rows], [row.header for row in first_rows])
 
-    def _page(
-        self, span: Interval, size: int, *, descending: bool = False
-    ) -> Resumable[tuple[list[bytes], list[bytes], Interval | None]]:
-        """Examine up to `size` keys. Return the keys that pass the filters, their headers, and the rest of `span`."""
-        keys, headers, rest = yield from self._keyspace.page(span, self._row_id_end, size, descending=descending)
+    def _page(self, span: Interval, size: int, *, descending: bool = False) -> Resumable[KeyPage]:
+        """Examine up to `size` keys of `span`, and return those that pass the filters."""
+        page = yield from self._keyspace.page(span, self._row_id_end, size, descending=descending)
         if has_revision_filters(self._request):
-            matches = match_filters(self._request, headers)
-            keys = list(compress(keys, matches))
-            headers = list(compress(headers, matches))
+            matches = match_filters(self._request, page.headers)
+            page.keys = list(compress(page.keys, matches))
+            page.headers = list(compress(page.headers, matches))
             yield work_units.filter_page(len(matches))
-        return keys, headers, rest
+        return page
 
     def _add(self, keys: Sequence[bytes], headers: Sequence[bytes]) -> Resumable[None]:
         """Append pairs to the response, up to the request's limit, in parts of about `_PAGE_BYTES`."""
@@ -221,7 +236,7 @@ class RangeScan:
             self._check_size(self.response_bytes)
 
             if keys_only:
-                records = list(map(_without_value, keys[start:end], map(ROW_HEADER.unpack, headers[start:end])))
+                records = list(map(_without_value, keys[start:end], headers[start:end]))
             else:
                 records = self._keyspace.rows.records(rows[start:end])
             self.parts.append(b"".join(records))
@@ -245,7 +260,7 @@ def match_filters(request: RangeRequest, headers: Sequence[bytes]) -> list[bool]
     create_max = request.max_create_revision or _UNLIMITED
     return [
         mod_min <= revision <= mod_max and create_min <= create_revision <= create_max
-        for _, revision, create_revision, *_ in map(ROW_HEADER.unpack, headers)
+        for revision, create_revision in map(_FILTER_FIELDS.unpack, headers)
     ]
 
 
@@ -259,7 +274,7 @@ def has_revision_filters(request: RangeRequest) -> bool:
     )
 
 
-def _without_value(key: bytes, header: RowHeader | tuple[int, ...]) -> bytes:
+def _without_value(key: bytes, header: bytes) -> bytes:
     """Encode a record with an empty value, for a `keys_only` response."""
-    _, revision, create_revision, version, lease = header[:5]
+    revision, create_revision, version, lease = _KEYS_ONLY_FIELDS.unpack(header)
     return encode_record(key, b"", create_revision, revision, version, lease)

@@ -19,7 +19,7 @@ from kvstore.state import work_units
 from kvstore.state.database.connection import Database
 from kvstore.state.database.tables import AUTHORS, TIME_RESETS
 from kvstore.state.errors import StateCorrupt
-from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
+from kvstore.state.mvcc.history_table import RowHeader, unpack_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import Resumable
 from kvstore.state.slots.state_hash import StateHash
@@ -67,7 +67,7 @@ class Stamps:
 
     def _capped(self, revision: int, time_ms: int) -> int:
         """Return the stored `time_ms` of `revision`, capped by the first reset at or after that revision."""
-        index = bisect_left(self._resets, (revision,))
+        index = bisect_left(self._resets, revision, key=lambda reset: reset.revision)
         if index == len(self._resets):
             return time_ms
         return min(time_ms, self._resets[index].time_ms)
@@ -80,7 +80,7 @@ class Stamps:
 
     def _header(self, row: int) -> RowHeader:
         (packed,) = self._keyspace.rows.headers([row])
-        return make_header(ROW_HEADER.unpack(packed))
+        return unpack_header(packed)
 
     def _name(self, author: int) -> str:
         for _, name in AUTHORS.read(self._connection, "WHERE id = ?", author):
@@ -92,11 +92,8 @@ class Stamps:
         keyspace = self._keyspace
         start = keyspace.first_row_id_after(keyspace.compacted_revision - 1)
         # If the rows just before the compacted revision have been collected, `start` is the first id of that gap.
-        page = keyspace.rows.page(start, keyspace.rows.next_row_id, rows_max=1, bytes_max=0)
-        if not page:
-            return start
-        _, header = page[0]
-        return header.row
+        header = keyspace.rows.first_header_from(start)
+        return start if header is None else header.row
 
     def oldest_time_ms(self) -> int:
         """Return the time of the compacted revision, or 0 if the history is complete."""
@@ -129,7 +126,7 @@ class Stamps:
                 if key != last_key:
                     packed = keyspace.index.get(key)
                     last_key = key
-                    header = make_header(ROW_HEADER.unpack(packed)) if packed else None
+                    header = unpack_header(packed) if packed else None
                 while header is not None and header.revision > revision:
                     header = self._step_back(header, revision, first_row=first_row, compacted=compacted)
                     yield work_units.HEADER_READ
@@ -137,8 +134,8 @@ class Stamps:
                     # A tombstone from before the compaction may or may not have been collected.
                     is_garbage = not header.version and revision < compacted
                     if not is_garbage:
-                        _, time_ms, author = self._read(header.row)
-                        stamps[key, revision] = Stamp(time_ms, self._name(author))
+                        stored = self._read(header.row)
+                        stamps[key, revision] = Stamp(stored.time_ms, self._name(stored.author))
                 yield work_units.STAMP_READ
         return [stamps.get(change, Stamp()) for change in changes]
 

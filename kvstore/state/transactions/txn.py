@@ -32,7 +32,7 @@ from kvstore.state.errors import Compacted, KeyNotFound, LeaseNotFound
 from kvstore.state.limits.cost_budget import CostBudget
 from kvstore.state.limits.state_limits import ITEM_OVERHEAD_BYTES, SMALL_COMMAND_BYTES
 from kvstore.state.mvcc.encoding import as_prev_kv, encode_txn_response
-from kvstore.state.mvcc.history_table import ROW_HEADER, RowHeader, make_header
+from kvstore.state.mvcc.history_table import RowHeader, unpack_header
 from kvstore.state.mvcc.key_index import KeyIndex
 from kvstore.state.mvcc.keyspace import BULK_ROWS_MIN, Keyspace
 from kvstore.state.mvcc.ranges import RangeScan
@@ -386,9 +386,10 @@ def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int 
     row_id_end = keyspace.first_row_id_after(pinned_revision or keyspace.revision)  # rows from this id on are too new
     rest: Interval | None = interval(compare.key, compare.range_end)
     while rest is not None:
-        _, headers, rest = yield from keyspace.page(rest, row_id_end, _COMPARED_KEYS_PER_STEP)
-        yield work_units.for_rows(len(headers))
-        for header in map(make_header, map(ROW_HEADER.unpack, headers)):
+        page = yield from keyspace.page(rest, row_id_end, _COMPARED_KEYS_PER_STEP)
+        rest = page.rest
+        yield work_units.for_rows(len(page.keys))
+        for header in map(unpack_header, page.headers):
             has_keys = True
             if header.value_length >= BYTES_PER_WORK_UNIT and compare.target == _VALUE:
                 yield work_units.for_bytes(header.value_length)

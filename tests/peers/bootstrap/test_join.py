@@ -61,8 +61,8 @@ def test_data_and_settings_outlive_the_initial_member() -> None:
     request_change(world, RemoveMember(1), via=2)
     node = add_node(world, 4)
     assert voter_ids(world) == [2, 3, 4]
-    # `cluster.put` writes key=value, and `store.get` returns a tuple that starts with the value.
-    assert node.store.get(b"key")[0] == b"value"
+    # `cluster.put` writes key=value.
+    assert node.store.get(b"key").value == b"value"
     wait_until_caught_up(world)
     assert node.store.state_hash == world.machines[2].store.state_hash
     # The new node also inherits the number of slots after which a decided membership change takes effect.
@@ -195,7 +195,7 @@ def test_lagging_node_follows_a_leader_that_it_has_never_heard_of() -> None:
     put_key(world)
     world.partition([3], [1, 2])  # only the unknown leader can tell node 3 of the change
     node.start()
-    wait(world, lambda: node.store.get(b"key")[0])
+    wait(world, lambda: node.store.get(b"key").value)
     assert node.replica.status().leader == 4
 
 
@@ -233,4 +233,4 @@ def test_auto_join_adds_a_removed_node_as_a_new_acceptor() -> None:
     put_key(world)
     admit_and_start(world, reset_log(world, node), auto_join=True)
     assert node.acceptor_id != old_id
-    assert node.store.get(b"key")[0] == b"value"
+    assert node.store.get(b"key").value == b"value"

@@ -4,7 +4,7 @@ import pytest
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from kvstore.state.errors import Compacted, FutureRevision, InvalidSortOption, KeyNotProvided, RequestRejected
-from kvstore.state.mvcc import history_table, keyspace
+from kvstore.state.mvcc import history_table
 from tests.state.helpers import compact, delete, get, new_store, put, read_txn, run, run_in_one_slot, txn
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -144,10 +144,10 @@ def test_malformed_range_is_rejected(store, request_, error):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("interval", [2, 3, keyspace.KEY_CHANGES_PER_SKIP_LINK])
+@pytest.mark.parametrize("interval", [2, 3, history_table.KEY_CHANGES_PER_SKIP_LINK])
 def test_long_history_is_readable_at_every_revision(monkeypatch, interval):
     """A key's changes form a skip list whose links span up to `interval` changes. A read must not jump too far back."""
-    monkeypatch.setattr(keyspace, "KEY_CHANGES_PER_SKIP_LINK", interval)
+    monkeypatch.setattr(history_table, "KEY_CHANGES_PER_SKIP_LINK", interval)
     store = new_store()
     expected = {1: None}
     changes = []
@@ -177,12 +177,12 @@ def test_value_cache_is_bounded_and_never_stale(monkeypatch):
     keys = [b"k%d" % number for number in range(20)]
     run_in_one_slot(store, *(put(key, key * 200) for key in keys))
     for key in keys * 2:
-        value, *_ = store.get(key)
+        value = store.get(key).value
         assert value == key * 200
         value_cache = store._rows._records
         cached_bytes = sum(map(len, value_cache.entries.values()))
         assert 0 < cached_bytes <= 5000
 
     run_in_one_slot(store, put(keys[-1], b"new"), delete(keys[-2]))
-    assert store.get(keys[-1])[0] == b"new"
-    assert store.get(keys[-2])[0] == b"", "an absent key reads as an empty value"
+    assert store.get(keys[-1]).value == b"new"
+    assert store.get(keys[-2]).value == b"", "an absent key reads as an empty value"

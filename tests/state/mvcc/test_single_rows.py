@@ -20,9 +20,9 @@ def test_observer_and_index_name_the_newest_row_of_each_key():
     run(store, delete(b"2"))
 
     assert dict(store.key_index.newest_rows()) == observed
-    rows = [try_read_row(connection, row) for row in observed.values()]
+    pairs = [try_read_row(connection, row) for row in observed.values()]
     del values[b"2"]
-    assert {key: value for key, header, value in rows if header.version} == values | {b"1": b"newer"}
+    assert {pair.key: pair.value for pair in pairs if pair.version} == values | {b"1": b"newer"}
 
 
 @pytest.mark.parametrize(

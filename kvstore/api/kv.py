@@ -32,6 +32,7 @@ from kvstore.api.pipeline.validation import Validator, validate
 from kvstore.api.pipeline.write_path import WritePath
 from kvstore.api.request import Gets, Outcome, Request, RequestT, ValidRead, ValidWrite, call_with_one
 from kvstore.api.waits import REQUEST_TIMEOUT_S, ConsensusWaits
+from kvstore.state.mvcc.history_table import PairColumns
 from kvstore.state.mvcc.ranges import has_revision_filters
 from kvstore.state.transactions.put_batch import merge_puts
 
@@ -235,13 +236,12 @@ class _MergedGets(Gets):
         self._gets = gets
         self._backend = backend
 
-    def answer_first(self, values: list[tuple[bytes, int, int, int, int]]) -> None:
+    def answer_first(self, pairs: PairColumns) -> None:
         header = _encode_empty_range(self._backend.header_fields(), self._backend.store.revision)
-        for get, value in zip(self._gets, values, strict=False):
-            record = value[0]
+        for get, record in zip(self._gets, pairs.values, strict=False):
             get.answer(b"".join((header, record, _COUNT_OF_ONE)) if record else header)
-        del self.keys[: len(values)]
-        del self._gets[: len(values)]
+        del self.keys[: len(pairs.values)]
+        del self._gets[: len(pairs.values)]
 
     def pop(self, index: int) -> Request[RangeRequest]:
         del self.keys[index]

@@ -8,6 +8,7 @@ ended.
 A put gets its answer as follows. The numbers refer to the stages of `run_loop_iteration`.
 
 - The driver queues the put with `writes.add`, which numbers it in a *retry session*, so that it is applied only once.
+  A put of kvclient already has its number, and is queued with `writes.submit`.
 - A leader proposes the put in a batch (1), sends `Accept` (2) and logs its own vote (3). A follower forwards the put to
   the leader, and keeps a copy to resend after a timeout or a change of leader (4).
 - Iterations later, `receive` has brought a quorum's votes or the leader's decision, and `Paxos` reports the slot as

@@ -9,6 +9,8 @@ batch* is one entry with several puts. Besides its command, an entry has these f
 - `session` and `sequence` identify the request, so that a retry is recognized. A `session` of 0 means no session.
 - `acknowledged_below` says that the client no longer needs the responses with lower sequence numbers.
 - `principal` identifies the sender, for authorization.
+
+The methods are generators that yield the work they have done, so that a long command can pause (see `resumable`).
 """
 
 from google.protobuf.message import Message
@@ -94,6 +96,7 @@ class Executor:
 
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
+        # The rows that this entry writes name their author, for `kv-client history`.
         user = self._auth.user_with_principal(entry.principal) if self._auth.is_enabled else None
         if user is not None or self._stamps.author != NO_AUTHOR:
             self._stamps.set_author(NO_AUTHOR if user is None else user.id)

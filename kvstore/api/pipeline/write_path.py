@@ -188,6 +188,9 @@ class WritePath:
     async def _measure(self, writes: deque[ValidWrite[RequestT]], context: Context) -> list[MeasuredWrite[RequestT]]:
         """Remove and measure writes until their reads add up to `PART_UNITS`, and return the measured writes.
 
+        A write that reads nothing or little, such as a put, passes at once. If validation could not tell which keys it
+        reads (`read_keys` is None), it needs a dry run.
+
         The result omits writes that are refused as too expensive, and writes that move to a task of their own.
         """
         measured = []
@@ -259,6 +262,7 @@ class WritePath:
         # If the node cannot apply, `enter_window` raises the more specific `CannotApply`.
         if session.leader_monitor.is_leaderless and not self._backend.cannot_apply:
             raise NoLeader
+        # The writes share one place in the window. The stream gives it up when the last of them has its result.
         writes[-1].request.ticket = await self.enter_window(context.account, writes)
         if session.leader_monitor.is_leaderless:
             raise NoLeader

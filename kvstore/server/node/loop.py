@@ -1,4 +1,4 @@
-"""The node loop: performs the I/O for `Replica`, which holds Paxos and the state machine and does no I/O itself.
+"""The node loop: performs the network and log I/O for `Replica`, which holds Paxos and the state machine.
 
 One task owns the replica. Peer messages and link events wait in an inbox while an iteration runs, so no lock is needed.
 In each iteration, like raft's Ready cycle, the replica yields *steps* (send, append to the log, respond), which the
@@ -6,11 +6,11 @@ loop performs in that order. Any exception is fatal, because a replica in an unk
 
 A put takes several iterations of `_run_iterations`. `Send` carries it to the peers, `AppendLog` and `SyncLog` make this
 node's vote durable, and the peers' votes arrive through `receive`. The replica then applies the put, and `Respond`
-passes the result to the handler that waits in `Node`.
+passes the result through `Node` to the handler or the session stream that waits for it.
 
-The loop commits to both databases, but their syncs and checkpoints run on two threads, whose results come back through
-the inbox. Messages go to the sockets at once, and the task yields to the request handlers after responding, so that
-neither messages nor responses wait for the rest of the iteration.
+Both databases are committed in this task, but their syncs and checkpoints run on two threads, whose results come back
+through the inbox. Messages go to the sockets at once, and the task yields to the request handlers after responding, so
+that neither messages nor responses wait for the rest of the iteration.
 """
 
 import asyncio

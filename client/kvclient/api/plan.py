@@ -327,10 +327,11 @@ class Planner:
             if response is not None:
                 return self._committed_plan(attempt, response)
 
+            is_late = monotonic() > deadline  # a large plan can take longer than the timeout to read again
             attempt = await self._plan_again(first_plan)
             if self._scope.range_end and not atomic:
                 return await self._commit_in_steps(attempt.plan)
-            if monotonic() > deadline:
+            if is_late:
                 raise self._too_busy() if self._scope.range_end else self._conflict(first_plan, "a key")
         return attempt.plan
 

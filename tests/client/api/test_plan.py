@@ -116,6 +116,32 @@ def test_temporary_keys_in_ever_new_places_stop_only_an_atomic_plan(client, race
     assert races
 
 
+@pytest.mark.parametrize("call", ["rollback", "prune", "put_many"])
+def test_one_race_does_not_stop_a_plan_that_takes_long_to_read(client, races, monkeypatch, call):
+    client.put("a/k", "good")
+    client.put("a/k", "bad")
+    readings, plan_again = [], Planner._plan_again
+
+    async def plan_again_slowly(*arguments):
+        readings.append(2 * WAIT_S)
+        return await plan_again(*arguments)
+
+    monkeypatch.setattr(Planner, "_plan_again", plan_again_slowly)
+    monkeypatch.setattr("kvclient.api.plan.monotonic", lambda: sum(readings))
+    if call == "put_many":
+        client.put("a/same", "1")
+        races.append(lambda other: other.put("a/same", "2"))
+        client.put_many({"a/k": "good", "a/same": "1"}, timeout=WAIT_S)
+    else:
+        races.append(lambda other: other.put("a/alive", "1", ttl=600))
+        if call == "prune":
+            client.put_many({"a/k": "good"}, prune="a/", timeout=WAIT_S)
+        else:
+            client.rollback("a/", prefix=True, timeout=WAIT_S)
+    assert readings
+    assert contents(client)["a/k"] == "good"
+
+
 def test_new_permanent_key_stops_a_small_plan_even_if_steps_are_allowed(client, races):
     races.append(lambda other: other.put("a/theirs", "1"))
     with pytest.raises(PlanConflict, match="a/theirs"):

@@ -290,10 +290,12 @@ class AsyncLock(AsyncLeaseHolder):
                 waiting = self._wait_until_first(create_revision, wait_until, answer_by(failover_s))
                 await keep_alive.run_while_held(waiting)
         except BaseException as error:
-            if isinstance(error, NotAcquired):
-                deadline = clock() + self._timeout_s  # the cluster has answered, and the key is certainly queued
+            leave_s = INTERRUPTED_WAIT_S
+            if isinstance(error, NotAcquired):  # the key is certainly queued, so its removal is worth a failover
+                deadline = clock() + self._timeout_s
+                leave_s = failover_s
             if self._owner is use:  # after Ctrl-C, `_abandon` may have been faster
-                await self._release_after_failure(error, deadline=answer_by(INTERRUPTED_WAIT_S))
+                await self._release_after_failure(error, deadline=answer_by(leave_s))
             raise
         self._create_revision = create_revision
         self._is_acquired = True

@@ -31,7 +31,7 @@ async def test_every_wait_for_a_lock_ends_in_time_and_leaves_no_key(tmp_path, ou
 
         down = cluster.followers if outage == "no quorum" else cluster.node_ids
         await (cluster.cut_power if outage == "silence" else cluster.kill)(*down)
-        async with asyncio.timeout(1.6 if is_queued else 3.1):  # with a second to leave the queue
+        async with asyncio.timeout(2.6 if is_queued else 3.1):  # with the time to leave the queue
             outcomes = await asyncio.gather(*waits, return_exceptions=True)
         assert all(outcome is False if is_queued else isinstance(outcome, KvError) for outcome in outcomes), outcomes
 
@@ -58,6 +58,24 @@ async def test_short_wait_of_a_distant_script_leaves_no_key(tmp_path, delay_s):
                     assert not await script.lock("door", ttl=600).acquire(timeout=1)
             await asyncio.sleep(2)
         assert [kv.key for kv in await cluster.client().get("door/", prefix=True)] == [first.key]
+
+
+@pytest.mark.parametrize("is_at_leader", [False, True])
+@pytest.mark.parametrize("silent_after_s", [2.0, 2.5, 2.9, 2.99])
+async def test_script_that_gives_up_during_a_failover_leaves_no_key(tmp_path, silent_after_s, is_at_leader):
+    async with FaultyCluster(tmp_path) as cluster:
+        leader, followers = cluster.leader, cluster.followers
+        client = cluster.client(*followers)
+        first = client.lock("door", ttl=600)
+        await first.acquire()
+        order = [leader, *followers] if is_at_leader else [*followers, leader]
+        async with cluster.client(*order, timeout=5) as script:
+            wait = asyncio.create_task(script.lock("door", ttl=600).acquire(timeout=3))
+            await asyncio.sleep(silent_after_s)
+            await cluster.cut_power(leader)
+            assert not await wait
+        await asyncio.sleep(5)
+        assert [kv.key for kv in await client.get("door/", prefix=True)] == [first.key]
 
 
 async def test_serializable_mirror_starts_from_a_lone_node_and_catches_up(tmp_path):

@@ -26,7 +26,7 @@ from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import run_in_thread
 from kvclient._connection.retry import Failure, leaves_write_in_doubt, to_error
 from kvclient.api.history import Moment, to_revision
-from kvclient.errors import Code, FutureRevision, NoLeader, UnknownOutcome
+from kvclient.errors import Code, Compacted, FutureRevision, NoLeader, UnknownOutcome
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
@@ -51,7 +51,8 @@ def _parse_caller_usage(message: Message) -> CallerUsage:
 
 def _hash_kv_call(endpoint: str, revision: int) -> Call[EndpointHash]:
     def parse(response: rpc.HashKVResponse) -> EndpointHash:
-        return EndpointHash(endpoint, hash=response.hash, revision=revision, compact_revision=response.compact_revision)
+        hashed = revision or response.header.revision
+        return EndpointHash(endpoint, hash=response.hash, revision=hashed, compact_revision=response.compact_revision)
 
     request = rpc.HashKVRequest(revision=revision)
     return Call(PATHS["Maintenance/HashKV"], request, rpc.HashKVResponse, parse, is_read=True, needs_leader=False)
@@ -197,9 +198,9 @@ class AsyncMaintenance:
         if not last_revision:
             last_revision = await self._current_revision(timeout_s)
 
-        async def fetch_hash(endpoint: str) -> EndpointHash:
+        async def fetch_hash_at(endpoint: str, hashed_revision: int) -> EndpointHash:
             while True:
-                call = _hash_kv_call(endpoint, last_revision)
+                call = _hash_kv_call(endpoint, hashed_revision)
                 if self._is_timeout_unset(timeout):
                     result = await self._scan(call, endpoint)
                 else:
@@ -211,6 +212,15 @@ class AsyncMaintenance:
                 if not isinstance(error, FutureRevision) or is_out_of_time:
                     return EndpointHash(endpoint, error)
                 await asyncio.sleep(_CATCH_UP_POLL_S)  # the endpoint has not applied the revision yet
+
+        async def fetch_hash(endpoint: str) -> EndpointHash:
+            answer = await fetch_hash_at(endpoint, last_revision)
+            # If the latest revision is the compacted one, as after a restore, a node hashes it only as revision 0.
+            if revision == 0 and isinstance(answer.error, Compacted):
+                latest = await fetch_hash_at(endpoint, 0)
+                if latest.error is not None or latest.revision == last_revision:
+                    return latest
+            return answer
 
         return tuple(await asyncio.gather(*map(fetch_hash, self._connections.context.endpoints)))
 

@@ -21,6 +21,15 @@ def test_compaction_fails_older_reads_and_watches(client):
         client.maintenance.compact(3)
 
 
+@pytest.mark.parametrize("compacted", [2, 3, 4])
+def test_latest_revision_has_a_hash_however_much_is_compacted(client, compacted):
+    for value in "abc":
+        client.put("k", value)
+    client.maintenance.compact(compacted)
+    (answer,) = client.maintenance.hash_kv()
+    assert (answer.error, answer.revision, answer.compact_revision) == (None, 4, compacted)
+
+
 def test_hash_kv(client, endpoint):
     client.put("a", "1")
     (first,) = client.maintenance.hash_kv()

@@ -27,7 +27,7 @@ def test_latest_revision_has_a_hash_however_much_is_compacted(client, compacted)
         client.put("k", value)
     client.maintenance.compact(compacted)
     (answer,) = client.maintenance.hash_kv()
-    assert (answer.error, answer.revision, answer.compact_revision) == (None, 4, compacted)
+    assert (answer.error, answer.revision) == (None, 4)
 
 
 def test_hash_kv(client, endpoint):

@@ -110,13 +110,14 @@ if sys.platform == "linux":
     def _copy_permissions(path: Path, descriptor: int) -> bool:
         """Try to give the open file `descriptor` the owner, group, ACL and mode of `path`. Return whether it worked.
 
-        If `path` cannot be overwritten instead, an owner and a group that make no difference need not be kept.
+        If `path` can be read but not overwritten, an owner and a group that make no difference need not be kept.
         """
         status = path.stat()
         try:
             os.fchown(descriptor, status.st_uid, status.st_gid)
         except OSError:
-            if os.access(path, os.W_OK) or not _may_change_hands(path):
+            is_read_only = os.access(path, os.R_OK) and not os.access(path, os.W_OK)
+            if not is_read_only or not _may_change_hands(path):
                 return False
         try:
             for name in _ACCESS_ATTRIBUTES:

@@ -100,7 +100,7 @@ def test_read_only_file_changes_hands_only_if_nobody_else_notices(directory):
         if has_acl:
             subprocess.run(["setfacl", "-m", f"u:{APP}:r,g::-", path], check=True)
         path.chmod(mode)
-        files[path] = mode, owner != APP and mode in (0o444, 0o400) and not has_acl
+        files[path] = mode, (owner, mode) in [(0, 0o444), (EXPORTER, 0o444), (EXPORTER, 0o400)] and not has_acl
 
     write_as(EXPORTER, files)
 

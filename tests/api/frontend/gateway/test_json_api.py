@@ -175,7 +175,8 @@ async def test_pipelined_requests():
 
 @pytest.mark.slow
 async def test_large_request_does_not_block_event_loop():
-    async with serve() as server:
+    # By the real clock, a fast machine needs so few slices that the request can end between two polls.
+    async with serve(scheduler=Scheduler(clock=count(step=1e-4).__next__)) as server:
         body = '{"success": [' + "{}," * 90_000 + "{}]}"
         large = asyncio.ensure_future(http_request(server, "POST", "/v3/kv/txn", body))
         await until(lambda: server.frontend.scheduler.held_bytes > 200_000)

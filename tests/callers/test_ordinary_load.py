@@ -125,6 +125,10 @@ async def test_clients_of_a_leader_with_a_slow_disk_are_served(
         loop.block(seconds)
         return work(*arguments, **options)
 
+    def run_at_once(_thread, job, on_done) -> None:
+        job()
+        loop.call_soon(on_done, None)
+
     async def put_and_get(node_id: int) -> None:
         _, channel = await open_channel(stack, int(cluster.endpoint(node_id).rpartition(":")[2]))
         await channel.call("KV/Range", get(b"a"))
@@ -134,9 +138,12 @@ async def test_clients_of_a_leader_with_a_slow_disk_are_served(
                 await channel.call(method, request)
                 latencies.extend([loop.time() - started_at] * (node_id == leader))
 
+    # How many of the leader's writes a put waits for would otherwise depend on when the real disk threads finish.
+    monkeypatch.setattr("kvstore.server.node.disk_thread.DiskThread.submit", run_at_once)
     monkeypatch.setattr(log, "append", partial(slowly, sync_s, append))
     monkeypatch.setattr(scheduler, "run_slice", lambda account, *work: run_slice(account, slowly, slice_s, *work))
-    monkeypatch.setattr(scheduler, "clock", lambda: loop.time() + offset_s)
+    for node_id in cluster.node_ids:
+        monkeypatch.setattr(cluster.frontend(node_id).scheduler, "clock", lambda: loop.time() + offset_s)
     async with AsyncExitStack() as stack:
         await asyncio.gather(*map(put_and_get, [leader] * connections + cluster.followers * 2))
     assert sync_s < max(latencies) < latency_max_s

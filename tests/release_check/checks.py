@@ -44,7 +44,7 @@ _ALL_TOOLS = ("tools", "tools-containers")
 CHECKS = (
     Check("floods", "One caller floods the leader, and nobody else is harmed", is_alone=True),
     Check("long-operations", "Deleting 200,000 keys costs no leader and no lock", ("tools",), is_alone=True),
-    Check("fleet", "Thousands of services keep their leases through kills and restarts", is_alone=True),
+    Check("fleet", "A fleet of services keeps its leases through kills and restarts", is_alone=True),
     Check("elsewhere", "The README's two commands on a busy, minimal Debian", ("tools-containers",), is_alone=True),
     Check("mutants", "Every deliberate bug is caught", tests_per_job=20),
     Check("soak", "Kills, partitions and replacements for a ninth of the budget; nothing may grow", ("tools",)),

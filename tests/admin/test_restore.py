@@ -1,5 +1,7 @@
 """A backup and a restore each read their input once, and a restore verifies what it reads."""
 
+import re
+import sqlite3
 import sys
 from collections.abc import Callable
 from contextlib import closing
@@ -28,12 +30,24 @@ def count_passes(job: Callable[[], object], file: Path) -> float:
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts reads from the page cache")
-@pytest.mark.parametrize("value_bytes", [500, 3000, 9000])
-def test_backup_and_restore_read_each_row_once(tmp_path: Path, value_bytes: int) -> None:
+@pytest.mark.parametrize(
+    "groups",  # of consecutive rows: how many, and the bytes of each value
+    [
+        [(20_000, 500)],
+        [(3333, 3000)],
+        [(1111, 9000)],
+        [(200, 10), (1500, 9000)],
+        [(9000, 10), (1500, 9000)],
+        [(3000, 10), (500, 9000)] * 3,
+    ],
+    ids=str,
+)
+def test_backup_and_restore_read_each_row_once(tmp_path: Path, groups: list[tuple[int, int]]) -> None:
     state_db = tmp_path / "state.db"
     backup = tmp_path / "backup"
     with closing(Store(open_state(state_db))) as store:
-        run_in_one_slot(store, *(put(b"%d" % number, bytes(value_bytes)) for number in range(10**7 // value_bytes)))
+        for group, (count, value_bytes) in enumerate(groups):
+            run_in_one_slot(store, *(put(b"%d/%d" % (group, number), bytes(value_bytes)) for number in range(count)))
         store.checkpoint()
 
     sender_passes = count_passes(lambda: write_backup(state_db, backup), state_db) - 1  # one pass loads the key index
@@ -93,3 +107,19 @@ def test_restore_refuses_tables_against_which_no_row_was_verified(frames: list[F
     summary, tables, history, end = frames
     with pytest.raises(UnusableBackup, match="tables follow"):
         restore_altered([summary, tables, history, tables, end], {}, tmp_path)
+
+
+@pytest.mark.parametrize("forged_id", ["NULL", "CAST(id AS TEXT)", "id + 0.0", "x'01'"])
+@pytest.mark.parametrize("row", [1, 2, 3])
+def test_restore_refuses_a_row_id_that_is_no_integer(frames: list[Frame], tmp_path: Path, row: int, forged_id: str):
+    """With quotes around its constraints, the definition looks the same, but the column takes any value."""
+    with closing(open_frame(frames[2].payload)) as history, closing(sqlite3.connect(":memory:")) as forged:
+        (definition,) = history.execute("SELECT sql FROM sqlite_master").fetchone()
+        forged.execute(re.sub(r"INTEGER([^,]*)", r'"I NTEGER\1"', definition, count=1))
+        marks = ", ".join("?" * len(HISTORY_COLUMNS))
+        forged.executemany(f"INSERT INTO revisions VALUES ({marks})", history.execute("SELECT * FROM revisions"))
+        forged.execute(f"UPDATE revisions SET id = {forged_id}, lease = 0 WHERE id = {row}")
+        forged.commit()
+        frames[2] = Frame(FrameKind.HISTORY, forged.serialize())
+    with pytest.raises(UnusableBackup, match=r"row|datatype"):
+        restore_altered(frames, {}, tmp_path)

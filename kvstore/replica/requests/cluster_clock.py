@@ -82,13 +82,14 @@ class ClusterClock:
 
         Within one boot, the monotonic clock gives the exact answer. After a reboot only the wall clock is left, and it
         may have been set forward. So if a lease holder can have survived the reboot, the result is capped at the
-        machine's uptime.
+        machine's uptime. It is also capped if the batch was stamped by a clock that had not been set.
         """
         uptime_ms = self._monotonic_ms()
         if origin.boot_id == self._boot_id and origin.uptime_ms <= uptime_ms:
             return uptime_ms - origin.uptime_ms
         wall_ms = max(0, self.local_ms() - origin.time_ms)
-        return min(wall_ms, uptime_ms) if self._has_remote_clients else wall_ms
+        was_clock_unset = origin.time_ms < _PLAUSIBLE_FROM_MS
+        return min(wall_ms, uptime_ms) if self._has_remote_clients or was_clock_unset else wall_ms
 
     def agreed_ms(self, configuration: Configuration) -> int | None:
         """Return the cluster's Unix time, or None while fewer than a majority of the clocks are known."""

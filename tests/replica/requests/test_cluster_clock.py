@@ -53,3 +53,12 @@ def test_downtime(boot_id: int, uptime_s: int, wall_s: int, has_remote_clients: 
         wall=lambda: NOW_S + wall_s, monotonic=lambda: uptime_s, boot_id=boot_id, has_remote_clients=has_remote_clients
     )
     assert later.since_ms(origin) == expected_s * 1000
+
+
+@pytest.mark.parametrize("unset_s", [0, 30, 30 * YEAR_S, 50 * YEAR_S])
+def test_boot_with_an_unset_clock_adds_no_downtime(unset_s: int) -> None:
+    origin, alone = Origin(), SimpleNamespace(voters=[1], quorum_size=1)
+    for boot_id, wall_s in enumerate([NOW_S, unset_s, NOW_S + 900], start=1):
+        clock = ClusterClock(wall=lambda s=wall_s: s, monotonic=lambda: 20, boot_id=boot_id, has_remote_clients=False)
+        assert boot_id == 1 or clock.since_ms(origin) <= 900_000
+        clock.stamp(origin, alone, latest_ms=0)

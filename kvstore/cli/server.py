@@ -19,7 +19,7 @@ from kvstore.server.config.settings import Remedy, StartError, options
 from kvstore.server.embedding.owners import EMBEDDED_CONFIG
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
-from kvstore.server.startup.bootstrap_or_join import QUORUM_ADVICE, ClusterMismatch, ReplacementNeeded
+from kvstore.server.startup.bootstrap_or_join import ClusterMismatch, ReplacementNeeded
 from kvstore.system import failpoints
 from kvstore.system.options import ListOption, SingleOption
 
@@ -207,7 +207,8 @@ def _run(config: ServerConfig) -> None:
         problem = (
             f"{error.problem}. Wrong folder or --data-dir? This node looked in {config.data_dir.absolute()}. If its "
             "data is elsewhere, start it from the folder that it ran in before, or pass that directory as --data-dir, "
-            f"because --replace retires it for good. {QUORUM_ADVICE}"
+            "because --replace retires it for good. A replacement needs a quorum of the old members; without one, see "
+            "docs/guides/quorum-loss.md"
         )
         raise ClusterMismatch(problem, remedy) from error
 

@@ -38,15 +38,16 @@ help: ## List the targets
 .PHONY: setup
 setup: $(STAMP) ## Create .venv and install the project and its development tools
 
+# `serialize` exists from Python 3.11 on, provided that its SQLite has it.
 $(RUNTIME_STAMP): pyproject.toml requirements.lock Makefile
 	@set -e; \
-	supported() { "$$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null; }; \
+	supported() { "$$1" -c 'import sqlite3; db = sqlite3.connect(":memory:"); db.execute("SELECT json(1)"); db.serialize' 2>/dev/null; }; \
 	python=""; \
 	for candidate in $(if $(PYTHON),"$(PYTHON)",python3 python3.{11..19} python /usr/bin/python3); do \
 	  if supported "$$candidate"; then python="$$candidate"; break; fi; \
 	done; \
 	if [ -z "$$python" ]; then \
-	  echo "make setup: no Python >= 3.11 found$(if $(PYTHON), as $(PYTHON)); install one or name it: make setup PYTHON=..." >&2; exit 1; \
+	  echo "make setup: no Python >= 3.11 with SQLite >= 3.36 found$(if $(PYTHON), as $(PYTHON)); install one, as with uv python install, or name it: make setup PYTHON=..." >&2; exit 1; \
 	fi; \
 	if ! [ -x $(BIN)/python ] || ! supported $(BIN)/python || ! $(BIN)/python -m pip --version >/dev/null 2>&1; then \
 	  echo "creating $(VENV) with $$("$$python" --version)"; \

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import ssl
 import sys
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final, NoReturn
@@ -19,6 +20,7 @@ from kvstore.state.errors import StateUnusable
 from kvstore.system import platform
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, encode_start_error
 from kvstore.system.output import stderr_in_background
+from kvstore.system.sqlite import describe_unsuitable_sqlite
 
 _EXIT_CANNOT_START: Final = 2
 _OPEN_FILES_MIN: Final = 128  # a node with eight peers keeps about 70 files open
@@ -37,6 +39,9 @@ def run_command(command: click.Command, name: str, arguments: Sequence[str] | No
     """Run `command` as the program `name` and exit. A start-up error prints its message and exits with status 2."""
     if sys.flags.optimize:
         _exit_with_error(name, f"python -O removes the assertions that protect consistency; start {name} without it")
+    if problem := describe_unsuitable_sqlite():
+        _exit_with_error(name, problem)
+    _restore_standard_tls()
     with stderr_in_background():
         try:
             sys.exit(command.main(arguments, prog_name=name, standalone_mode=False))
@@ -44,6 +49,12 @@ def run_command(command: click.Command, name: str, arguments: Sequence[str] | No
             _exit_with_error(name, error.format_message(), _describe_source(error))
         except (StartError, TlsConfigError, StorageError, StateUnusable) as error:
             _exit_with_error(name, str(error))
+
+
+def _restore_standard_tls() -> None:
+    """Undo what pip-system-certs does to every process: its subclass trusts the machine's CAs besides the named one."""
+    standard = next(base for base in ssl.SSLContext.__mro__ if base.__module__ == "ssl")
+    ssl.SSLContext = standard  # type: ignore[misc, assignment]
 
 
 def run_node(node: Coroutine[Any, Any, None]) -> None:

@@ -1,6 +1,7 @@
 """SQLite constants and helpers that the acceptor log and the state database share."""
 
 import sqlite3
+from contextlib import closing
 from typing import Final
 
 APPLICATION_ID: Final = int.from_bytes(b"kvst", "big")
@@ -8,6 +9,26 @@ APPLICATION_ID: Final = int.from_bytes(b"kvst", "big")
 
 SNAPSHOT_MAGIC: Final = b"kvstore snapshot"
 """The first bytes of a snapshot or a backup. They distinguish such a file from an SQLite database."""
+
+
+def describe_unsuitable_sqlite() -> str | None:
+    """Return an error message if this Python's SQLite lacks an optional part that kvstore needs, and otherwise None.
+
+    A node could serve without `serialize`, and would fail only at its first backup or join (*Last copy*).
+    """
+    try:
+        with closing(sqlite3.connect(":memory:")) as connection:
+            connection.execute("SELECT * FROM json_each('[]')")
+    except sqlite3.OperationalError:
+        missing = "the JSON functions"
+    else:
+        if hasattr(sqlite3.Connection, "serialize"):
+            return None
+        missing = "serialize(), which backups and new nodes need"
+    return (
+        f"this Python's SQLite ({sqlite3.sqlite_version}) lacks {missing}; install kvstore with a Python that was "
+        "built with SQLite 3.36 or later and its JSON functions, such as one from `uv python install` or conda-forge"
+    )
 
 
 def restart_wal(connection: sqlite3.Connection) -> None:

@@ -8,7 +8,7 @@ import logging
 import os
 import ssl
 from pathlib import Path
-from typing import Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn, TypeAlias
 
 logger = logging.getLogger(__name__)
 
@@ -108,9 +108,8 @@ class Credentials:
 
     def _load(self) -> ssl.SSLContext:
         """Build a TLS context from the files. Raise ValueError if a file cannot be used."""
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # verifies chain and host name; TLS 1.2 or later
+        context = self._create_context()
         context.hostname_checks_common_name = False  # a common name identifies a user, who must not pose as a server
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, an intermediate CA can be trusted alone
         context.set_alpn_protocols(["h2"])
 
         files = f"the CA certificate {self.ca_cert}"
@@ -125,6 +124,22 @@ class Credentials:
         except OSError as error:
             cause = explain_tls_error(error) if isinstance(error, ssl.SSLError) else error.strerror
             raise ValueError(f"cannot use {files}: {cause}") from None
+        return context
+
+    def _create_context(self) -> ssl.SSLContext:
+        """Create a context that verifies the chain and the host name, and requires TLS 1.2 or later.
+
+        As in etcd, an intermediate CA can be trusted alone.
+        """
+        if not self.ca_cert:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+            return context
+        # pip-system-certs and truststore replace `ssl.SSLContext` with a subclass that also trusts the machine's CAs.
+        # The standard class's setters then call themselves without end, so this uses the setter of its base class.
+        standard: Any = next(base for base in ssl.SSLContext.__mro__ if base.__module__ == "ssl")
+        context = standard(ssl.PROTOCOL_TLS_CLIENT)
+        standard.__base__.verify_flags.__set__(context, context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN)
         return context
 
     def _reject_encrypted_key(self) -> NoReturn:

@@ -7,6 +7,7 @@ import click
 from kvstore.sim.cli.check import check
 from kvstore.sim.cli.connectivity import connectivity
 from kvstore.sim.cli.run import run
+from kvstore.system.sqlite import describe_unsuitable_sqlite
 
 # Silence the nodes' warnings, which are expected under injected faults. This is done on import so that it also applies
 # to the worker processes, which import this module too.
@@ -41,6 +42,8 @@ def cli() -> None:
 
     The default subcommand is `run`. The exit status is 0 on success, 1 if a check fails and 2 for a usage error.
     """
+    if problem := describe_unsuitable_sqlite():
+        raise click.UsageError(problem)
 
 
 def main() -> None:

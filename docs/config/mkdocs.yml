@@ -77,6 +77,7 @@ nav:
           - guides/troubleshooting.md
           - guides/runbook.md
           - guides/quorum-loss.md
+          - guides/last-copy.md
   - Reference:
       - Python API:
           - reference/python/index.md

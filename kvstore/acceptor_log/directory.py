@@ -158,13 +158,6 @@ class DataDirectory:
             os.close(self._lock_fd)
             self._lock_fd = None
 
-    def delete_state(self) -> None:
-        """Durably delete the state database, which must be closed. The directory must be locked."""
-        with translate_os_errors(self.state):
-            for file in (self.state, *self.path.glob("state.db-*")):
-                file.unlink(missing_ok=True)
-            sync_directory(self.path)
-
     def acceptor_log_bytes(self) -> int:
         """Return the total size of the acceptor log's files."""
         files = (self.acceptor_db, self.acceptor_db_wal, self.high_water)
@@ -207,6 +200,37 @@ def sync_directory(path: Path) -> None:
         platform.fsync(fd)
     finally:
         os.close(fd)
+
+
+def set_aside(file: Path) -> Path | None:
+    """Durably rename a closed file, with its WAL if it has one, to `NAME.damaged`, `NAME.damaged.2` and so on.
+
+    Nothing is overwritten, because an earlier file may be the only one that has the data (*Last copy*).
+
+    Returns:
+        The new path, or None if `file` does not exist.
+    """
+    kept = Path(f"{file}.damaged")
+    number = 1
+    while os.path.lexists(kept) or os.path.lexists(f"{kept}-wal"):
+        number += 1
+        kept = Path(f"{file}.damaged.{number}")
+
+    wal = Path(f"{file}-wal")
+    if wal.exists():
+        try:
+            os.link(wal, f"{kept}-wal")  # after a crash, the database has its WAL under either name
+        except OSError:  # the file system has no hard links
+            wal.rename(f"{kept}-wal")
+        sync_directory(file.parent)
+    did_exist = file.exists()
+    if did_exist:
+        file.rename(kept)
+    wal.unlink(missing_ok=True)
+    # A reader of the old database keeps the old WAL index valid, and SQLite would use that index for the new WAL.
+    Path(f"{file}-shm").unlink(missing_ok=True)
+    sync_directory(file.parent)
+    return kept if did_exist else None
 
 
 def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T:

@@ -36,7 +36,7 @@ class MixedFiles(StorageError):
     def __init__(self, directory: Path, *, in_database: str, in_mark: str) -> None:
         super().__init__(
             f"{directory} has files of two nodes: acceptor.db belongs to {in_database}, high-water to {in_mark}; "
-            "nothing was touched; restore the correct file, or remove the wrong one to recover from the other nodes"
+            "nothing was touched; restore the correct file, or move the wrong one away to recover from the other nodes"
         )
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.acceptor_log import schema
-from kvstore.acceptor_log.directory import DataDirectory, sync_directory
+from kvstore.acceptor_log.directory import DataDirectory, set_aside, sync_directory
 from kvstore.acceptor_log.errors import (
     LogIntegrityError,
     MixedFiles,
@@ -207,7 +207,7 @@ def read_rows(
 
 
 def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
-    """Replace the log with an empty one that has a new storage id. The old log is kept as `acceptor.db.damaged`.
+    """Replace the log with an empty one that has a new storage id. The old log is kept: see `set_aside`.
 
     Returns:
         False, with nothing changed, if the remaining files do not identify a node or contradict `node_id`.
@@ -265,9 +265,9 @@ def reassign_unused_log(directory: Path, *, node_id: NodeId) -> None:
         with translate_errors(data.acceptor_db):
             if is_log_unused(directory):  # check again: a node may have used the log before the lock was taken
                 _prepare_reset(data, LogMetadata.of_new_log(node_id, storage_id=_new_storage_id()))
+                for unused_file in (data.high_water, data.acceptor_db_wal, data.acceptor_db):
+                    unused_file.unlink(missing_ok=True)
                 _finish_reset(data)
-                for old_file in data.path.glob(f"{data.acceptor_db.name}.damaged*"):
-                    old_file.unlink()
     finally:
         data.unlock()
 
@@ -322,14 +322,8 @@ def _prepare_reset(data: DataDirectory, meta: LogMetadata) -> None:
 
 def _finish_reset(data: DataDirectory) -> None:
     """Move the new database into place. Opening it creates its high-water file, as for any new log."""
-    data.high_water.unlink(missing_ok=True)
-    for suffix in ("-wal", ""):
-        old_file = data.acceptor_db.with_name(data.acceptor_db.name + suffix)
-        if old_file.exists():
-            old_file.rename(data.acceptor_db.with_name(f"{data.acceptor_db.name}.damaged{suffix}"))
-    # A reader of the old database keeps the old WAL index valid, and SQLite would use that index for the new WAL.
-    (data.path / "acceptor.db-shm").unlink(missing_ok=True)
-    sync_directory(data.path)
+    set_aside(data.high_water)  # without it, no tool could verify the old log
+    set_aside(data.acceptor_db)
     (data.path / _RESET_FILE).rename(data.acceptor_db)
     sync_directory(data.path)
 

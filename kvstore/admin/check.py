@@ -28,8 +28,9 @@ from kvstore.acceptor_log.opening import (
     verify_log,
 )
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
-from kvstore.admin.errors import AdminError, UnusableBackup, require_file
+from kvstore.admin.errors import AdminError, UnusableBackup, describe_kept_states, require_file
 from kvstore.admin.restore import restore
+from kvstore.recovery.replica import ONLY_COPY_ADVICE, knows_peers, try_read_log_metadata
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
@@ -184,7 +185,8 @@ def check_state(
     """
     state_db = data_dir / "state.db"
     if not state_db.exists():
-        return [CheckResult(name="state", ok=False, detail="state.db is missing; the next start rebuilds it")]
+        detail = f"state.db is missing, and must come from the log or a peer{describe_kept_states(data_dir)}"
+        return [CheckResult(name="state", ok=False, detail=detail)]
     try:
         with closing(open_state_read_only(state_db)) as connection:
             check_format(connection)
@@ -205,14 +207,30 @@ def check_state(
         cause = error if isinstance(error, StateUnusable) else translate_open_error(error)
         # A database that merely cannot be opened, for example on a read-only disk, may be intact.
         needs_rebuild = isinstance(cause, StateCorrupt | StateFormatError)
-        remedy = "; run kv-admin rebuild to fetch a copy from a peer" if needs_rebuild else ""
+        remedy = f"; {_advise_on_damage(data_dir)}" if needs_rebuild else ""
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
 
+    # The state is also empty before a new node's first commit, but then its log has everything.
+    if counters.applied_end == 0 and _has_log_lost_slots(data_dir):
+        detail = f"the state is empty, and must come from a peer{describe_kept_states(data_dir)}"
+        return [integrity, CheckResult(name="state", ok=False, detail=detail)]
     summary = (
         f"applied index {counters.applied_end}, revision {counters.revision}, "
         f"hash {counters.state_hash[:16]}: all rows verified"
     )
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
+
+
+def _advise_on_damage(data_dir: Path) -> str:
+    if not knows_peers(data_dir):
+        return ONLY_COPY_ADVICE
+    return "if the other nodes are ready, run kv-admin rebuild to fetch a copy; if not, see docs/guides/last-copy.md"
+
+
+def _has_log_lost_slots(data_dir: Path) -> bool:
+    """Return whether the acceptor log has been truncated or reset."""
+    meta = try_read_log_metadata(data_dir)
+    return meta is not None and (meta.truncated_prefix.first_slot > 0 or meta.replaced_log is not None)
 
 
 def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | StorageError:

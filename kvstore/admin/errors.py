@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+from kvstore.system.sqlite import describe_unsuitable_sqlite
+
 
 class AdminError(Exception):
     """An operation failed. The one-line message gives the cause and the remedy."""
@@ -14,5 +16,21 @@ class UnusableBackup(AdminError):
 def require_file(data_dir: Path, name: str) -> Path:
     """Return the path of a file that every data directory has, or raise `AdminError` if it is missing."""
     if not (data_dir / name).exists():
-        raise AdminError(f"{data_dir} has no {name}; is it a node's data directory?")
+        hint = describe_kept_states(data_dir) or "; is it a node's data directory?"
+        raise AdminError(f"{data_dir} has no {name}{hint}")
     return data_dir / name
+
+
+def require_suitable_sqlite() -> None:
+    """Raise `AdminError` if this Python's SQLite cannot read or write a backup."""
+    problem = describe_unsuitable_sqlite()
+    if problem is not None:
+        raise AdminError(problem)
+
+
+def describe_kept_states(data_dir: Path) -> str:
+    """Return the end of a message that names the state databases that were set aside, or "" if there are none."""
+    files = sorted(str(file) for file in data_dir.glob("state.db.damaged*") if not file.name.endswith(("-wal", "-shm")))
+    if not files:
+        return ""
+    return f"; earlier data is in {', '.join(files)}: if no other node has it, see docs/guides/last-copy.md"

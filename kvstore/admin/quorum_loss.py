@@ -26,7 +26,7 @@ from kvstore.acceptor_log.opening import read_node_id
 from kvstore.acceptor_log.records import decode_value, encode_value
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.admin.check import open_verified_log
-from kvstore.admin.errors import AdminError, require_file
+from kvstore.admin.errors import AdminError, describe_kept_states, require_file
 from kvstore.admin.restore import RestoreSummary, restore, write_backup
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, NodeId, Payload
@@ -39,6 +39,7 @@ from kvstore.state.store import Store
 
 _CLUSTER_ID_BYTES: Final = 8
 _ARCHIVE: Final = "old-cluster"  # the subdirectory that receives the old files
+_CORRUPT_STATE_ADVICE: Final = "use another node's directory or a backup, or see docs/guides/last-copy.md"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,7 +70,7 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
     if backup.exists():
         raise AdminError(f"{backup} already exists; choose another file")
     if is_state_marked_corrupt(data_dir):
-        raise AdminError(f"{state_db} was quarantined as corrupt; use another node's directory or an earlier backup")
+        raise AdminError(f"{state_db} was quarantined as corrupt; {_CORRUPT_STATE_ADVICE}")
     with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
         copy = Path(scratch) / state_db.name
         _copy_state(state_db, copy)
@@ -77,7 +78,7 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
             summary = _update_from_log(copy, data_dir)
             write_backup(copy, backup)
         except StateCorrupt as error:
-            raise AdminError(f"{state_db} is corrupt ({error}); use another node's directory or a backup") from error
+            raise AdminError(f"{state_db} is corrupt ({error}); {_CORRUPT_STATE_ADVICE}") from error
         except (StateUnusable, UnknownCommand) as error:
             raise AdminError(f"cannot recover from {state_db}: {error}") from error
     return summary
@@ -109,8 +110,8 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
             store.checkpoint()
         if store.applied_end == 0:
             raise AdminError(
-                f"{data_dir} holds no data: its state is empty, as after kv-admin rebuild or an unfinished join, "
-                "and its log cannot replace it; use another node's directory or a backup"
+                f"the state in {data_dir} is empty, as after a repair or an unfinished join, and its log cannot "
+                f"replace it; use another node's directory or a backup{describe_kept_states(data_dir)}"
             )
     return summary
 

@@ -1,4 +1,4 @@
-"""`kv-admin rebuild`: discards a stopped node's databases, so that the node fetches the data from its peers again."""
+"""`kv-admin rebuild`: sets a stopped node's databases aside, so that it fetches the data from its peers again."""
 
 from pathlib import Path
 
@@ -6,9 +6,39 @@ from kvstore.acceptor_log.directory import DataDirectory, sync_directory
 from kvstore.acceptor_log.opening import reset_log, try_read_meta
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.paxos.types import node_id_of
+from kvstore.recovery.replica import ONLY_COPY_ADVICE, knows_peers, set_state_aside
 
 
-def reset_acceptor_log(data_dir: Path) -> None:
+def prepare_rebuild(data_dir: Path, *, resets_log: bool) -> Path | None:
+    """Set a stopped node's state database aside, so that the next start rebuilds it from the log or a snapshot.
+
+    Returns:
+        The database's new path, or None if there was no database.
+
+    Raises:
+        AdminError: If the node has no peer or no acceptor log, if its history has diverged and `resets_log` is false,
+            or if the log cannot be reset.
+        StorageError: If the node is running or the directory is unusable.
+    """
+    if (data_dir / "state.db").exists() and not knows_peers(data_dir):
+        raise AdminError(f"refusing to rebuild {data_dir}: {ONLY_COPY_ADVICE}")
+    if resets_log:
+        _reset_acceptor_log(data_dir)
+    require_file(data_dir, "acceptor.db")
+    directory = DataDirectory(data_dir)
+    directory.lock()
+    try:
+        if directory.diverged_marker.exists() and not resets_log:
+            raise AdminError(f"the history in {data_dir} has diverged, so its acceptor log must go too; add --log")
+        old_file = set_state_aside(directory)
+        directory.diverged_marker.unlink(missing_ok=True)
+        sync_directory(data_dir)
+    finally:
+        directory.unlock()
+    return old_file
+
+
+def _reset_acceptor_log(data_dir: Path) -> None:
     """Empty a stopped node's log. Having forgotten its votes, the node must then join again as a new acceptor.
 
     Raises:
@@ -25,23 +55,3 @@ def reset_acceptor_log(data_dir: Path) -> None:
             )
     if not reset_log(data_dir):
         raise AdminError(f"cannot reset the log in {data_dir}: the node's identity is unreadable; run kv-admin check")
-
-
-def delete_state(data_dir: Path, *, is_log_reset: bool = False) -> None:
-    """Delete a stopped node's state database, so that the next start rebuilds it from the log or a snapshot.
-
-    Raises:
-        AdminError: If `data_dir` has no acceptor log, or if its history has diverged and `is_log_reset` is false.
-        StorageError: If the node is running or the directory is unusable.
-    """
-    require_file(data_dir, "acceptor.db")
-    directory = DataDirectory(data_dir)
-    directory.lock()
-    try:
-        if directory.diverged_marker.exists() and not is_log_reset:
-            raise AdminError(f"the history in {data_dir} has diverged, so its acceptor log must go too; add --log")
-        directory.delete_state()
-        directory.diverged_marker.unlink(missing_ok=True)
-        sync_directory(data_dir)
-    finally:
-        directory.unlock()

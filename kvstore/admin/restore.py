@@ -1,8 +1,8 @@
 """Writes and verifies backup files, and restores a backup into a new data directory.
 
 A backup is the file that `etcdctl snapshot save` downloads: a snapshot, padding, and the SHA-256 of both. The snapshot
-is a series of *frames* (see `kvstore.peers.snapshot.stream`). A copy of a stopped node's `state.db` can be restored
-too.
+is a series of *frames* (see `kvstore.peers.snapshot.stream`). The `state.db` of a node that stopped cleanly can be
+restored too.
 
 Every node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
 `kvstore.state.restore` explains how the new cluster's first revision is chosen.
@@ -186,6 +186,19 @@ def _is_disk_failure(error: Exception) -> bool:
     return primary_code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
 
 
+def _refuse_unclosed_database(backup: Path) -> None:
+    """Refuse the database of a running or killed node, whose last writes are in its WAL or in the acceptor log."""
+    database = backup.resolve()
+    wals = [Path(f"{database}-wal")]
+    if database.name == "state.db":
+        wals.append(database.with_name("acceptor.db-wal"))
+    if any(wal.exists() and wal.stat().st_size for wal in wals):
+        raise UnusableBackup(
+            f"{backup} is from a node that has not stopped cleanly, so it may lack writes; make a backup from the "
+            "node's whole directory with `kv-admin force-new-cluster DIR --to-backup FILE`"
+        )
+
+
 def _refuse_acceptor_log(connection: sqlite3.Connection, backup: Path) -> None:
     if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'promises'").fetchone():
         raise UnusableBackup(
@@ -270,6 +283,7 @@ def _extract_database(
                 writer.write(frame)
         index = writer.index
     else:
+        _refuse_unclosed_database(backup)
         with target.open("xb") as file:
             file.writelines(_read_chunks(source, digest, progress, trailer_bytes=0))
         with closing(sqlite3.connect(target)) as connection:

@@ -42,13 +42,13 @@ from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.check import CheckResult, check_backup, check_log, check_state, copy_and_verify_log
 from kvstore.admin.doctor import Finding, describe_largest_prefixes, diagnose, examine
-from kvstore.admin.errors import AdminError, UnusableBackup, require_file
+from kvstore.admin.errors import AdminError, UnusableBackup, require_file, require_suitable_sqlite
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
 from kvstore.admin.object_store import Location, fetched, hide_secrets, is_local, saving_to
 from kvstore.admin.ownership import keeping_owner
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
-from kvstore.admin.rebuild import delete_state, reset_acceptor_log
+from kvstore.admin.rebuild import prepare_rebuild
 from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.admin.retention import prepare_backup_path, prune_backups
 from kvstore.api.auth.root_reset import schedule_root_password_reset
@@ -162,6 +162,7 @@ def _check_directory(directory: Path) -> list[CheckResult]:
 
 
 def _check_backup(source: str) -> CheckResult:
+    require_suitable_sqlite()
     try:
         with _activities() as progress, fetched(source, _warn, progress) as backup:
             return check_backup(backup, progress=_reading(backup, progress))
@@ -310,6 +311,7 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
         )
     target = path
     if keep:
+        require_suitable_sqlite()
         resolve_directory(Path(path))  # refuses a directory in which another user could delete or replace the backups
         target = str(prepare_backup_path(Path(path)))
 
@@ -365,6 +367,7 @@ def archive(
 
     `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
     """
+    require_suitable_sqlite()
     context = click.get_current_context()
     context.with_resource(stderr_in_background())
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
@@ -422,6 +425,8 @@ def spans(*, url: str, verify: bool) -> None:
 
     The exit status is 1 if a file is missing or, with --verify, damaged or not replayable by this release.
     """
+    if verify:
+        require_suitable_sqlite()
     problems: list[str] = []
     with _activities() as progress:
         archive = Archive(Location(url, _warn, progress), problems.append)
@@ -466,6 +471,7 @@ def import_etcd_command(
     revisions, versions and leases, and is compared with etcd before FILE appears. etcd is only read, and may be in use.
     With authentication enabled, this needs the role root.
     """
+    require_suitable_sqlite()
     # Exactly-once writes need a session, a kvstore extension that etcd lacks.
     with credentials.connect(Client, endpoints, timeout=timeout, exactly_once=False) as client, _progress() as progress:
         task = progress.add_task("connecting", total=None)
@@ -531,6 +537,7 @@ def restore_command(
         click.echo(f"{data_dir} already has a database; nothing was restored")
         return
 
+    require_suitable_sqlite()
     last_file = None  # set only when restoring from an archive
     with _activities() as progress:
         location = None if source == "-" else Location(source, _warn, progress)
@@ -580,18 +587,21 @@ def _reading(backup: Path, progress: object_store.Progress) -> Callable[[int], N
 @_directory
 @click.option("--log", is_flag=True, help="Also reset the acceptor log.")
 def rebuild(*, directory: Path, log: bool) -> None:
-    """Delete a stopped node's state database in DIR.
+    """Set aside a stopped node's state database in DIR.
 
-    At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot.
+    At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot. The old one is
+    kept as state.db.damaged until you delete it. A node without peers is refused.
 
     Use --log if DIR was restored from an old copy, or if its history has diverged. The node then joins again under the
     same id, which needs a quorum of the other nodes. Never reset the logs of two nodes at once.
     """
     with keeping_owner(directory):
-        if log:
-            reset_acceptor_log(directory)
-        delete_state(directory, is_log_reset=log)
-    click.echo(f"deleted the state database in {directory}; start the node while its peers are running to rebuild it")
+        old_file = prepare_rebuild(directory, resets_log=log)
+    if old_file is None:
+        click.echo(f"{directory} has no state database")
+    else:
+        click.echo(f"moved the state database to {old_file}; delete it only if the other nodes have the data")
+    click.echo("start the node while its peers are running to rebuild it")
 
 
 @cli.command("reset-root-password", epilog="\b\nExample:\n  kv-admin reset-root-password kv-data/1")
@@ -632,6 +642,7 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_bac
     Use this only if a majority of the voters is lost for good. The command shows what is kept and what may be lost, and
     asks for confirmation. Afterwards, start the node with its usual flags and add others with `kv-server --join`.
     """
+    require_suitable_sqlite()
     if to_backup is not None:
         salvaged = salvage(directory, to_backup)
         _warn_about_log(salvaged)

@@ -22,7 +22,13 @@ from random import Random
 from typing import Final
 
 from kvstore.acceptor_log import SqliteAcceptorLog
-from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, sync_directory, translate_os_errors
+from kvstore.acceptor_log.directory import (
+    DataDirectory,
+    open_state_read_only,
+    set_aside,
+    sync_directory,
+    translate_os_errors,
+)
 from kvstore.acceptor_log.errors import (
     DirectoryUnusable,
     LogRollbackDetected,
@@ -70,6 +76,11 @@ _BALLOT: Final = struct.Struct("<QQ")  # precedes the value of an unlogged recor
 # Marker files that make the next start replace a database.
 _CORRUPT_STATE_MARKER: Final = "state-corrupt"
 _LOG_ROLLBACK_MARKER: Final = "log-rolled-back"
+
+ONLY_COPY_ADVICE: Final = (
+    "no peer is known to have a copy, so keep this directory, and restore a backup into a new one with "
+    "kv-admin restore, or see docs/guides/last-copy.md"
+)
 
 
 class HistoryDiverged(Exception):
@@ -123,7 +134,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
             marker.unlink(missing_ok=True)
         logger.error(
             "reset the acceptor log; this node will join the cluster again as its own replacement",
-            extra={"reason": error, "old_file": "acceptor.db.damaged"},
+            extra={"reason": error, "old_file": "acceptor.db.damaged*"},
         )
     return SqliteAcceptorLog.open(directory, node_id=node_id)
 
@@ -134,7 +145,7 @@ def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
     The state is kept, and so is the cluster id: the node can neither join another cluster nor bootstrap one.
     """
     data = DataDirectory(directory)
-    meta = _try_read_log_metadata(data)
+    meta = try_read_log_metadata(data.path)
     if meta is None or meta.cluster_info is None:
         return
     is_removed = meta.cluster_info.configuration.acceptor_id_of(node_id) is None
@@ -145,15 +156,25 @@ def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
         logger.warning("this node was removed from the cluster; joining it again with a new acceptor log")
 
 
-def _try_read_log_metadata(data: DataDirectory) -> LogMetadata | None:
+def try_read_log_metadata(directory: Path) -> LogMetadata | None:
+    """Return the metadata of a data directory's acceptor log, or None if it is unreadable."""
     # If there is no WAL file, SQLite's immutable mode avoids creating one.
-    return try_read_meta(data.acceptor_db, immutable=not data.acceptor_db_wal.exists())
+    return try_read_meta(directory / "acceptor.db", immutable=not (directory / "acceptor.db-wal").exists())
+
+
+def knows_peers(directory: Path) -> bool:
+    """Return whether a data directory shows that its cluster has other members, which may have the data too."""
+    meta = try_read_log_metadata(directory)
+    if meta is not None and meta.cluster_info is not None:
+        return len(meta.cluster_info.configuration.storage_ids) > 1
+    is_rejoining = meta is not None and meta.replaced_log is not None
+    return is_rejoining or _state_has_peers(directory / "state.db")
 
 
 def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool) -> None:
     """Raise `UnrecoverableLog` if the other members could never admit a replacement for this node."""
     data = DataDirectory(directory)
-    meta = _try_read_log_metadata(data)
+    meta = try_read_log_metadata(data.path)
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
         has_peers = len(configuration.storage_ids) > 1
@@ -260,21 +281,19 @@ def open_store(
         corruption = error
 
     if is_only_copy:
-        raise StateFailed(f"{corruption}; no peer has a copy, so restore a backup: kv-admin restore") from corruption
-    _move_corrupt_state_aside(state_db, marker, corruption)
+        raise StateFailed(f"{corruption}; {ONLY_COPY_ADVICE}") from corruption
+    old_file = set_state_aside(log.directory)
+    logger.error("rebuilding state.db", extra={"reason": corruption, "old_file": old_file.name if old_file else None})
     return _load_store(state_db, timers)
 
 
-def _move_corrupt_state_aside(state_db: Path, marker: Path, corruption: StateCorrupt) -> None:
-    old_file = state_db.with_name(f"{state_db.name}.damaged")
-    logger.error("rebuilding state.db", extra={"reason": corruption, "old_file": old_file.name})
-    with translate_os_errors(state_db):
-        if state_db.exists():
-            state_db.rename(old_file)
-        for suffix in ("-wal", "-shm"):
-            state_db.with_name(state_db.name + suffix).unlink(missing_ok=True)
-        marker.unlink(missing_ok=True)
-        sync_directory(state_db.parent)
+def set_state_aside(directory: DataDirectory) -> Path | None:
+    """Rename the closed state database of a locked directory, and return its new path, or None if there was none."""
+    with translate_os_errors(directory.state):
+        old_file = set_aside(directory.state)
+        (directory.path / _CORRUPT_STATE_MARKER).unlink(missing_ok=True)
+        sync_directory(directory.path)
+    return old_file
 
 
 def _load_store(

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.acceptor_log import ClusterInfo
 from kvstore.acceptor_log.errors import DirectoryUnusable, StorageError
-from kvstore.acceptor_log.opening import reset_log
+from kvstore.acceptor_log.opening import reassign_unused_log, reset_log
 from kvstore.paxos.types import Slot
 from tests.acceptor_log.helpers import (
     NODE_ID,
@@ -155,3 +155,24 @@ def test_reset_without_readable_identity_changes_nothing(directory: Path) -> Non
     before = contents(directory)
     assert not reset_log(directory, node_id=NODE_ID)
     assert contents(directory) == before
+
+
+def test_second_reset_keeps_the_files_of_the_first(directory: Path) -> None:
+    first = {(directory / name).read_bytes() for name in ("acceptor.db", "high-water")}
+    for _ in range(2):
+        assert reset_log(directory, node_id=NODE_ID)
+        open_sqlite_acceptor_log(directory).abandon()
+    assert first <= {file.read_bytes() for file in directory.iterdir()}
+
+
+def test_wal_that_was_left_over_is_not_given_another_database(directory: Path) -> None:
+    (directory / "acceptor.db.damaged-wal").write_bytes(b"of a database that the operator has deleted")
+    assert reset_log(directory, node_id=NODE_ID)
+    assert not (directory / "acceptor.db.damaged").exists()
+
+
+def test_reassigning_an_unused_log_keeps_the_files_of_earlier_repairs(tmp_path: Path) -> None:
+    open_sqlite_acceptor_log(tmp_path).close()
+    (tmp_path / "acceptor.db.damaged").write_bytes(b"earlier")
+    reassign_unused_log(tmp_path, node_id=NODE_ID + 1)
+    assert [file.read_bytes() for file in tmp_path.glob("*.damaged*")] == [b"earlier"]

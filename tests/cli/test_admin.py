@@ -1,7 +1,7 @@
 """The `kv-admin` commands, run on real data directories.
 
 A directory holds the Paxos log (`acceptor.db`) and the key-value data (`state.db`). `force-new-cluster --to-backup`
-makes a backup from both without a running cluster. `rebuild` deletes `state.db` for the node to recreate. `--log` also
+makes a backup from both without a running cluster. `rebuild` renames `state.db` for the node to recreate. `--log` also
 empties the log.
 """
 
@@ -87,16 +87,16 @@ def test_check_detects_log_bit_flip(directory: Path) -> None:
     assert "is corrupt" in " ".join(result.output.split())
 
 
-def test_check_suggests_rebuild_only_for_corruption(directory: Path) -> None:
+def test_check_suggests_a_remedy_only_for_corruption(directory: Path) -> None:
     state = directory / "state.db"
     state.write_bytes(b"this is no database" * 100)
     # The first result is about the log, and the second about state.db.
-    assert "kv-admin rebuild" in json.loads(admin("check", directory, "-o", "json").output)[1]["detail"]
+    assert "kv-admin restore" in json.loads(admin("check", directory, "-o", "json").output)[1]["detail"]
     state.unlink()
     state.mkdir()
     state_check = json.loads(admin("check", directory, "-o", "json").output)[1]
     assert not state_check["ok"]
-    assert "rebuild" not in state_check["detail"]
+    assert "kv-admin" not in state_check["detail"]
 
 
 def test_dump_log_decodes_commands(directory: Path) -> None:
@@ -170,7 +170,7 @@ def test_salvage_does_not_touch_snapshot_in_progress(directory: Path, tmp_path: 
 def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
     before = {file.name: file.read_bytes() for file in directory.iterdir()}
     result = admin("rebuild", "--log", directory)
-    assert (result.exit_code, "no quorum" in " ".join(result.output.split())) == (3, True)
+    assert (result.exit_code, "no peer" in " ".join(result.output.split())) == (3, True)
     after = {file.name: file.read_bytes() for file in directory.iterdir()}
     assert {name: after.get(name) for name in before} == before
 

@@ -242,6 +242,8 @@ def test_follower_without_room_for_two_databases_catches_up_after_the_advised_re
         wait_for_output(cluster, 3, "kv-admin rebuild")
         cluster.kill(3)
         kv_admin("rebuild", cluster.node_dir(3))
+        for file in cluster.node_dir(3).glob("state.db.damaged*"):
+            file.unlink()
         cluster.restart(3)
         cluster.wait_settled()
         assert get_value(follower, "small") == b"new"

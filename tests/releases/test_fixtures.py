@@ -77,7 +77,8 @@ def test_data_directory(files, node):
 def test_directory_after_a_crash(files, node, keeps_state):
     (files / "killed").rename(node.directory)
     if not keeps_state:
-        kv_admin("rebuild", node.directory)
+        for file in node.directory.glob("state.db*"):
+            file.unlink()
     start_and_check(node, revision=9, has_odd_name=True)
 
 

@@ -285,6 +285,20 @@ def test_follower_with_room_for_one_database_keeps_its_state_and_votes(leader_di
 
 
 @pytest.mark.slow
+def test_rebuild_is_not_advised_if_it_would_free_too_little() -> None:
+    world = start_world(log_slots_max=32, cached_slots_max=8)
+    leader = wait_for_election(world)
+    lagging = next(n for n in world.machine_ids if n != leader)
+    machine = world.machines[lagging]
+    world.crash(lagging)
+    write_keys(world, bytes(15_000), range(FEW_KEYS))
+    leave_available(machine, MARGIN_BYTES + 10_000)
+    world.restart(lagging)
+    wait(world, lambda: machine.snapshot_problem)
+    assert "kv-admin rebuild" not in machine.snapshot_problem
+
+
+@pytest.mark.slow
 def test_snapshot_starts_only_once_garbage_leaves_room_for_the_writes_during_it() -> None:
     world = start_world(log_slots_max=32, cached_slots_max=8, quota_bytes=500_000)
     leader = wait_for_election(world)

@@ -166,7 +166,7 @@ def test_unsupported_format_is_rejected():
     connection = sqlite3.connect(":memory:")
     Store(connection)
     META.write(connection, [("format_version", "99")])
-    pattern = f"format 99.*format {FORMAT_VERSION}.*kv-admin rebuild"
+    pattern = f"format 99.*format {FORMAT_VERSION}.*the release that wrote it"
     with pytest.raises(StateFormatError, match=pattern):
         Store(connection)
 

@@ -343,8 +343,10 @@ class SnapshotFetcher:
             f"no room for a snapshot of {self._summary.size_bytes} bytes: "
             f"free another {needed_bytes - room_bytes} bytes on the data volume, or enlarge it"
         )
-        if self._is_serving:
-            reason += "; or, if all other nodes are ready, stop this one and delete its state with kv-admin rebuild"
+        if self._is_serving and needed_bytes <= room_bytes + self._store.size_bytes():
+            reason += (
+                "; or, if all other nodes are ready, stop this one, run kv-admin rebuild, and delete state.db.damaged*"
+            )
         if not self._lacks_room:
             logger.error("cannot fetch a snapshot", extra={"reason": reason})
         self._lacks_room = True

@@ -124,7 +124,7 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
     if version != FORMAT_VERSION:
         raise StateFormatError(
             f"the state database has format {version}, but this release reads format {FORMAT_VERSION}: start the node "
-            "with the release that wrote it, or run kv-admin rebuild"
+            "with the release that wrote it"
         )
     if "format_version" not in meta or meta.get("schema") != _fingerprint(connection):
         raise StateCorrupt("the schema does not match its fingerprint")

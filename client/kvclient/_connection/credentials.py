@@ -8,7 +8,7 @@ import logging
 import os
 import ssl
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeAlias
+from typing import Any, Final, NoReturn, TypeAlias, cast
 
 logger = logging.getLogger(__name__)
 
@@ -138,7 +138,7 @@ class Credentials:
         # pip-system-certs and truststore replace `ssl.SSLContext` with a subclass that also trusts the machine's CAs.
         # The standard class's setters then call themselves without end, so this uses the setter of its base class.
         standard: Any = next(base for base in ssl.SSLContext.__mro__ if base.__module__ == "ssl")
-        context = standard(ssl.PROTOCOL_TLS_CLIENT)
+        context = cast("ssl.SSLContext", standard(ssl.PROTOCOL_TLS_CLIENT))
         standard.__base__.verify_flags.__set__(context, context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN)
         return context
 

@@ -35,7 +35,7 @@ def test_lock_file_satisfies_the_requirements_and_names_no_index() -> None:
 
 
 def test_web_pages_are_installed():
-    """`make test-versions` runs this against the wheel, which includes only the data files that are declared."""
+    """`make test-versions` runs this against the wheel."""
     for path in ("api/frontend/gateway/ui/index.html", "api/frontend/gateway/ui/main.js"):
         assert files("kvstore").joinpath(path).is_file()
 
@@ -53,7 +53,7 @@ def test_client_distribution_agrees_with_the_full_one() -> None:
     assert client["scripts"].items() < PROJECT["scripts"].items()
     assert (client["requires-python"], client["license"]) == (PROJECT["requires-python"], PROJECT["license"])
     assert CLIENT["build-system"] == FULL["build-system"]
-    assert CLIENT["tool"]["setuptools"]["package-data"].items() < FULL["tool"]["setuptools"]["package-data"].items()
+    assert CLIENT["tool"]["uv"] == FULL["tool"]["uv"]
 
 
 @pytest.mark.slow

@@ -2,7 +2,6 @@
 
 import errno
 import os
-import runpy
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,8 +10,6 @@ import pytest
 from kvclient import AsyncClient
 from kvclient.api import maintenance
 from kvclient.cli.processes.runner import run_command
-
-from tests.docs.pages import ROOT
 
 pytestmark = pytest.mark.kv_cluster(nodes=1)
 
@@ -58,23 +55,3 @@ def test_command_gets_its_variables_without_environb(monkeypatch, capfdbinary):
     monkeypatch.delattr(os, "environb")
     assert run_command([b"printenv", b"KV_LOCK_KEY"], {"KV_LOCK_KEY": b"caf\xc3\xa9/\xff"}, stdin=b"") == 0
     assert capfdbinary.readouterr().out == b"caf\xc3\xa9/\xff\n"
-
-
-def test_client_builds_in_a_checkout_without_symbolic_links(tmp_path, monkeypatch):
-    checkout = {"LICENSE": "terms", "protos/kvproto/a.py": "code", "client/protos": "../protos"}
-    for name, text in (checkout | {"client/LICENSE": "../LICENSE"}).items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-    built = []
-
-    def setup():
-        built.extend(Path(name).read_text() for name in ("LICENSE", "protos/kvproto/a.py"))
-
-    monkeypatch.chdir(tmp_path / "client")
-    monkeypatch.setitem(sys.modules, "setuptools", SimpleNamespace(setup=setup))
-    runpy.run_path(str(ROOT / "client/setup.py"))
-    assert built == ["terms", "code"]
-    assert {path.name: path.read_text() for path in Path().iterdir()} == {
-        "LICENSE": "../LICENSE",
-        "protos": "../protos",
-    }

@@ -288,6 +288,20 @@ def test_messages_do_not_quote_a_password(file_format, template):
         assert "hunter2" not in str(messages)
 
 
+@pytest.mark.parametrize("version", ["0.21.1", "1.0.1", "1.2.2", "1.2.4"])
+def test_older_python_dotenv_stops_only_env_files(monkeypatch, version):
+    monkeypatch.setattr("kvclient.cli.formats.parsers.dotenv_version", version)
+    with pytest.raises(FormatError, match=version):
+        read("A= # comment", "env")
+    assert read("A: b", "yaml") == {"A": "b"}
+
+
+@pytest.mark.parametrize("version", ["1.2.5", "1.2.10", "1.10.0", "2.0.0rc1"])
+def test_newer_python_dotenv_reads_env_files(monkeypatch, version):
+    monkeypatch.setattr("kvclient.cli.formats.parsers.dotenv_version", version)
+    assert read("A= # comment", "env") == {"A": ""}
+
+
 def test_env_file_is_expanded_as_by_python_dotenv():
     rng = random.Random(0)
     text = "V0=secret\nEMPTY=\n"

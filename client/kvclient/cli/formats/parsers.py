@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from dotenv.parser import parse_stream
 from dotenv.variables import Variable, parse_variables
+from dotenv.version import __version__ as dotenv_version
 
 from kvclient.cli.formats.lines import describe_json_error
 from kvclient.cli.formats.tree import (
@@ -122,6 +123,13 @@ def parse_env(text: str) -> Document:
 
     python-dotenv's own `dotenv_values` would skip malformed lines, hide repeated names, and read the environment.
     """
+    # The package accepts older versions, so that it installs beside an application that pins one. They would give
+    # other values, as for `NAME= # comment`, or for a quoted value that ends with a backslash.
+    if [int(number) for number in re.findall(r"\d+", dotenv_version)] < [1, 2, 5]:
+        raise FormatError(
+            f"reading a .env file needs python-dotenv 1.2.5 or later, but {dotenv_version} is installed; "
+            "upgrade it, or install kv-client in an environment of its own"
+        )
     entries = []
     variables = _Variables()
     for binding in parse_stream(io.StringIO(text, newline=None)):

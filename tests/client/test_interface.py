@@ -92,10 +92,22 @@ def test_update_passes_on_what_its_function_raises(server):
             client.update("a", lambda _: b"".join(next(iter(())) for _ in "a"))
 
 
-def test_every_exported_name_is_in_one_module_and_in_the_reference():
-    assert not set(kvclient.__all__) & set(types.__all__)
+def test_every_returned_class_is_exported():
+    missing = set()
+    for cls in filter(inspect.isclass, EXPORTS.values()):
+        for name, member in inspect.getmembers(cls):
+            function = getattr(member, "fget", member)
+            if inspect.isfunction(function) and (not name.startswith("_") or name in {"__enter__", "__aenter__"}):
+                returned = inspect.signature(function, eval_str=True).return_annotation
+                missing |= set(re.findall(r"kvclient(?:\.[a-z_]+)+\.(_?[A-Z]\w*)", str(returned))) - {*kvclient.__all__}
+    # Only the parts of a transaction have these: half a comparison, and the range that an operation sends.
+    assert missing <= {"_Field", "_HasLeaseId", "KeyRange"}
+
+
+def test_every_exported_name_is_in_the_package_and_in_the_reference():
+    assert set(types.__all__) < set(kvclient.__all__)
     reference = "".join(page.read_text() for page in (ROOT / "docs/reference/python").glob("*.md"))
-    names = [name for name in kvclient.__all__ + types.__all__ if not hasattr(kvclient.errors, name)]
+    names = [name for name in kvclient.__all__ if not hasattr(kvclient.errors, name)]
     assert [name for name in names if not re.search(rf"\b{name}\b", reference)] == []
 
 

@@ -48,11 +48,13 @@ nav:
   - Getting started: getting-started.md
   - Guides:
       - Build an application:
+          - guides/first-service.md
           - guides/keys.md
           - guides/configuration.md
           - guides/client.md
           - guides/watches.md
           - guides/locks.md
+          - guides/recipes.md
           - guides/embedding.md
           - guides/undo.md
           - guides/testing-applications.md

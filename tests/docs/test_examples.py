@@ -20,14 +20,13 @@ from kvclient import Client
 
 from kvstore.net.ports import free_base_port
 from tests.client.etcd import etcd
-from tests.docs.pages import PAGES, ROOT, Page, parse_console
+from tests.docs.pages import FILE_NAME, PAGES, ROOT, Page, parse_console
 from tests.e2e.clusters import environment_without_kv_settings, run_cluster
 from tests.waiting import WAIT_S, block_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl", "nginx", "jq")]
 
 _TIME = re.compile(r"(?<=\b\d\d)\d\d-\d\d-\d\dT[\d:.]+(?=Z)")
-_FILE_NAME = re.compile(r"# (\w+\.(?:py|sh|yaml))\n")
 
 GUIDES = [
     page
@@ -54,9 +53,9 @@ class Shell:
 
     def run_page(self, page: Page) -> None:
         """Run the blocks in order. The Python blocks form one program, which runs in place of the last one."""
-        python_blocks = [code for language, code in page.blocks if language == "python" and not _FILE_NAME.match(code)]
+        python_blocks = [code for language, code in page.blocks if language == "python" and not FILE_NAME.match(code)]
         for language, code in page.blocks:
-            if name := _FILE_NAME.match(code):
+            if name := FILE_NAME.match(code):
                 (self._directory / name[1]).write_text(code)
             elif language == "console":
                 for command, output in parse_console(self._replace_ports(code)):
@@ -130,7 +129,9 @@ class Shell:
 
     def _replace_ports(self, text: str) -> str:
         """Shift the ports that the pages use, 2370 to 2459, to free ports, so that 2379 becomes the base port."""
-        return re.sub(r"(?<=:)(23[789]\d|24[0-5]\d)\b", lambda port: str(self._base_port + int(port[0]) - 2379), text)
+        return re.sub(
+            r"(?<=[: ])(23[789]\d|24[0-5]\d)\b", lambda port: str(self._base_port + int(port[0]) - 2379), text
+        )
 
 
 @pytest.fixture

@@ -76,7 +76,7 @@ def test_commands_parse(page, tmp_path, monkeypatch):
         elif language == "sh":
             lines += block.splitlines()
     for command in (part for line in lines for part in line.split(" | ")):
-        match shlex.split(command, comments=True):
+        match shlex.split(re.sub(r" > \S+ &$", "", command), comments=True):
             case ["make", *arguments]:
                 assert {word for word in arguments if "=" not in word} <= MAKE_TARGETS
             case [name, *arguments] if name in PROGRAMS:
@@ -109,7 +109,7 @@ def test_python_overview_names_all_of_the_client():
     page = Page(ROOT / "docs/reference/python/index.md")
     named = {word for code in page.inline_code for word in re.findall(r"\w+", code)}
     members = {name for name in dir(kvclient.Client) if not name.startswith("_")}
-    assert members | set(kvclient.__all__) <= named
+    assert members | (set(kvclient.__all__) - set(kvclient.types.__all__)) <= named
     assert set(re.findall(r"^\| `(\w+)\(", page.prose, re.MULTILINE)) <= members
 
 

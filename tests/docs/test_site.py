@@ -1,10 +1,13 @@
 """The built site in Chromium, with every host but its own unreachable."""
 
+import inspect
 import re
 import subprocess
 import sys
+from dataclasses import is_dataclass
 
 import pytest
+from kvclient import types
 from playwright.sync_api import expect
 
 from kvstore.sim.cli.scenarios import SCENARIOS
@@ -36,6 +39,19 @@ def test_no_page_refers_to_a_remote_resource_or_shows_diagram_source(site):
         assert not re.findall(rf'{remote}|class="mermaid"|sequenceDiagram|flowchart [A-Z]', path.read_text("utf-8")), (
             path
         )
+
+
+def test_site_has_the_license_of_pyodide(site):
+    assert "Mozilla Public License Version 2.0" in (site / "playground/pyodide-license.txt").read_text("utf-8")
+
+
+def test_reference_shows_no_internal_constructor(site):
+    html = "".join(path.read_text("utf-8") for path in site.glob("reference/python/*.html"))
+    signatures = re.findall(r'<div class="[^"]*doc-signature.*?</div>', html, re.DOTALL)
+    shown = {re.sub(r"<[^>]*>", "", signature).partition("(")[0] for signature in signatures}
+    assert "Client" in shown
+    # The signature of a result lists its fields, which a test of an application may want to fill in.
+    assert not shown & {name for name, cls in inspect.getmembers(types, inspect.isclass) if not is_dataclass(cls)}
 
 
 def test_playground_diagrams_and_search_work_offline(url):

@@ -13,7 +13,6 @@ from pathlib import Path
 import jedi
 import kvclient
 import pytest
-from kvclient import types
 
 from tests.docs.pages import PAGES, ROOT
 from tests.environment import USER_ENVIRONMENT
@@ -72,20 +71,24 @@ def test_mypy_accepts_the_examples(python, programs, tmp_path):
     run_checker([sys.executable, "-m", "mypy", *options, *programs], tmp_path)
 
 
+def test_strict_mypy_accepts_the_services(python, programs, tmp_path):
+    options = ["--python-executable", python, "--strict"]
+    run_checker([sys.executable, "-m", "mypy", *options, "reporter.py", "web.py", "announce.py"], tmp_path)
+
+
 def public_members() -> Iterator[tuple[str, str, str]]:
     """Yield the class, the name and the first line of the docstring of every public method and property."""
-    for module in kvclient, types:
-        for class_name, cls in inspect.getmembers(module, inspect.isclass):
-            for name, member in inspect.getmembers(cls, lambda each: inspect.isroutine(each) or type(each) is property):
-                defined_in = getattr(getattr(member, "fget", member), "__module__", None) or ""
-                if not name.startswith("_") and defined_in.startswith("kvclient"):
-                    yield f"{module.__name__}.{class_name}", name, inspect.getdoc(member).partition("\n")[0]
+    for class_name, cls in inspect.getmembers(kvclient, inspect.isclass):
+        for name, member in inspect.getmembers(cls, lambda each: inspect.isroutine(each) or type(each) is property):
+            defined_in = getattr(getattr(member, "fget", member), "__module__", None) or ""
+            if not name.startswith("_") and defined_in.startswith("kvclient"):
+                yield f"kvclient.{class_name}", name, inspect.getdoc(member).partition("\n")[0]
 
 
 @pytest.fixture
 def uses() -> tuple[str, dict[int, str]]:
     """Return a program that mentions each public member at the end of a line, and the help expected by line index."""
-    lines, expected = ["import kvclient, kvclient.types"], {}
+    lines, expected = ["import kvclient"], {}
     for index, (class_name, name, summary) in enumerate(public_members()):
         lines.append(f"def use{index}(it: {class_name}): it.{name}")
         expected[len(lines) - 1] = summary

@@ -1,0 +1,162 @@
+"""The scripts of the first service and of the recipes, in the failures that their pages describe but do not show."""
+
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+from os import environ
+from pathlib import Path
+
+import pytest
+import yaml
+
+from kvstore.net.ports import free_base_port
+from tests.docs.pages import FILE_NAME, ROOT, Page
+from tests.waiting import WAIT_S, block_until
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
+
+RECIPES = Page(ROOT / "docs/guides/recipes.md")
+
+
+@pytest.fixture(autouse=True)
+def files(kv_cluster, tmp_path, monkeypatch):
+    """Work in a directory with the files that the pages name."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
+    for page in ("configuration", "first-service", "recipes"):
+        for _language, code in Page(ROOT / f"docs/guides/{page}.md").blocks:
+            if name := FILE_NAME.match(code):
+                Path(name[1]).write_text(code)
+
+
+@pytest.fixture
+def start():
+    with ExitStack() as cleanup:
+
+        def start(command: str) -> subprocess.Popen:
+            process = subprocess.Popen(f"exec {command}", shell=True)
+            cleanup.callback(process.wait, timeout=WAIT_S)
+            cleanup.callback(process.terminate)
+            cleanup.callback(process.send_signal, signal.SIGCONT)
+            return process
+
+        yield start
+
+
+def run(command: str, **variables: str) -> int:
+    return subprocess.run(command, shell=True, env=environ | variables, timeout=2 * WAIT_S, check=False).returncode
+
+
+def read_folder(client, prefix: str) -> dict[bytes, bytes]:
+    return {kv.key: kv.value for kv in client.namespace(prefix).scan("")}
+
+
+def test_reporter_survives_a_typo_and_a_lost_leadership_and_stops_cleanly(kv_client, start):
+    log, copies = Path("log"), {}
+    kv_client.put("reports/settings/format", "csv")
+
+    def queue() -> list[bytes]:
+        return [kv.value for kv in sorted(kv_client.scan("reports/leader/"), key=lambda kv: kv.create_revision)]
+
+    for name in "abc":
+        copies[name] = start(f"python reporter.py {name} >> log 2>&1")
+        block_until(lambda: len(queue()) == len(copies))
+    kv_client.put("reports/settings/format", "cvs")
+    block_until(lambda: "cvs" in log.read_text())
+    assert "b sends" not in log.read_text()
+
+    kv_client.delete(kv_client.election("reports/leader").leader().key)
+    block_until(lambda: queue() == [b"b", b"c", b"a"] and "b sends 100 rows as csv" in log.read_text())
+    for name in "cb":  # a waiting copy, and the leader
+        copies[name].terminate()
+        assert copies[name].wait(timeout=WAIT_S) == 0
+        assert name.encode() not in queue()
+
+
+def test_web_application_accepts_settings_that_need_text(kv_client):
+    values = {"db/host": "db", "db/port": "1", "regions": "[]", "mode": "on", "home": "/srv", "rate": "0.1"}
+    kv_client.namespace("shop/prod/").put_many(values)
+    imports = "from decimal import Decimal\nfrom pathlib import Path\nfrom typing import Literal\n"
+    fields = "    mode: Literal['on']\n    home: Path\n    rate: Decimal\n"
+    before, heading, after = Path("web.py").read_text().partition("class Settings(BaseModel):\n")
+    Path("web.py").write_text(imports + before + heading + fields + after + "assert settings.get().mode == 'on'\n")
+    assert run("python web.py") == 0
+
+
+@pytest.mark.needs("curl")
+@pytest.mark.parametrize("script", ["sh announce.sh", "python announce.py"])
+def test_server_is_listed_only_while_it_answers(kv_client, start, script):
+    port, members = free_base_port(nodes=1), kv_client.group("site/web").members
+    loop = start(f"{script} 127.0.0.1:{port}")
+    server = start(f"python -m http.server --bind 127.0.0.1 {port}")
+    block_until(members)
+    server.send_signal(signal.SIGSTOP)
+    block_until(lambda: not members())
+    server.send_signal(signal.SIGCONT)
+    block_until(members)
+    loop.terminate()
+    loop.wait(timeout=WAIT_S)
+    block_until(lambda: not members())
+
+
+@pytest.mark.needs("nginx")
+def test_failed_rendering_keeps_the_last_good_file(kv_client):
+    kv_client.put("site/listen", f"127.0.0.1:{free_base_port(nodes=1)}")
+    assert run("sh render.sh") == 0  # without members
+    good = Path("nginx.conf").read_text()
+    assert run("sh render.sh", KV_ENDPOINTS="127.0.0.1:1", KV_TIMEOUT="0.1") != 0
+    kv_client.put("site/listen", "99999")
+    assert run("sh render.sh") != 0
+    kv_client.delete("site/listen")
+    assert run("sh render.sh") != 0
+    assert Path("nginx.conf").read_text() == good
+
+
+@pytest.mark.needs("nginx", "jq")
+def test_rendered_file_follows_the_members(kv_client, start):
+    kv_client.put("site/listen", f"127.0.0.1:{free_base_port(nodes=1)}")
+    rendered = Path("nginx.conf")
+    start("sh follow.sh")
+    block_until(rendered.exists)
+    with kv_client.group("site/web").join("10.0.0.7:8080"):
+        block_until(lambda: "10.0.0.7:8080" in rendered.read_text())
+    block_until(lambda: "10.0.0.7:8080" not in rendered.read_text())
+
+
+def test_folder_is_copied_exactly_or_not_at_all(kv_client):
+    lines = [line for _language, code in RECIPES.blocks for line in code.splitlines()]
+    (copy,) = (line.removeprefix("$ ") for line in lines if line.startswith("$ kv-client export"))
+    values = ["", "null", "1.10", "1e3", "-0", "007", "true", "[1,2]", "[1, 2]", "{}", '{"a": 1}', '"a"', "å\r\n\0"]
+    source = kv_client.namespace("shop/staging/")
+    source.put_many({f"values/{index}": value for index, value in enumerate(values)})
+    source.put_many(dict.fromkeys(["a", "a/b", "c//d", "e/", "/f", "g.h"], "x"))
+    source.put("binary", b"\xff")
+    assert run(copy) != 0
+    assert not read_folder(kv_client, "shop/test/")
+    source.delete("binary")
+    assert run(copy) == 0
+    assert read_folder(kv_client, "shop/test/") == read_folder(kv_client, "shop/staging/")
+
+
+@pytest.mark.needs("actionlint")
+def test_workflow_previews_applies_and_finds_drift(kv_client):
+    assert run("actionlint settings.yaml") == 0
+    workflow = yaml.safe_load(Path("settings.yaml").read_text())
+    for user, access in ("review", "read"), ("deploy", "readwrite"):
+        kv_client.auth.add_user(user, user)
+        kv_client.auth.add_role(user)
+        kv_client.auth.grant_role(user, user)
+        assert run(f"kv-client role grant-permission {user} {access} shop/ --prefix") == 0
+    kv_client.auth.add_user("root", "root")
+    kv_client.auth.grant_role("root", "root")
+    kv_client.auth.enable()
+
+    def run_job(name: str) -> int:
+        job = workflow["jobs"][name]
+        user = job.get("env", workflow["env"])["KV_USER"]
+        return run(job["steps"][-1]["run"], KV_USER=user, KV_PASSWORD=user)
+
+    assert [run_job(name) for name in ("preview", "drift", "apply", "drift")] == [0, 1, 0, 0]
+    assert run("kv-client put shop/prod/extra 1", KV_USER="root", KV_PASSWORD="root") == 0
+    assert run_job("drift") == 1

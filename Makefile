@@ -116,7 +116,7 @@ ifneq ($(shell uname -s),Linux)
 endif
 
 .PHONY: test
-test: require-linux setup ## Test every package, including real three-node clusters (about a minute; needs no other tools)
+test: require-linux setup ## Test every package, including real three-node clusters (a few minutes with the set-up; needs no other tools)
 	$(PYTEST) -m "not slow and not release" $(ARGS)
 
 .PHONY: test-ci

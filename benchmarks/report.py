@@ -29,25 +29,17 @@ from benchmarks.suites import SUITES, compare, connections, keys
 RESULTS_DIR: Final = ROOT / "benchmarks" / "results"
 PAGE: Final = ROOT / "docs" / "performance.md"
 README: Final = ROOT / "README.md"
-_FLEET_FAULTS: Final = "in four faults (leader killed; leader paused; rolling restart; all nodes down)"
 _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of its rows
     "Puts from 1 connection": ("puts-1", 0),
-    "Puts from 12 connections": ("puts-12", 0),
     "Puts from 384 connections": ("puts-384", 0),
     "Gets from 1 connection": ("gets-1", 0),
-    "Gets from 384 connections": ("gets-384", 0),
-    "Transactions from 1 connection": ("txns-1", 0),
     "Transactions from 384 connections": ("txns-384", 0),
-    "Transactions from 384 connections, with 1 ms more per round trip and 2 ms per sync": ("zones-txns-384", 0),
-    "Keys removed by one range delete": ("range-delete", 0),
     "Time for Kubernetes to delete 2,000 objects": ("apiserver", 2),
-    "Write outage after the leader is killed": ("killed-leader", 0),
-    "Memory per node with a million keys": ("footprint", 0),
-    "CPU for 500 idle clients, each with a lease and a watch": ("fleet-500", 0),
-    "CPU for 5,000 idle clients, each with a lease and a watch": ("fleet-5000", 0),
-    "Disk writes per node for 5,000 idle clients, each with a lease and a watch": ("fleet-5000", 1),
-    f"Leases lost by 5,000 clients {_FLEET_FAULTS}": ("fleet-5000", 5),
-    f"Leases lost by 2,000 clients with TLS and passwords {_FLEET_FAULTS}": ("fleet-secure-2000", 5),
+    "Write outage after the leader's process is killed": ("killed-leader", 0),
+    "Write outage after it freezes": ("frozen-leader", 0),
+    "Disk writes per node for 5,000 idle clients with leases of 10 s": ("fleet-5000", 1),
+    "Leases that they lose with TLS (P-256) and passwords (etcd at its lowest bcrypt cost), in one run: "
+    "leader killed; paused; rolling restart; all nodes down": ("fleet-secure-5000", 5),
 }
 _PLANNED_CONNECTIONS: Final = (1, 12, 384)
 _PLANNED_EVENTS: Final = (("killed-leader", 0), ("frozen-leader", 0), ("footprint", 0), ("footprint", 2))

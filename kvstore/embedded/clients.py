@@ -10,6 +10,7 @@ import weakref
 from typing import Any
 
 from kvclient import AsyncClient, Client
+from kvclient._connection.process import is_background_thread
 
 from kvstore.embedded.local_reads import EmbeddedReads
 from kvstore.embedded.node import EmbeddedNode
@@ -33,7 +34,10 @@ class EmbeddedClient(Client):
         try:
             super().close()
         finally:
-            self._node.close()
+            if is_background_thread():  # a finalizer must not hold up a client while the node stops
+                self._node.release()
+            else:
+                self._node.close()
 
 
 class EmbeddedAsyncClient(AsyncClient):

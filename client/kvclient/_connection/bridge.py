@@ -11,6 +11,9 @@ because it makes a get cost 1.3 times as much client CPU time with one calling t
 
 The thread starts with the client's first call, and again with its first call in a forked child. A caller may be a
 thread or a gevent greenlet.
+
+The garbage collector runs finalizers on any thread and between any two lines, and they may call the client. Where the
+loop could never answer (`can_wait`), a release or a `close` happens in the background, and any other call is refused.
 """
 
 import asyncio
@@ -24,13 +27,13 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from kvclient._connection import process
 from kvclient._connection.backoff import CALLER_PATIENCE_S
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
-from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient._connection.process import reset_clients_if_forked, unpatched_by_gevent, uses_gevent
 from kvclient._connection.session.driver import StreamUnsupported
 from kvclient._connection.session.pending import PendingCall
@@ -40,6 +43,10 @@ from kvclient.model.arguments import Duration
 T = TypeVar("T")
 
 _SIGNAL_POLL_S: Final = 0.5  # a signal that arrives just as the main thread blocks is handled only when it wakes
+_CANNOT_WAIT: Final = (
+    "a finalizer or callback cannot wait for the client while it interrupts the client's own work, so nothing was "
+    "sent; make the call from another thread"
+)
 
 _new_lock = unpatched_by_gevent("_thread", "allocate_lock")
 _new_reentrant_lock = unpatched_by_gevent("_thread", "RLock")
@@ -59,7 +66,10 @@ class BlockingDispatcher:
         finalizer = weakref.finalize(self, self._bridge.close, wait=False)
         finalizer.atexit = False
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run(self, coroutine: Coroutine[Any, Any, T], *, is_cleanup: bool = False) -> T:
+        if is_cleanup and not self._bridge.can_wait():
+            self._bridge.clean_up_later(coroutine)
+            return cast("T", None)  # a cleanup has no result
         return self._bridge.run_as_task(coroutine)
 
     async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
@@ -103,6 +113,7 @@ class Bridge:
         self._main_thread = threading.main_thread().ident
         self._lock = _new_reentrant_lock()  # a signal handler or finalizer may re-enter while the lock is held
         self._loop: _NotifiableLoop | None = None
+        self._fork_lock = _new_reentrant_lock()  # see `_ForkSafeSelector`
 
         # Calls in progress.
         self._tasks: dict[_Waiter, asyncio.Task[Any]] = {}
@@ -111,20 +122,35 @@ class Bridge:
         # The chain of wakeups (step 3).
         self.finished_callers: list[_Waiter] = []  # callers that got their result in this iteration of the loop
         self._callers_to_wake: deque[_Waiter] = deque()  # callers that wait to be woken
+        self._chained_waiters: dict[int, _Waiter] = {}  # the waiters with `wakes_next`, by thread
         self._drain_scheduled = False  # whether the loop has been notified to empty the inbox
         self._has_concurrent_callers = False  # whether the last response batch woke several callers
         self._close_waiter: _Waiter | None = None  # the caller of `close`, if it waits for the thread to end
         return inherited
 
+    def can_wait(self) -> bool:
+        """Return whether the loop can answer while the current thread is blocked."""
+        reset_clients_if_forked()
+        if process.is_background_thread():  # only another client's loop may wait; a name lookup, say, may not
+            return asyncio._get_running_loop() not in (None, self._loop)  # noqa: SLF001
+        if self._loop is None:
+            return not _is_held_by_this_thread(self._lock)  # otherwise this thread is starting the loop
+        return not _is_held_by_this_thread(self._fork_lock)
+
     # Step 1, on the caller's thread: hand over the call and block
 
     def run_on_stream(self, call: PendingCall) -> Any:
         """Submit `call` to the session stream and block until it returns a result or raises a `KvError`."""
-        reset_clients_if_forked()
-        is_main_thread = threading.get_ident() == self._main_thread
-        waiter = _Waiter(self, wakes_next=not is_main_thread)
+        if not self.can_wait():
+            raise RuntimeError(_CANNOT_WAIT)
+        thread = threading.get_ident()
+        is_nested = self._leave_chain()
+        waiter = _Waiter(self, wakes_next=thread != self._main_thread and not is_nested)
+        is_chained = waiter.wakes_next
         call.future = waiter
         try:
+            if is_chained:
+                self._chained_waiters[thread] = waiter
             with self._lock:
                 loop = self._ensure_loop()
                 self._inbox.append(call)
@@ -138,8 +164,9 @@ class Bridge:
                 self._call_on_loop(self._abandon, call)
             raise
         finally:
-            if waiter.wakes_next:
+            if is_chained:
                 self._wake_next_caller()
+                self._chained_waiters.pop(thread, None)
         return waiter.result()
 
     def _wake_loop(self) -> None:
@@ -210,11 +237,23 @@ class Bridge:
         if self._inbox:
             self._wake_loop()
 
+    def _leave_chain(self) -> bool:
+        """Let the chain go on without a call of this thread that a finalizer has interrupted. Return whether it has."""
+        interrupted = self._chained_waiters.get(threading.get_ident())
+        if interrupted is None:
+            return False
+        interrupted.wakes_next = False
+        self._wake_next_caller()
+        return True
+
     # Other calls, whose tasks are started and cancelled on the loop's thread
 
     def run_as_task(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` on the loop and block until it finishes. An interrupt cancels it."""
-        reset_clients_if_forked()
+        if not self.can_wait():
+            coroutine.close()
+            raise RuntimeError(_CANNOT_WAIT)
+        self._leave_chain()
         waiter = _Waiter(self, wakes_next=False)
         try:
             with self._lock:
@@ -228,6 +267,17 @@ class Bridge:
             raise
         result: T = waiter.result()
         return result
+
+    def clean_up_later(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        """Run `coroutine` on the loop without waiting for it. asyncio logs its exception, if any."""
+
+        def start() -> None:
+            self._connections.finish_before_close(process.start_task(coroutine), INTERRUPTED_WAIT_S)
+
+        if self._loop is None or self._is_closed:
+            coroutine.close()
+        else:
+            self._call_on_loop(start)
 
     def _start_task(self, coroutine: Coroutine[Any, Any, Any], waiter: "_Waiter") -> None:
         def finish(task: "asyncio.Task[Any]") -> None:
@@ -249,7 +299,7 @@ class Bridge:
         if self._is_closed or sys.is_finalizing():  # other threads no longer run during finalization
             raise ClientClosed
         if self._loop is None:
-            selector = _ForkSafeSelector(before_wait=self._wake_finished_callers)
+            selector = _ForkSafeSelector(self._fork_lock, before_wait=self._wake_finished_callers)
             loop = _NotifiableLoop(selector, on_notified=self._drain_inbox)
             process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
             self._loop = loop
@@ -265,11 +315,17 @@ class Bridge:
 
     def close(self, *, wait: bool) -> None:
         """Fail pending calls, close the connections and end the thread. A finalizer must not `wait` for that."""
-        reset_clients_if_forked()
+        if sys.is_finalizing():
+            return
+        interrupts_client = not self.can_wait() or _is_held_by_this_thread(self._lock)
+        if wait and interrupts_client:  # the new thread gets `_lock` once any call has been handed over whole
+            process.start_thread(lambda: self.close(wait=False))
+            return
+        self._leave_chain()
         with self._lock:
             was_closed = self._is_closed
             self._is_closed = True
-            if was_closed or self._loop is None or sys.is_finalizing():
+            if was_closed or self._loop is None:
                 return
             waiter = _Waiter(self, wakes_next=False) if wait else None
             self._close_waiter = waiter
@@ -279,8 +335,9 @@ class Bridge:
 
     # The loop's thread, from start to end
 
-    def _run_loop(self, loop: asyncio.AbstractEventLoop, fork_lock: Any) -> None:
+    def _run_loop(self, loop: "_NotifiableLoop", fork_lock: Any) -> None:
         """Run the loop until `close` stops it. Then shut down, and wake all callers that are still blocked."""
+        self._loop = loop  # for `can_wait`, as this thread may be ahead of the one that started it
         with fork_lock:
             process.fork_locks.add(fork_lock)
             try:
@@ -302,6 +359,10 @@ class Bridge:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _is_held_by_this_thread(reentrant_lock: Any) -> bool:
+    return bool(reentrant_lock._is_owned())  # noqa: SLF001  # what `threading.Condition` uses
 
 
 class _Waiter:
@@ -418,10 +479,10 @@ class _ForkSafeSelector(getattr(selectors, "PollSelector", selectors.SelectSelec
     if hasattr(selectors, "PollSelector"):
         _selector_cls = unpatched_by_gevent("select", "poll")
 
-    def __init__(self, *, before_wait: Callable[[], None]) -> None:
+    def __init__(self, fork_lock: Any, *, before_wait: Callable[[], None]) -> None:
         super().__init__()
         self._before_wait = before_wait
-        self.fork_lock = _new_reentrant_lock()
+        self.fork_lock = fork_lock
 
     def select(self, timeout: float | None = None) -> Any:
         self._before_wait()

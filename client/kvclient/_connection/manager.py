@@ -71,6 +71,7 @@ class ConnectionManager:
         self._tasks: set[asyncio.Task[None]] = set()
         # For each `interrupted_by_close` block: a future that is done when it ends, and a function that interrupts it.
         self._waits: dict[asyncio.Future[None], Callable[[], None]] = {}
+        self._cleanups: dict[asyncio.Task[None], float] = {}  # the tasks that `close` waits for, and until when
         self._is_closing = False  # `close` has begun, but interrupted blocks may still make calls to clean up
         self._closed = False  # no more calls are accepted
         self._binding = _new_lock()  # the loops of several threads may try to bind the client at once
@@ -88,13 +89,14 @@ class ConnectionManager:
 
     def _unbind(self) -> object:
         """Forget everything that belongs to the current event loop, and return the forgotten objects."""
-        inherited = (self._pool, self._driver, self._tasks, self._waits)
+        inherited = (self._pool, self._driver, self._tasks, self._waits, self._cleanups)
         if self._pool is not None:
             self._pool.is_closed = True
         self._pool = None
         self._driver = None
         self._tasks = set()
         self._waits = {}
+        self._cleanups = {}
         self.contended_keys = {}
         self.context.cluster.id_change_listeners.clear()
         self.context.reseed()
@@ -307,6 +309,11 @@ class ConnectionManager:
         task.add_done_callback(self._tasks.discard)
         return task
 
+    def finish_before_close(self, task: "asyncio.Task[None]", within_s: float) -> None:
+        """Make `close` wait for `task`, but no longer than until `within_s` from now."""
+        self._cleanups[task] = monotonic() + within_s
+        task.add_done_callback(self._cleanups.pop)
+
     def is_running(self, task: "asyncio.Task[None] | None") -> bool:
         """Return whether a spawned task is unfinished and was not left behind by a fork. Thread-safe."""
         return task in self._tasks
@@ -343,9 +350,15 @@ class ConnectionManager:
         self._is_closing = True
         for interrupt in self._waits.values():
             interrupt()
-        if self._waits:
-            await asyncio.wait(self._waits, timeout=INTERRUPTED_WAIT_S)
+        try:
+            if self._waits:
+                await asyncio.wait(self._waits, timeout=INTERRUPTED_WAIT_S)
+            for task, deadline in list(self._cleanups.items()):
+                await asyncio.wait([task], timeout=deadline - monotonic())
+        finally:
+            await self._disconnect()
 
+    async def _disconnect(self) -> None:
         self._closed = True
         for task in self._tasks:
             task.cancel()

@@ -39,15 +39,28 @@ def uses_gevent() -> bool:
     return bool(monkey.is_module_patched("socket") or monkey.is_module_patched("threading"))
 
 
+_get_thread_id = unpatched_by_gevent("_thread", "get_ident")
+_background_threads: set[int] = set()
+
+
+def is_background_thread() -> bool:
+    """Return whether `start_thread` started the current thread."""
+    return _get_thread_id() in _background_threads
+
+
 def start_thread(function: Callable[[], None]) -> None:
     """Run `function` on an operating system thread that does not delay the interpreter's exit."""
 
     def run() -> None:
-        # Python runs signal handlers on the main thread, which would not wake if this thread got the signal.
-        if hasattr(signal, "pthread_sigmask"):
-            faults = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
-            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
-        function()
+        _background_threads.add(_get_thread_id())
+        try:
+            # Python runs signal handlers on the main thread, which would not wake if this thread got the signal.
+            if hasattr(signal, "pthread_sigmask"):
+                faults = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
+                signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
+            function()
+        finally:
+            _background_threads.discard(_get_thread_id())
 
     start_new_thread = unpatched_by_gevent("_thread", "start_new_thread")
     start_new_thread(run, ())
@@ -161,6 +174,7 @@ def reset_clients_if_forked() -> None:
         return
     _pid = os.getpid()
     fork_locks.clear()
+    _background_threads.clear()
 
     for descriptor, identity in list(_sockets.values()):
         # Point the descriptor at /dev/null instead of closing it. Otherwise its number could be reused, and the

@@ -20,9 +20,13 @@ T = TypeVar("T")
 
 
 class Runner(Protocol):
-    """Runs a coroutine on a client's event loop and returns its result, or raises `ClientClosed`."""
+    """Runs a coroutine on a client's event loop and returns its result, or raises `ClientClosed`.
 
-    def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
+    A thread that the loop depends on cannot wait, and gets `RuntimeError`. With `is_cleanup`, which is for a coroutine
+    without a result, it leaves the coroutine to run in the background instead.
+    """
+
+    def __call__(self, coroutine: Coroutine[Any, Any, T], /, *, is_cleanup: bool = False) -> T: ...
 
 
 class Blocking(Generic[A]):
@@ -55,7 +59,7 @@ class BlockingIterator(Blocking[_Closable[T]], Iterator[T]):
     def close(self) -> None:
         """End the iteration, waking any thread that is waiting for the next item."""
         with suppress(ClientClosed):
-            self._run(self._inner.close())
+            self._run(self._inner.close(), is_cleanup=True)
 
 
 def started(resource: S) -> S:

@@ -107,7 +107,7 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
         block = self._inner._leave_block(threading.get_ident())
         with suppress(ClientClosed):
-            self._run(self._inner._release_after_block(exc_type))
+            self._run(self._inner._release_after_block(exc_type), is_cleanup=True)
         if block.loss is not None and exc_type is None:
             raise block.loss
 
@@ -118,7 +118,7 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
             return self._run(take(use))
         except BaseException:  # Ctrl-C can arrive after `take` has succeeded, or before it has cleaned up
             with suppress(ClientClosed):
-                self._run(self._inner._abandon(use))
+                self._run(self._inner._abandon(use), is_cleanup=True)
             raise
 
     def acquire(self) -> bool:
@@ -133,7 +133,7 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
     def release(self) -> None:
         """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
         with suppress(ClientClosed):
-            self._run(self._inner.release())
+            self._run(self._inner.release(), is_cleanup=True)
 
 
 class Lease(LeaseHolder):

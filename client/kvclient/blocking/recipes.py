@@ -45,7 +45,7 @@ class Lock(LeaseHolder):
             blocking: If False, give up at once if the lock is taken.
             timeout: How long to wait, also in an outage, though each request gets about 2 s or more. None or -1
                 waits for other holders without limit, and 0 not at all; the requests then have the client's timeout.
-                The default is the `timeout` that the lock was created with.
+                So have those of a client's first call. The default is the `timeout` that the lock was created with.
 
         Returns:
             True if the lock is now held, and False if it was still taken when last seen.
@@ -351,7 +351,7 @@ class Mirror(MirrorBase[V]):
     def close(self) -> None:
         """Stop updating. The last contents stay readable."""
         with suppress(ClientClosed):
-            self._run(self._updater.close())
+            self._run(self._updater.close(), is_cleanup=True)
 
     def _start(self) -> None:
         """Load the keys and start the updates. If the client is closed, contents that were loaded stay readable."""

@@ -26,7 +26,7 @@ def treat_greenlets_as_threads(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "threading", SimpleNamespace(get_ident=getcurrent))
 
 
-def block_on(coroutine: Coroutine[Any, Any, Any]) -> Any:
+def block_on(coroutine: Coroutine[Any, Any, Any], **_options: bool) -> Any:
     """Run a coroutine in a task of its own and block the calling greenlet, as a client's `Bridge` does for a thread."""
     return getcurrent().parent.switch(asyncio.ensure_future(coroutine))
 

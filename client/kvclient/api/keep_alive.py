@@ -310,6 +310,11 @@ class KeepAlive:
             deadline = min(deadline, clock() + INTERRUPTED_WAIT_S)
         self._revocation_wait_deadline = deadline
 
+    def revoke_before_close(self, deadline: float) -> None:
+        """Keep the client's `close` from cancelling the revocation before `deadline`."""
+        if self._revocation is not None:
+            self._connections.finish_before_close(self._revocation, deadline - clock())
+
     async def _revoke(self, timeout_s: float) -> None:
         """Retry the revocation for one TTL, so that an abandoned lock does not block others once an outage is over."""
         deadline = clock() + self.ttl_s

@@ -5,6 +5,7 @@ import math
 from contextlib import suppress
 
 import pytest
+from kvclient._connection.pool import Channel
 from kvclient.errors import KvError, NoLeader, Unavailable
 
 from tests.client.recipes import holders
@@ -76,6 +77,53 @@ async def test_script_that_gives_up_during_a_failover_leaves_no_key(tmp_path, si
             assert not await wait
         await asyncio.sleep(5)
         assert [kv.key for kv in await client.get("door/", prefix=True)] == [first.key]
+
+
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("exactly_once", [False, True])
+async def test_short_wait_for_a_free_lock_outlasts_a_slow_name_lookup(virtual_cluster, monkeypatch, exactly_once):
+    resolve = Channel._resolve
+
+    async def resolve_slowly(channel):
+        await asyncio.sleep(3)
+        return await resolve(channel)
+
+    monkeypatch.setattr(Channel, "_resolve", resolve_slowly)
+    for kind in holders.KINDS:
+        client = virtual_cluster.client(timeout=5, exactly_once=exactly_once)
+        holder = holders.create(client, kind, kind, 10, is_blocking=False)
+        assert await (holder.acquire() if kind in ("lease", "member") else holder.acquire(timeout=1))
+
+
+@pytest.mark.parametrize(("kind", "is_first_call"), [("lock", False), ("leader", True)])
+@pytest.mark.parametrize("outage_at_s", [0, 4, 5.5])
+async def test_script_that_gives_up_in_a_short_outage_leaves_no_key(tmp_path, outage_at_s, is_first_call, kind):
+    async def run_script():
+        async with script:
+            with suppress(KvError):
+                assert not await holders.create(script, kind, "door", 300, is_blocking=False).acquire(timeout=6)
+
+    async with FaultyCluster(tmp_path) as cluster, cluster.client().lock("door", ttl=600) as first:
+        script = cluster.client(cluster.leader, *cluster.followers, timeout=5)
+        if not is_first_call:
+            await script.put("k", "")
+        running = asyncio.create_task(run_script())
+        await asyncio.sleep(outage_at_s)
+        with cluster.network.cut([link for node in cluster.followers for link in cluster.links(node)]):
+            await asyncio.sleep(5.5)
+        await running
+        await asyncio.sleep(3)
+        assert [kv.key for kv in await cluster.client().get("door/", prefix=True)] == [first.key]
+
+
+async def test_script_that_gives_up_in_a_long_outage_ends(tmp_path):
+    async with FaultyCluster(tmp_path, nodes=1) as cluster:
+        await cluster.client().lock("door", ttl=600).acquire()
+        async with asyncio.timeout(9), cluster.client(timeout=5) as script:
+            wait = asyncio.create_task(script.lock("door", ttl=600).acquire(timeout=1))
+            await asyncio.sleep(0.5)
+            await cluster.kill(1)
+            assert not await wait
 
 
 async def test_serializable_mirror_starts_from_a_lone_node_and_catches_up(tmp_path):

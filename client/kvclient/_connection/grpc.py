@@ -232,7 +232,8 @@ class Stream:
         if self._messages:  # the event loop ran late
             return
         loop = self.connection.loop
-        if loop.time() < self.advanced_at + silence_s:  # a large message is arriving
+        # Only a large response counts as progress. A request advances even if it reaches no further than a proxy.
+        if self._message_header and loop.time() < self.advanced_at + silence_s:
             self._silence_timer = loop.call_at(self.advanced_at + silence_s, self._on_silence, probe, silence_s)
         elif probe is not None:
             self.send(probe)
@@ -371,6 +372,7 @@ class Connection(asyncio.BufferedProtocol):
         self._is_socket_full = False
         self._marks_sent = _PREFACE_MARKS
         self._marks_acknowledged = 0
+        self._last_upload_mark = 0  # the number of the latest mark that was not a probe
         self._bytes_since_mark = 0
 
         # The next three fields are reset whenever anything is received.
@@ -576,6 +578,7 @@ class Connection(asyncio.BufferedProtocol):
                 if self._marks_acknowledged == self._marks_sent:  # an upload begins, and has had no chance to advance
                     stream.advanced_at = self.loop.time()
                 self._send_mark()
+                self._last_upload_mark = self._marks_sent
 
             chunk = unsent.popleft()
             if len(chunk) > size:
@@ -743,10 +746,12 @@ class Connection(asyncio.BufferedProtocol):
     def _on_mark_acknowledged(self) -> None:
         """Record progress for every request that is queued behind the mark."""
         self._marks_acknowledged += 1
+        # A proxy answers probes for a node that has vanished. Counting them would keep a busy stream there for ever.
+        is_uploading = self._marks_acknowledged <= self._last_upload_mark
         for stream in self._streams.values():
             is_behind_mark = stream.marks_ahead >= self._marks_acknowledged
             waits_for_socket = self._is_socket_full and bool(stream.unsent)
-            if is_behind_mark or waits_for_socket:
+            if (is_uploading and is_behind_mark) or waits_for_socket:
                 stream.advanced_at = self.loop.time()
 
     def _on_peer_port(self, setting: int) -> None:

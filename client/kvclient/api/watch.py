@@ -201,7 +201,9 @@ def _probe_request(keys: KeyRange) -> bytes:
     """
     # The range lies at the watch's own key, so that it needs no further permission.
     key = keys.key + b"\0" if keys.key == NO_END else keys.key
-    return rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=key, range_end=key)).SerializeToString()
+    # Once the token has expired, etcd 3.4.16 silences the id that the request names. The watch itself has the id 0.
+    request = rpc.WatchCreateRequest(key=key, range_end=key, watch_id=1)
+    return rpc.WatchRequest(create_request=request).SerializeToString()
 
 
 def _has_reliable_progress(version: str) -> bool:

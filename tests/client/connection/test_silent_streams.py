@@ -1,12 +1,13 @@
 """Streams that go silent on a healthy connection, as behind an HTTP/2 balancer whose node has vanished."""
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import pytest
-from kvclient import AsyncClient
+from kvclient import AsyncClient, KvError
 from kvclient._connection.grpc import Connection, Stream
 
+from kvstore.api.watch.hub import WatchStream
 from tests.client.etcd import etcd
 from tests.client.recipes import holders
 from tests.virtual.faulty import FaultyCluster
@@ -40,6 +41,9 @@ class Balancer:
             self.sent_count += 1
             if stream not in self._silent:
                 send(stream, *arguments, **options)
+            else:  # the balancer takes the request, and acknowledges the marks before it
+                stream.marks_ahead = stream.connection._marks_sent
+                stream.connection._bytes_sent_since_receive += len(arguments[0])
 
         def receive_unless_silent(stream, *arguments):
             if stream not in self._silent:
@@ -113,6 +117,72 @@ async def test_every_watcher_goes_on(virtual_cluster, balancer):
         *events, members, leader = await asyncio.wait_for(changes, 21)
         assert [event.key for event in events] == [b"web/a", b"web/a"]
         assert (list(members), list(mirror), leader.value) == (["a"], ["a"], b"me")
+
+
+@pytest.mark.parametrize("delay_s", [0.005, 0.1])
+async def test_search_of_the_history_ends_behind_a_distant_balancer(tmp_path, balancer, monkeypatch, delay_s):
+    async def search():
+        with suppress(KvError):
+            await client.rollback("app/", prefix=True)
+
+    def vanish(stream, *arguments):
+        if stream is balancer.streams("Watch")[0]:
+            balancer.silence()
+        return read_or_probe(stream, *arguments)
+
+    read_or_probe = Stream.read_or_probe
+    monkeypatch.setattr(Stream, "read_or_probe", vanish)
+    async with FaultyCluster(tmp_path, nodes=1) as cluster:
+        client = cluster.client(timeout=5, exactly_once=False)
+        for key in ("app/a", "app/a", "other", "other"):
+            await client.put(key, "2")
+        with cluster.network.slowed(cluster.links(1, with_clients=True), delay_s=delay_s):
+            await asyncio.wait_for(search(), 30)
+        assert len(balancer.streams("Watch")) > 1
+
+
+@pytest.mark.parametrize("method", ["get", "incr"])
+async def test_steady_calls_go_on_behind_a_distant_balancer(tmp_path, balancer, method):
+    async with FaultyCluster(tmp_path, nodes=1) as cluster:
+        client = cluster.client(timeout=5)
+        await client.incr("k")
+        with cluster.network.slowed(cluster.links(1, with_clients=True), delay_s=0.15):
+            balancer.silence()
+            calls = []
+            for _ in range(300):
+                calls.append(asyncio.create_task(getattr(client, method)("k")))
+                await asyncio.sleep(0.05)
+            outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        assert not any(isinstance(outcome, KvError) for outcome in outcomes[240:])
+
+
+async def test_watch_is_left_alone_while_its_probe_follows_a_slow_upload(tmp_path, balancer):
+    async with FaultyCluster(tmp_path, nodes=1) as cluster:
+        client = cluster.client()
+        async with client.watch("k"):
+            await asyncio.sleep(9)
+            with cluster.network.slowed(cluster.links(1, with_clients=True), bytes_per_s=70_000):
+                await client.put("large", bytes(1 << 20))
+        assert len(balancer.streams("Watch")) == 1
+
+
+async def test_watch_outlasts_a_server_that_cancels_the_id_of_a_refused_probe(virtual_cluster, monkeypatch):
+    """etcd 3.4.16 does so once the stream's token has expired, and then withholds the events of that id."""
+    create = WatchStream.create
+
+    def create_or_forget(stream, request):
+        if request.key == request.range_end and request.watch_id in stream._watches:
+            with monkeypatch.context() as patch:
+                patch.setattr(WatchStream, "_send_control", lambda *_: None)
+                stream.cancel(request.watch_id)
+        create(stream, request)
+
+    monkeypatch.setattr(WatchStream, "create", create_or_forget)
+    client = virtual_cluster.client()
+    async with client.watch("k") as watch:
+        await asyncio.sleep(25)
+        await client.put("k", "")
+        assert await watch.next(timeout=1) is not None
 
 
 async def check_that_quiet_watches_are_left_alone(client: AsyncClient, balancer: Balancer) -> None:

@@ -17,6 +17,7 @@ from kvclient.cli.common import ExitCode, fail
 from kvclient.cli.processes.runner import postpone_termination
 
 _SPOOL_MEMORY_BYTES: Final = 16 << 20  # a larger copy of a pipe goes to disk
+_LINKS_MAX: Final = 40  # as in Linux
 _STANDARD_OUTPUT: Final = ("-", "/dev/stdout")
 # The extended attributes that decide who may use a file.
 _ACL_ATTRIBUTES: Final = ("system.posix_acl_access", "system.nfs4_acl")
@@ -65,9 +66,12 @@ def open_output(path: str) -> Iterator[IO[bytes]]:
     if path in _STANDARD_OUTPUT:
         yield click.open_file("-", "wb")
         return
-    target = Path(os.path.realpath(path))
     try:
-        if _is_stream(path):
+        is_descriptor = path.startswith("/dev/fd/")  # the caller has opened it, perhaps as another user
+        target, status = (Path(path), None) if is_descriptor else _resolve_unplanted(path)
+        is_descriptor = is_descriptor or target.is_relative_to("/proc")
+        # Any other name without a status could become a stranger's pipe before it is opened.
+        if _is_stream(path) and (status is not None or is_descriptor):
             with open(path, "wb") as stream:
                 yield stream
         else:
@@ -90,13 +94,13 @@ def _replacing(path: Path) -> Iterator[IO[bytes]]:
         with open(descriptor, "wb") as output:
             yield output
             output.flush()
-            if uses_rename and path.exists():
-                uses_rename = _copy_permissions(path, descriptor)
+            _, status = _resolve_unplanted(path)  # a stranger has had time to take the name
+            if uses_rename and status is not None:
+                uses_rename = _copy_permissions(path, status, descriptor)
             os.fsync(descriptor)
         if uses_rename:
             _move(temporary, path)
         else:
-            _refuse_planted_file(path)
             if not os.access(path, os.W_OK):
                 reason = "you can neither write to it nor replace it with the same owner and group; use chown or chmod"
                 raise PermissionError(errno.EACCES, reason)
@@ -107,12 +111,11 @@ def _replacing(path: Path) -> Iterator[IO[bytes]]:
 
 if sys.platform == "linux":
 
-    def _copy_permissions(path: Path, descriptor: int) -> bool:
+    def _copy_permissions(path: Path, status: os.stat_result, descriptor: int) -> bool:
         """Try to give the open file `descriptor` the owner, group, ACL and mode of `path`. Return whether it worked.
 
         If `path` can be read but not overwritten, an owner and a group that make no difference need not be kept.
         """
-        status = path.stat()
         try:
             os.fchown(descriptor, status.st_uid, status.st_gid)
         except OSError:
@@ -151,18 +154,63 @@ if sys.platform == "linux":
 
 else:
 
-    def _copy_permissions(_path: Path, _descriptor: int) -> bool:
+    def _copy_permissions(_path: Path, _status: os.stat_result, _descriptor: int) -> bool:
         """Return False, because Python can read ACLs only on Linux."""
         return False
 
 
-def _refuse_planted_file(path: Path) -> None:
-    """Refuse a stranger's file in a directory such as /tmp, where anyone could create it to read the export."""
-    if sys.platform != "win32":
-        directory = path.parent.stat()
-        is_public = directory.st_mode & stat.S_ISVTX and directory.st_mode & stat.S_IWOTH
-        if is_public and path.stat().st_uid not in (os.geteuid(), directory.st_uid):
-            raise PermissionError(errno.EPERM, "it is another user's file in a public directory; choose another name")
+def _resolve_unplanted(path: str | Path) -> tuple[Path, os.stat_result | None]:
+    """Follow the links in `path`, and return the file and its status, which is None if it does not exist.
+
+    Raises:
+        PermissionError: If the file or a link is a stranger's, and is in a sticky directory such as /tmp or below a
+            stranger's directory there. Anyone could have created it in order to read or redirect the export.
+    """
+    if sys.platform == "win32":
+        return Path(os.path.realpath(path)), os.stat(path) if os.path.exists(path) else None
+
+    resolved = Path("/")
+    names = list(Path(path).absolute().parts)
+    planted_directories: list[Path] = []
+    link_count = 0
+    while names:
+        entry = Path(os.path.normpath(resolved / names.pop(0)))
+        try:
+            status = entry.lstat()
+        except FileNotFoundError:
+            if names:
+                raise
+            return entry, None
+
+        if _may_be_planted(entry, status, planted_directories):
+            if not stat.S_ISDIR(status.st_mode) or not names:
+                reason = f"another user may have planted {entry} in a shared directory; choose another name"
+                raise PermissionError(errno.EPERM, reason)
+            planted_directories.append(entry)
+        if stat.S_ISLNK(status.st_mode):
+            link_count += 1
+            if link_count > _LINKS_MAX:
+                raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+            names[:0] = entry.readlink().parts
+        else:
+            resolved = entry
+    return resolved, status
+
+
+if sys.platform != "win32":
+
+    def _may_be_planted(entry: Path, status: os.stat_result, planted_directories: list[Path]) -> bool:
+        trusted_users = {0, os.geteuid()}
+        if not any(entry.is_relative_to(directory) for directory in planted_directories):
+            parent = entry.parent.stat()
+            is_shared = parent.st_mode & stat.S_ISVTX and parent.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+            if not is_shared:
+                return False
+            trusted_users.add(parent.st_uid)
+        # A hard link has the owner of the original, whoever made it.
+        is_hard_link = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
+        is_readable = bool(status.st_mode & (stat.S_IRGRP | stat.S_IROTH))
+        return status.st_uid not in trusted_users or (is_hard_link and is_readable)
 
 
 def _move(source: Path, path: Path) -> None:

@@ -80,14 +80,66 @@ def test_nobody_gains_or_loses_access(directory, user, has_default_acl):
             assert path.stat().st_ino != inodes[path], "it is replaced in one step"
 
 
-def test_file_that_a_stranger_planted_in_a_public_directory_is_refused(directory):
+def plant(path, create=Path.touch, owner=STRANGER):
+    create(path)
+    if not path.is_symlink():
+        path.chmod(0o777)
+    os.lchown(path, owner, owner)
+    return path
+
+
+def link_to(target):
+    return lambda path: path.symlink_to(target)
+
+
+@pytest.mark.parametrize("user", [0, EXPORTER])
+@pytest.mark.parametrize("mode", [0o1777, 0o1770])
+def test_whatever_a_stranger_planted_in_a_sticky_directory_is_refused(directory, user, mode):
+    os.chown(directory, 0, USERS)
+    directory.chmod(mode)
+    home = plant(directory / "home", Path.mkdir, owner=0)
+    nest = plant(directory / "nest", Path.mkdir)
+    paths = [
+        plant(directory / "file"),
+        plant(directory / "pipe", os.mkfifo),
+        plant(directory / "link", link_to(plant(home / "file"))),
+        plant(directory / "link-to-victim", link_to(plant(home / "victim", owner=user))),
+        plant(directory / "dangling-link", link_to(home / "new")),
+        plant(directory / "link-to-pipe", link_to("pipe")),
+        plant(directory / "link-to-directory", link_to(home)) / "file",
+        plant(directory / "hard-link", lambda path: path.hardlink_to(home / "victim"), owner=user),
+        plant(home / "own-link", link_to("../link"), owner=user),
+        plant(nest / "file"),
+        plant(nest / "link", link_to(home / "file")),
+        plant(nest / "deeper", Path.mkdir) / ".." / "file",
+    ]
+    with open(os.open(directory / "pipe", os.O_RDONLY | os.O_NONBLOCK), "rb") as pipe:
+        errors = write_as(user, paths)
+        assert [path for path in paths if f"{path}:" not in errors] == []
+        assert not pipe.read()
+    assert not any(path.read_text() for path in directory.rglob("*") if path.is_file())
+
+
+@pytest.mark.parametrize("create", [Path.touch, os.mkfifo, link_to("/dev/null")])
+def test_name_that_is_planted_during_the_export_is_refused(directory, create):
     directory.chmod(0o1777)
-    path = directory / "keys.jsonl"
-    path.touch()
-    path.chmod(0o666)
-    os.chown(path, STRANGER, STRANGER)
-    assert path.name in write_as(EXPORTER, [path])
-    assert not path.read_text()
+    with pytest.raises(SystemExit), open_output(str(directory / "keys")):
+        plant(directory / "keys", create)
+    assert os.listdir(directory) == ["keys"]
+
+
+@pytest.mark.parametrize("user", [0, EXPORTER])
+def test_own_and_new_names_in_a_sticky_directory_are_written(directory, user):
+    directory.chmod(0o1777)
+    paths = [
+        directory / "new",
+        plant(directory / "own", owner=user),
+        plant(directory / "link", link_to("target"), owner=user),
+        plant(directory / "team", Path.mkdir) / "new",
+    ]
+    assert not write_as(user, [*paths, *paths, "/dev/null"])
+    assert {path.read_text() for path in paths} == {"new and longer"}
+    assert write_as(0, ["/dev/stderr", "/dev/fd/2", "/proc/self/fd/2"]) == 3 * "new and longer"
 
 
 def test_read_only_file_changes_hands_only_if_nobody_else_notices(directory):

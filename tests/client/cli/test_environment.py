@@ -41,11 +41,19 @@ def test_unsafe_keys_are_named_and_left_out(cli, variables):
 
 
 @pytest.mark.parametrize(("full", "empty"), [("base/", "prod/"), ("prod/", "base/")])
-def test_empty_folder_beside_another_is_only_a_warning(cli, variables, full, empty):
+def test_empty_folder_beside_another_runs_nothing_unless_allowed(cli, variables, full, empty):
     cli.ok("put", f"{full}port", "1")
-    result = cli("exec", "--prefix", "base/", "--prefix", "prod/", "--", "true")
-    assert (result.code, variables) == (0, {"PORT": "1"})
-    assert (empty in result.err, full in result.err) == (True, False)
+    arguments = ("--prefix", "base/", "--prefix", "prod/", "--", "true")
+    result = cli("exec", *arguments)
+    assert (result.code, variables) == (ExitCode.NEGATIVE_RESULT, {})
+    assert (empty in result.err, full in result.err, "--allow-empty" in result.err) == (True, False, True)
+    cli.ok("exec", "--allow-empty", *arguments)
+    assert variables == {"PORT": "1"}
+
+
+def test_all_folders_may_be_allowed_to_be_empty_but_not_their_names(cli, variables):
+    cli.ok("exec", "--allow-empty", "--prefix", "a/", "--", "true")
+    assert cli("exec", "--allow-empty", "--prefix", "", "--", "true").code == ExitCode.USAGE
 
 
 def test_only_empty_folders_or_colliding_names_run_nothing(cli, variables):

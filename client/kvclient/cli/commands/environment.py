@@ -26,10 +26,17 @@ _VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2  # of a name and its value; Linux's 
 )
 @click.option("--separator", default="_", show_default=True, help='What replaces "/" in a name.')
 @click.option("--keep-names", is_flag=True, help="Keep the case and punctuation of names, as for a .env file.")
+@click.option("--allow-empty", is_flag=True, help="Run COMMAND even if a FOLDER has no usable key.")
 @click.argument("command", type=BYTES, nargs=-1, required=True, metavar="-- COMMAND...")
 @click.pass_obj
 def exec_(
-    settings: Settings, command: tuple[bytes, ...], *, prefix: tuple[bytes, ...], separator: str, keep_names: bool
+    settings: Settings,
+    command: tuple[bytes, ...],
+    *,
+    prefix: tuple[bytes, ...],
+    separator: str,
+    keep_names: bool,
+    allow_empty: bool,
 ) -> None:
     """Run COMMAND with keys as environment variables.
 
@@ -38,8 +45,8 @@ def exec_(
     and digits: under app/, the key app/db/host is DB_HOST. It overrides an inherited variable. A FOLDER that ends with
     a letter or digit is completed with "/".
 
-    If several folders set a variable, the last one wins. A FOLDER without a usable key gives a warning. Exits with 1
-    if no FOLDER has one, and with 3 if two keys of one FOLDER would have the same name.
+    If several folders set a variable, the last one wins. Exits with 1 if a FOLDER has no usable key, and with 3 if
+    two keys of one FOLDER would have the same name.
 
     Variables can make most programs run other code, so trust whoever can write to FOLDER as you trust COMMAND. A key is
     left out, with a warning, if its value has a zero byte or takes 128 KiB, or if it would set PATH, LD_PRELOAD,
@@ -60,7 +67,7 @@ def exec_(
     denials.note_keys((folder, True) for folder in folders)
     to_name = partial(_variable_name, separator=separator, keep_names=keep_names)
     with settings.connect() as client:
-        variables = _read_variables(client, folders, to_name)
+        variables = _read_variables(client, folders, to_name, allow_empty=allow_empty)
 
     try:
         replace_process(command, variables)
@@ -80,7 +87,9 @@ def _variable_name(path: str, *, separator: str, keep_names: bool) -> str:
     return name.upper() if sys.platform == "win32" else name  # Windows ignores the case of variables
 
 
-def _read_variables(client: Client, folders: Sequence[bytes], to_name: Callable[[str], str]) -> dict[str, str]:
+def _read_variables(
+    client: Client, folders: Sequence[bytes], to_name: Callable[[str], str], *, allow_empty: bool
+) -> dict[str, str]:
     """Read all folders at one revision, and return the variables. Later folders override earlier folders."""
     revision = client.get(folders[0], prefix=True, count_only=True).revision
     kv_by_name: dict[str, KeyValue] = {}
@@ -96,11 +105,12 @@ def _read_variables(client: Client, folders: Sequence[bytes], to_name: Callable[
             empty_folders.append(preview(folder))
         kv_by_name |= folder_kvs
 
-    if empty_folders:
-        problem = f"no usable key begins with {' or '.join(empty_folders)}"
-        if not kv_by_name:
-            fail(ExitCode.NEGATIVE_RESULT, f"{problem}, so the command was not run")
-        print_error(f"warning: {problem}")
+    if empty_folders and not allow_empty:  # after a typo, the command would run with another folder's settings
+        fail(
+            ExitCode.NEGATIVE_RESULT,
+            f"no usable key begins with {' or '.join(empty_folders)}, so the command was not run; "
+            "check the name, or pass --allow-empty",
+        )
     return {name: _decode(kv.value) for name, kv in kv_by_name.items()}
 
 

@@ -32,23 +32,35 @@ def test_blank_override_is_reported_with_its_line(cli, base):
         cli.ok(*command, "prod.yaml")
 
 
-def test_import_warns_exactly_if_a_new_file_would_differ(cli):
+@pytest.mark.parametrize(("name", "line"), [("a.yaml", 'v: "%s"'), ("a.json", '{"v": "%s"}'), ("a.toml", 'v = "%s"')])
+def test_quoted_version_gives_no_warning(cli, name, line):
+    for version in ("1.9", "1.10", "16", "3.0", "1.2.3", "20260101"):
+        Path(name).write_text(line % version)
+        cli.ok("import", name)
+
+
+def names_in(tree):
+    return {str(name): names_in(value) for name, value in tree.items()} if isinstance(tree, dict) else {}
+
+
+def test_import_warns_exactly_if_a_new_file_would_have_other_names(cli):
     values = ["x", "80", "'80'", "true", "'true'", "'[]'", "'{}'", "{}", "null", "yes", "0644", "1.10", "1.5", "''"]
     values += ["2026-01-01", "[1, '1', null, {a/b: 1}]", "[{80: x}]", "{a: null}", "{a/b: 1}", "{a: 1, a/b: 1}"]
-    settings = [*product(["name"], values), *product(["x.org/tier", "80", "'80'"], ["x", "{a: 1}"])]
+    settings = [*product(["name"], values), *product(["x.org/tier", "80", "'80'"], ["x", "{a: 1}", "{a: null}"])]
     for number, (name, value) in enumerate(settings):
         text = f"other: 1\n{name}: {value}\n"
         imported = cli("import", "--format", "yaml", "--prefix", str(number), stdin=text.encode())
         exported = cli.ok("export", str(number), "--format", "yaml")
         assert imported.code == 0
-        assert ("line 2" in imported.err) == (yaml.safe_load(exported) != yaml.safe_load(text)), text
+        loses_names = names_in(yaml.safe_load(exported)) != names_in(yaml.safe_load(text))
+        assert ("line 2" in imported.err) == loses_names, text
 
 
 def test_losses_take_one_line_without_values_and_only_if_keys_change(cli):
-    Path("a.json").write_text(json.dumps({"none": None, "a/b": 1} | {f"pin{n}": "4711" for n in range(50)}))
-    Path("b.yaml").write_text("pin: '4711'")
+    Path("a.json").write_text(json.dumps({"none": None, "a/b": "4711"} | {f"pin/{n}": "4711" for n in range(50)}))
+    Path("b.yaml").write_text("c/d: '4711'")
     warning = error_line(cli("import", "a.json", "b.yaml").err)
-    assert all(part in warning for part in ("a.json", "'none'", "'a/b'", "'pin0'", "50 more"))
+    assert all(part in warning for part in ("a.json", "'none'", "'a/b'", "51 more"))
     assert "4711" not in warning
     cli.ok("import", "a.json", "b.yaml")
     cli.ok("import", "--format", "env", stdin=b"PORT=80")

@@ -7,13 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 
 from kvclient.cli.formats.layers import Layer, folders_of, merge_layers
-from kvclient.cli.formats.tree import NULL, Entry, Node, Scalar, Table, describe, leaves, to_text
+from kvclient.cli.formats.tree import NULL, Entry, Table, describe, leaves, to_text
 from kvclient.cli.formats.update import update_tree
 
 
 class _Loss(Enum):
     NULL = "nulls"
-    TYPE = "types"
     SLASH = "slashes in names"
 
 
@@ -36,7 +35,9 @@ def warn_of_blank_overrides(bases: Sequence[Layer], layer: Layer) -> Iterator[st
 
 
 def warn_of_losses(trees: Mapping[str, Table]) -> str | None:
-    """Return one warning about all that an export to a new file would lose, or None if it would lose nothing.
+    """Return one warning about the names that an export to a new file would lose, or None if it would lose none.
+
+    Types are left out, because a version is right to be quoted, and would cause a warning at every import.
 
     Args:
         trees: The layers in order, by the names of their files.
@@ -62,7 +63,7 @@ def warn_of_losses(trees: Mapping[str, Table]) -> str | None:
 
 
 def _find_losses(original: Table, exported: Table, folder: str) -> Iterator[tuple[_Loss, str]]:
-    """Yield each way in which `exported` differs from `original`, with a description of the setting."""
+    """Yield why each name of `original` is missing in `exported`, with a description of the setting."""
     for name, entry in original.entries.items():
         path = folder + name
         copy = exported.entries.get(name, Entry(name, Table({}))).value
@@ -71,19 +72,7 @@ def _find_losses(original: Table, exported: Table, folder: str) -> Iterator[tupl
             loss = _Loss.NULL
         elif "/" in name and name not in exported.entries:
             loss = _Loss.SLASH
-        elif entry.has_plain_name:
-            loss = _Loss.TYPE
         elif isinstance(entry.value, Table) and isinstance(copy, Table):
             yield from _find_losses(entry.value, copy, f"{path}/")
-        elif entry.value != copy or _has_plain_name(entry.value):
-            loss = _Loss.TYPE
         if loss:
             yield loss, describe(path, entry.line)
-
-
-def _has_plain_name(node: Node) -> bool:
-    """Return whether a name within `node` is not a string, as in `[{80: web}]`. Equality of nodes ignores that."""
-    if isinstance(node, Scalar):
-        return False
-    entries = node.entries.values() if isinstance(node, Table) else node.written
-    return any(entry.has_plain_name or _has_plain_name(entry.value) for entry in entries)

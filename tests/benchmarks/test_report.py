@@ -183,12 +183,12 @@ def test_charts_are_deterministic(tmp_path: Path) -> None:
 
 
 def test_readme_marks_the_better_figure_of_each_row() -> None:
-    results = {"puts-1": result([100], [200]), "gets-1": result([300], [200])}
+    results = {"puts-1": result([100], [200]), "gets-384": result([300], [200])}
 
     lines = report.render_readme(report.README.read_text(encoding="utf-8"), results).splitlines()
 
     assert "| Puts from 1 connection | 100/s | **200/s** |" in lines
-    assert "| Gets from 1 connection | **300/s** | 200/s |" in lines
+    assert "| Gets from 384 connections | **300/s** | 200/s |" in lines
 
 
 def test_page_says_what_the_delays_cost_each_store() -> None:

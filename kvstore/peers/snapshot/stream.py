@@ -43,6 +43,7 @@ _HISTORY_FRAME_BYTES: Final = 2 << 20  # of keys and values; a single row may ex
 # Holds the pages of a frame's rows even if they are half empty, so that several queries read them from the file once.
 _CACHE_KIB: Final = 2 * _HISTORY_FRAME_BYTES >> 10
 _HISTORY: Final = "revisions"
+_FIRST_FRAME_ROWS_MAX: Final = 128  # the size of the rows is not known yet
 _VERIFIED_ROWS_PER_STEP: Final = 10_000
 
 
@@ -172,9 +173,11 @@ def _read_frames(
     yield Frame(FrameKind.TABLES, payload)
 
     start = max(summary.first_row, 1)
+    rows_max = min(_FIRST_FRAME_ROWS_MAX, frame_rows_max)
     while start < row_id_end:
         with closing(_begin(connect)) as connection:
-            payload, start = _copy_history(connection, start, row_id_end, frame_rows_max)
+            payload, start, rows_that_fit = _copy_history(connection, start, row_id_end, rows_max)
+        rows_max = min(rows_that_fit, frame_rows_max)
         with closing(open_frame(payload)) as frame:
             history_check.add(frame)
         yield Frame(FrameKind.HISTORY, payload)
@@ -200,26 +203,33 @@ def _copy_tables(source: sqlite3.Connection) -> bytes:
     return source.serialize(name="frame")
 
 
-def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: int) -> tuple[bytes, int]:
+def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: int) -> tuple[bytes, int, int]:
     """Copy as many history rows with ids in [`start`, `end`) as fit in one frame.
 
     Returns:
-        The frame's payload, and the `start` of the next frame.
+        The frame's payload, the `start` of the next frame, and how many rows of this size fit in a frame.
     """
     rows = f"FROM main.{_HISTORY} WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
-    # Find the first row that does not fit, without reading beyond it. `length` does not read a value.
-    size = "length(key) + length(record)"
-    sizes = f"SELECT id, {size} AS size, total({size}) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS frame_size {rows}"
-    first_excess = source.execute(
-        f"SELECT id FROM ({sizes}) WHERE frame_size > max(?, size) LIMIT 1",  # noqa: S608 - a row alone always fits
-        (start, end, rows_max, _HISTORY_FRAME_BYTES),
+    # `rows_max` suits the previous frame. If larger rows follow, measuring that many would read far beyond this one.
+    # So stop once such rows fill half a frame. A running total of all rows would slow small ones by a fifth.
+    last_large_row = source.execute(
+        "SELECT id FROM (SELECT id, total(size) OVER (ROWS UNBOUNDED PRECEDING) AS running_total"  # noqa: S608
+        f" FROM (SELECT id, length(key) + length(record) AS size {rows}) WHERE size > ?)"
+        " WHERE running_total > ? LIMIT 1",
+        (start, end, rows_max, _HISTORY_FRAME_BYTES // rows_max, _HISTORY_FRAME_BYTES // 2),
     ).fetchone()
-    if first_excess is not None:
-        (end,) = first_excess
-    count, last_id = source.execute(
-        f"SELECT count(*), max(id) FROM (SELECT id {rows})",  # noqa: S608
-        (start, end, rows_max),
-    ).fetchone()
+    if last_large_row is not None:
+        end = last_large_row[0] + 1
+
+    while True:
+        count, last_id, size_bytes = source.execute(  # `length` does not read a value
+            f"SELECT count(*), max(id), total(size) FROM (SELECT id, length(key) + length(record) AS size {rows})",  # noqa: S608
+            (start, end, rows_max),
+        ).fetchone()
+        rows_that_fit = int(0.9 * count * _HISTORY_FRAME_BYTES / max(size_bytes, 1))
+        rows_max = max(rows_that_fit, 1)
+        if size_bytes <= _HISTORY_FRAME_BYTES or count == 1:
+            break
     if not count or last_id < start:
         raise StateCorrupt(f"rows {start} to {end - 1} are missing")
 
@@ -227,7 +237,7 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
     _create_in_frame(source, sql)
     source.execute(f"INSERT OR FAIL INTO frame.{_HISTORY} SELECT * {rows}", (start, end, count))
     source.execute("COMMIT")
-    return source.serialize(name="frame"), last_id + 1
+    return source.serialize(name="frame"), last_id + 1, rows_max
 
 
 def _create_in_frame(source: sqlite3.Connection, sql: str) -> None:

@@ -44,8 +44,8 @@ T = TypeVar("T")
 
 _SIGNAL_POLL_S: Final = 0.5  # a signal that arrives just as the main thread blocks is handled only when it wakes
 _CANNOT_WAIT: Final = (
-    "a finalizer or callback cannot wait for the client while it interrupts the client's own work, so nothing was "
-    "sent; make the call from another thread"
+    "a finalizer, callback or signal handler cannot wait for the client while it interrupts the client's own work, "
+    "so nothing was sent; make the call from another thread"
 )
 
 _new_lock = unpatched_by_gevent("_thread", "allocate_lock")

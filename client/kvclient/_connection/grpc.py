@@ -232,8 +232,7 @@ class Stream:
         if self._messages:  # the event loop ran late
             return
         loop = self.connection.loop
-        # Only a large response counts as progress. A request advances even if it reaches no further than a proxy.
-        if self._message_header and loop.time() < self.advanced_at + silence_s:
+        if loop.time() < self.advanced_at + silence_s:  # a large message is arriving
             self._silence_timer = loop.call_at(self.advanced_at + silence_s, self._on_silence, probe, silence_s)
         elif probe is not None:
             self.send(probe)

@@ -184,7 +184,10 @@ def _resolve_unplanted(path: str | Path) -> tuple[Path, os.stat_result | None]:
 
         if _may_be_planted(entry, status, planted_directories):
             if not stat.S_ISDIR(status.st_mode) or not names:
-                reason = f"another user may have planted {entry} in a shared directory; choose another name"
+                reason = (
+                    f"{entry} is another user's or a hard link, and may have been planted in a shared directory; "
+                    "choose another name, or export as that user"
+                )
                 raise PermissionError(errno.EPERM, reason)
             planted_directories.append(entry)
         if stat.S_ISLNK(status.st_mode):

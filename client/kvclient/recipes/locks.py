@@ -25,7 +25,7 @@ from typing import Any, Generic, Self
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace
-from kvclient._connection.context import STALL_TIMEOUT_MAX_S, remaining_s
+from kvclient._connection.context import DEFAULT_TIMEOUT_S, STALL_TIMEOUT_MAX_S, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient.api.keep_alive import CLOCK_CHECK_S, KeepAlive, clock
 from kvclient.api.lease import AsyncLeaseHolder, Use, time_to_live_call
@@ -300,7 +300,7 @@ class AsyncLock(AsyncLeaseHolder):
                 await self._release_after_failure(error, deadline=answer_by(leave_s))
                 if isinstance(error, NotAcquired | UnknownOutcome | Unavailable | DeadlineExceeded):
                     # A script now closes its client, and a key that it left would block the lock for a whole TTL.
-                    keep_alive.revoke_before_close(deadline + failover_s)
+                    keep_alive.revoke_before_close(min(deadline + failover_s, clock() + DEFAULT_TIMEOUT_S))
             raise
         self._create_revision = create_revision
         self._is_acquired = True

@@ -116,10 +116,13 @@ async def test_script_that_gives_up_in_a_short_outage_leaves_no_key(tmp_path, ou
         assert [kv.key for kv in await cluster.client().get("door/", prefix=True)] == [first.key]
 
 
-async def test_script_that_gives_up_in_a_long_outage_ends(tmp_path):
+@pytest.mark.parametrize(("timeout_s", "is_first_call"), [(5, True), (60, False)])
+async def test_script_that_gives_up_in_a_long_outage_ends(tmp_path, timeout_s, is_first_call):
     async with FaultyCluster(tmp_path, nodes=1) as cluster:
         await cluster.client().lock("door", ttl=600).acquire()
-        async with asyncio.timeout(9), cluster.client(timeout=5) as script:
+        async with asyncio.timeout(9), cluster.client(timeout=timeout_s) as script:
+            if not is_first_call:
+                await script.put("k", "")
             wait = asyncio.create_task(script.lock("door", ttl=600).acquire(timeout=1))
             await asyncio.sleep(0.5)
             await cluster.kill(1)

@@ -17,7 +17,7 @@ from typing import Final
 
 import psutil
 
-from kvstore.acceptor_log.directory import open_state_read_only, pending_replacement
+from kvstore.acceptor_log.directory import holds_store, open_state_read_only, pending_replacement
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.acceptor_log.high_water import read_mark
 from kvstore.acceptor_log.meta import LogMetadata, read_meta
@@ -30,7 +30,7 @@ from kvstore.acceptor_log.opening import (
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, UnusableBackup, describe_kept_states, require_file
 from kvstore.admin.restore import restore
-from kvstore.recovery.replica import ONLY_COPY_ADVICE, knows_peers, try_read_log_metadata
+from kvstore.recovery.replica import advise_without_peers, knows_peers, try_read_log_metadata
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
@@ -185,7 +185,7 @@ def check_state(
     """
     state_db = data_dir / "state.db"
     if not state_db.exists():
-        detail = f"state.db is missing, and must come from the log or a peer{describe_kept_states(data_dir)}"
+        detail = f"state.db is missing; {_advise_on_loss(data_dir)}"
         return [CheckResult(name="state", ok=False, detail=detail)]
     try:
         with closing(open_state_read_only(state_db)) as connection:
@@ -212,7 +212,7 @@ def check_state(
 
     # The state is also empty before a new node's first commit, but then its log has everything.
     if counters.applied_end == 0 and _has_log_lost_slots(data_dir):
-        detail = f"the state is empty, and must come from a peer{describe_kept_states(data_dir)}"
+        detail = f"the state is empty; {_advise_on_loss(data_dir)}"
         return [integrity, CheckResult(name="state", ok=False, detail=detail)]
     summary = (
         f"applied index {counters.applied_end}, revision {counters.revision}, "
@@ -223,8 +223,15 @@ def check_state(
 
 def _advise_on_damage(data_dir: Path) -> str:
     if not knows_peers(data_dir):
-        return ONLY_COPY_ADVICE
+        return advise_without_peers(data_dir)
     return "if the other nodes are ready, run kv-admin rebuild to fetch a copy; if not, see docs/guides/last-copy.md"
+
+
+def _advise_on_loss(data_dir: Path) -> str:
+    if not holds_store(data_dir):
+        return "is this a node's data directory?"
+    advice = "run the node with its peers to fetch a copy" if knows_peers(data_dir) else advise_without_peers(data_dir)
+    return advice + describe_kept_states(data_dir)
 
 
 def _has_log_lost_slots(data_dir: Path) -> bool:

@@ -6,7 +6,7 @@ from kvstore.acceptor_log.directory import DataDirectory, sync_directory
 from kvstore.acceptor_log.opening import reset_log, try_read_meta
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.paxos.types import node_id_of
-from kvstore.recovery.replica import ONLY_COPY_ADVICE, knows_peers, set_state_aside
+from kvstore.recovery.replica import advise_without_peers, knows_peers, set_state_aside
 
 
 def prepare_rebuild(data_dir: Path, *, resets_log: bool) -> Path | None:
@@ -21,7 +21,7 @@ def prepare_rebuild(data_dir: Path, *, resets_log: bool) -> Path | None:
         StorageError: If the node is running or the directory is unusable.
     """
     if (data_dir / "state.db").exists() and not knows_peers(data_dir):
-        raise AdminError(f"refusing to rebuild {data_dir}: {ONLY_COPY_ADVICE}")
+        raise AdminError(f"refusing to rebuild what may be the only copy, {data_dir}: {advise_without_peers(data_dir)}")
     if resets_log:
         _reset_acceptor_log(data_dir)
     require_file(data_dir, "acceptor.db")

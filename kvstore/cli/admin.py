@@ -59,6 +59,7 @@ from kvstore.net.tls import TlsConfigError
 from kvstore.replica.membership.changes import format_nodes
 from kvstore.system.output import DroppedLines, stderr_in_background
 from kvstore.system.safe_paths import resolve_directory
+from kvstore.system.sqlite import is_database
 from kvstore.system.threads import start_in_own_thread
 
 _PROGRESS_LINE_INTERVAL_S: Final = 5.0
@@ -303,12 +304,16 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
 
     PATH is a file, a URL such as s3://bucket/name, or - for standard output. The backup comes from the first of
     ENDPOINTS, by default $KV_ENDPOINTS, that can provide one. With authentication enabled, this needs the role root.
+
+    An earlier backup at PATH is replaced, even by that of an empty cluster. For scheduled backups, use --keep.
     """
     is_directory = is_local(path) and Path(path).is_dir()
     if is_directory != bool(keep):
         raise click.UsageError(
             f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
         )
+    if is_local(path) and is_database(Path(path)):
+        raise AdminError(f"{path} is a database, which a backup would overwrite; choose another file")
     target = path
     if keep:
         require_suitable_sqlite()
@@ -551,6 +556,11 @@ def restore_command(
         else:
             with fetched(source, _warn, progress) as backup:
                 summary = restore(backup, data_dir, bump_revision=bump_revision, progress=_reading(backup, progress))
+                if is_database(backup):
+                    _warn(
+                        "a state.db lacks the last writes unless its node had stopped cleanly; if in doubt, make a "
+                        "backup from the node's directory with `kv-admin force-new-cluster DIR --to-backup FILE`"
+                    )
 
     if last_file is not None and not isinstance(to, int):
         click.echo(f"restored the state at {format_time(to or last_file.time_ms)}; use that as --to for other nodes")
@@ -585,7 +595,7 @@ def _reading(backup: Path, progress: object_store.Progress) -> Callable[[int], N
 
 @cli.command(epilog="\b\nExample:\n  kv-admin rebuild kv-data/2")
 @_directory
-@click.option("--log", is_flag=True, help="Also reset the acceptor log.")
+@click.option("--log", is_flag=True, help="Also set aside the acceptor log, and start an empty one.")
 def rebuild(*, directory: Path, log: bool) -> None:
     """Set aside a stopped node's state database in DIR.
 

@@ -77,9 +77,9 @@ _BALLOT: Final = struct.Struct("<QQ")  # precedes the value of an unlogged recor
 _CORRUPT_STATE_MARKER: Final = "state-corrupt"
 _LOG_ROLLBACK_MARKER: Final = "log-rolled-back"
 
-ONLY_COPY_ADVICE: Final = (
-    "no peer is known to have a copy, so keep this directory, and restore a backup into a new one with "
-    "kv-admin restore, or see docs/guides/last-copy.md"
+_ONLY_COPY_ADVICE: Final = (
+    "no peer has a copy, so keep this directory, and restore a backup into a new one with kv-admin restore, "
+    "or see docs/guides/last-copy.md"
 )
 
 
@@ -169,6 +169,16 @@ def knows_peers(directory: Path) -> bool:
         return len(meta.cluster_info.configuration.storage_ids) > 1
     is_rejoining = meta is not None and meta.replaced_log is not None
     return is_rejoining or _state_has_peers(directory / "state.db")
+
+
+def advise_without_peers(directory: Path) -> str:
+    """Return the remedy for a damaged or missing state, if `knows_peers` is false."""
+    meta = try_read_log_metadata(directory)
+    if meta is None or meta.cluster_info is None:
+        return f"if the node has peers, start it while they run, and it repairs itself; otherwise {_ONLY_COPY_ADVICE}"
+    if meta.truncated_prefix.first_slot == 0:
+        return "the node has no peer, but its log begins at slot 0, so start it, and it repairs any damage by itself"
+    return _ONLY_COPY_ADVICE
 
 
 def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool) -> None:
@@ -281,7 +291,7 @@ def open_store(
         corruption = error
 
     if is_only_copy:
-        raise StateFailed(f"{corruption}; {ONLY_COPY_ADVICE}") from corruption
+        raise StateFailed(f"{corruption}; {_ONLY_COPY_ADVICE}") from corruption
     old_file = set_state_aside(log.directory)
     logger.error("rebuilding state.db", extra={"reason": corruption, "old_file": old_file.name if old_file else None})
     return _load_store(state_db, timers)

@@ -1,7 +1,8 @@
 """SQLite constants and helpers that the acceptor log and the state database share."""
 
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
+from pathlib import Path
 from typing import Final
 
 APPLICATION_ID: Final = int.from_bytes(b"kvst", "big")
@@ -29,6 +30,15 @@ def describe_unsuitable_sqlite() -> str | None:
         f"this Python's SQLite ({sqlite3.sqlite_version}) lacks {missing}; install kvstore with a Python that was "
         "built with SQLite 3.36 or later and its JSON functions, such as one from `uv python install` or conda-forge"
     )
+
+
+def is_database(path: Path) -> bool:
+    """Return whether `path` is a readable, regular file that begins as an SQLite database does. No backup does."""
+    with suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                return file.read(16) == b"SQLite format 3\0"
+    return False
 
 
 def restart_wal(connection: sqlite3.Connection) -> None:

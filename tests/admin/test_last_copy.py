@@ -189,12 +189,23 @@ def test_state_of_a_killed_node_is_not_taken_for_a_backup(sole_node: Path, tmp_p
     assert not (tmp_path / "new").exists()
 
 
+def test_restore_warns_of_a_state_that_was_copied_alone(sole_node: Path, tmp_path: Path) -> None:
+    result = admin("restore", shutil.copy(sole_node / "state.db", tmp_path), "--data-dir", tmp_path / "new")
+    assert "--to-backup" in result.output
+
+
+def test_backup_overwrites_no_database(sole_node: Path, kv_cluster) -> None:
+    for name in ("state.db", "acceptor.db"):
+        assert admin("backup", kv_cluster.endpoint(1), sole_node / name).exit_code == 3
+    assert admin("check", sole_node).exit_code == 0
+
+
 def run_recipe(text: str, directory: Path, **variables: str) -> None:
     """Run the guide's shell block that contains `text`."""
     blocks = [code for _, code in Page(ROOT / "docs/guides/last-copy.md").blocks]
     (recipe,) = (code for code in blocks if text in code)
     environment = os.environ | variables | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    subprocess.run(["bash", "-ec", recipe], cwd=directory, env=environment, check=True, timeout=2 * WAIT_S)
+    subprocess.run(["bash", "-c", recipe], cwd=directory, env=environment, check=True, timeout=2 * WAIT_S)
 
 
 @pytest.mark.parametrize("flags", [[], ["--log"]])

@@ -91,12 +91,12 @@ def test_check_suggests_a_remedy_only_for_corruption(directory: Path) -> None:
     state = directory / "state.db"
     state.write_bytes(b"this is no database" * 100)
     # The first result is about the log, and the second about state.db.
-    assert "kv-admin restore" in json.loads(admin("check", directory, "-o", "json").output)[1]["detail"]
+    assert "start it" in json.loads(admin("check", directory, "-o", "json").output)[1]["detail"]
     state.unlink()
     state.mkdir()
     state_check = json.loads(admin("check", directory, "-o", "json").output)[1]
     assert not state_check["ok"]
-    assert "kv-admin" not in state_check["detail"]
+    assert "start it" not in state_check["detail"]
 
 
 def test_dump_log_decodes_commands(directory: Path) -> None:

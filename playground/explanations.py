@@ -44,6 +44,16 @@ class Principle(enum.Enum):
     )
     PROMISES = "Keep promises", "2.2", "An acceptor that has promised a ballot never accepts a lower one."
     SYNC = "Sync before replying", "2.5", "An acceptor writes to its disk before it replies."
+    SKIP = (
+        "Skip the learned slots",
+        "3",
+        "A promise omits the values that its sender has learned. A new leader fetches those, and proposes after them.",
+    )
+    MATCH = (
+        "Check the ballot before learning",
+        "2.3",
+        "A leader says which slots are chosen, but not their values. One accepted in a lower ballot may have lost.",
+    )
     BALLOTS = "Use a new ballot", "2.2", "Each attempt has its own proposal number: 2.3 is round 2 of node 3."
     FAULTS = "Expect faults", "2.1", "Nodes may stop and restart, and messages may be late, repeated or lost."
     LEARNING = "Learn what is chosen", "2.3", "The leader counts the acceptances, and tells the other learners."
@@ -230,6 +240,12 @@ class Outcome:
             reaction = ", and ignores that" if Rule.ADOPT in self.off else ""
             text = f"gets {sender}'s promise, which reports {_votes(message.accepted)}{reaction}."
             return Explanation(text, Principle.ADOPT)
+        if message.decided_end > self.before.decided_end:
+            reaction = ", and ignores that" if Rule.SKIP in self.off else ""
+            learned = describe_slots(self.before.decided_end, message.decided_end)
+            return Explanation(
+                f"gets {sender}'s promise, which reports {learned} as learned{reaction}.", Principle.SKIP
+            )
         more = ", but has no quorum yet" if self.after.role is Role.CANDIDATE else ""
         return Explanation(f"gets {sender}'s promise{more}.", Principle.MAJORITY)
 
@@ -259,7 +275,24 @@ class Outcome:
         yield from self._decisions()
         yield from self._proposals()
         if self._sends(CatchUp):
-            yield Explanation("It has missed a chosen value, and asks for it.", Principle.LEARNING)
+            yield self._catch_up_request()
+
+    def _catch_up_request(self) -> Explanation:
+        if vote := self._older_vote(self.after.decided_end):
+            text = f"Its {name_of(vote.value)} from ballot {vote.ballot} may have lost, so it asks what was chosen."
+            return Explanation(text, Principle.MATCH)
+        if self._action().principle is not Principle.SKIP:
+            return Explanation("It has missed a chosen value, and asks for it.", Principle.LEARNING)
+        plan = "but may overwrite it meanwhile" if Rule.SKIP in self.off else "and will propose only after it"
+        return Explanation(f"It asks for what it has missed, {plan}.", Principle.SKIP)
+
+    def _older_vote(self, slot: int) -> AcceptRecord | None:
+        """Return the node's last vote in `slot`, if a leader with a higher ballot now says that the slot is chosen."""
+        message = self.step.message if isinstance(self.step, Deliver) else None
+        if not isinstance(message, Accept | Heartbeat) or slot >= message.decided_end:
+            return None
+        votes = [record for record in self.after.records if isinstance(record, AcceptRecord) and record.slot == slot]
+        return votes[-1] if votes and votes[-1].ballot < message.ballot else None
 
     @property
     def _quorum(self) -> str:
@@ -287,6 +320,9 @@ class Outcome:
             yield Explanation(
                 f"{self._quorum}, so it learns the choice: {' and '.join(decisions)}.", Principle.MAJORITY
             )
+        elif decisions and Rule.MATCH in self.off and (vote := self._older_vote(self.before.decided_end)):
+            text = f"It trusts what it accepted in ballot {vote.ballot}, and learns {' and '.join(decisions)}."
+            yield Explanation(text, Principle.MATCH)
         elif decisions:
             yield Explanation(f"It learns the choice: {' and '.join(decisions)}.", Principle.LEARNING)
 

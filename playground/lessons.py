@@ -17,6 +17,7 @@ class Lesson:
     """A starting point that the page offers.
 
     Attributes:
+        goal: What solves a challenge.
         prelude: Moves that have been made when a scenario opens.
         script: The moves that follow. In both, "..." stands for whatever happens until the cluster is at rest.
     """
@@ -24,6 +25,7 @@ class Lesson:
     title: str
     text: str
     setup: Setup = field(default_factory=Setup)
+    goal: str = "Get two values chosen in one slot."
     hint: str = ""
     prelude: str = ""
     script: str = ""
@@ -84,6 +86,21 @@ CHALLENGES: Final = {
         Setup(off=frozenset({Rule.SYNC}), syncs_by_hand=True),
         hint="Let node 1 get a value chosen with node 3. Crash node 3 before it syncs, and restart it. What does it "
         "tell node 2?",
+    ),
+    Rule.SKIP: Lesson(
+        "Rewritten log",
+        "A new leader now ignores how many slots the promises report as learned.",
+        Setup(off=frozenset({Rule.SKIP})),
+        hint="Let node 1 learn a value, and hold back its heartbeats. Then elect a node that has missed the value, "
+        "with node 1's promise. Which slot does it use, and who would still accept a value there?",
+    ),
+    Rule.MATCH: Lesson(
+        "Stale follower",
+        "Told that a slot is chosen, a follower now learns whatever it once accepted there.",
+        Setup(off=frozenset({Rule.MATCH})),
+        goal="Get two nodes to learn different values in one slot.",
+        hint="Let node 1 propose a value that reaches nobody else. Get another chosen by nodes 2 and 3. Then deliver "
+        "only the new leader's heartbeats to node 1.",
     ),
 }
 

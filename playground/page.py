@@ -38,7 +38,10 @@ class Page:
 
     def catalog(self) -> str:
         """Return what never changes: the lessons, their solutions and the principles."""
-        lessons = {name: {"title": each.title, "text": each.text, "hint": each.hint} for name, each in _LESSONS.items()}
+        lessons = {
+            name: {"title": each.title, "text": each.text, "goal": each.goal, "hint": each.hint}
+            for name, each in _LESSONS.items()
+        }
         return json.dumps(
             {
                 "lessons": lessons,

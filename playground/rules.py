@@ -1,4 +1,4 @@
-"""Four rules that safety rests on, and a switch for each. The core has no switches, so each overrides one method."""
+"""Six rules that safety rests on, and a switch for each. The core has no switches, so each overrides one method."""
 
 import enum
 from collections.abc import Iterable, Iterator
@@ -6,10 +6,13 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, Final
 
-from kvstore.paxos import Accept, AcceptorId, Configuration, Promise
+from kvstore.paxos import Accept, AcceptorId, Ballot, Configuration, Promise, Slot
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.effects import Outbox
+from kvstore.paxos.learner import Learner
 from kvstore.paxos.phase_one import PhaseOne
+from kvstore.paxos.proposer import Proposer
+from kvstore.paxos.types import ZERO_BALLOT
 
 
 class Rule(enum.StrEnum):
@@ -19,10 +22,14 @@ class Rule(enum.StrEnum):
     ADOPT = "adopt"
     PROMISES = "promises"
     SYNC = "sync"
+    SKIP = "skip"
+    MATCH = "match"
 
 
 _on_accept: Final = Acceptor.on_accept
 _receive_promise: Final = PhaseOne.receive
+_on_promise: Final = Proposer.on_promise
+_decide_below: Final = Learner.decide_below
 
 
 def _accept_any_ballot(self: Acceptor, sender: AcceptorId, message: Accept, *args: Any, **kwargs: Any) -> bool:
@@ -38,11 +45,21 @@ def _ignore_reported_votes(self: PhaseOne, sender: AcceptorId, promise: Promise)
     return _receive_promise(self, sender, replace(promise, accepted=()))
 
 
+def _ignore_decided_slots(self: Proposer, sender: AcceptorId, promise: Promise, now: float) -> None:
+    _on_promise(self, sender, replace(promise, decided_end=Slot(0)), now)
+
+
+def _decide_votes_of_any_ballot(self: Learner, end: Slot, **_leaders: Ballot) -> None:
+    _decide_below(self, end, ballot=ZERO_BALLOT)
+
+
 _OVERRIDES: Final[dict[Rule, tuple[type, str, object]]] = {
     Rule.MAJORITY: (Configuration, "quorum_size", property(lambda self: max(1, len(self.voters) // 2))),
     Rule.ADOPT: (PhaseOne, "receive", _ignore_reported_votes),
     Rule.PROMISES: (Acceptor, "on_accept", _accept_any_ballot),
     Rule.SYNC: (Outbox, "send_when_durable", Outbox.send),
+    Rule.SKIP: (Proposer, "on_promise", _ignore_decided_slots),
+    Rule.MATCH: (Learner, "decide_below", _decide_votes_of_any_ballot),
 }
 
 

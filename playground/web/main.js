@@ -87,7 +87,7 @@ function narrate(sentence, principle) {
 }
 
 function drawLesson({ state, guide }) {
-  const { title, text, hint } = catalog.lessons[state.lesson];
+  const { title, text, goal, hint } = catalog.lessons[state.lesson];
   const isChallenge = state.lesson in catalog.solutions, isScenario = catalog.scenarios.includes(state.lesson);
   const isGuiding = Boolean(guide) && guide.step !== null, isTourOver = isGuiding && guide.step === state.moves.length;
   $("#title").textContent = isGuiding && !isTourOver ? `Step ${guide.step + 1} of ${state.moves.length}.` : `${title}.`;
@@ -98,8 +98,7 @@ function drawLesson({ state, guide }) {
   } else if (isChallenge && !state.off.includes(state.lesson)) {
     $("#intro").textContent = `“${catalog.principles[state.lesson][0]}” is on again. See where it stops your moves.`;
   } else {
-    const goal = isChallenge ? html("strong", {}, "Get two values chosen in one slot.") : "";
-    $("#intro").replaceChildren(...colored(text), " ", goal);
+    $("#intro").replaceChildren(...colored(text), " ", isChallenge ? html("strong", {}, goal) : "");
   }
   $("#hint").textContent = hint;
   $("#help").hidden = !isChallenge;
@@ -131,6 +130,7 @@ function drawVerdict({ state, chosen, violation }) {
   if (line.textContent !== $("#verdict p").textContent) $("#verdict p").replaceChildren(line); // announce only news
   $("#verdict").classList.toggle("broken", Boolean(violation));
   $("#every-rule").hidden = !violation;
+  if (violation) showHint(false); // it would cover that button
 }
 
 function drawCluster({ state, turns, nodes, messages }) {

@@ -3,7 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
-from playground.lessons import GUIDE, solution
+from playground.lessons import CHALLENGES, GUIDE, solution
 from playground.rules import Rule
 from tests.browser import chromium, page_failing_on_errors
 from tests.playground.site import needs_pyodide, serving_playground, wait_until_started
@@ -108,6 +108,21 @@ def test_show_me_plays_the_stored_solution(page):
     press(page, "Undo")
     expect(page.locator("#verdict")).to_contain_text("Both blue and red are chosen")  # though no node has learned red
     press(page, "Undo")
+    expect(page.locator("#verdict")).to_contain_text("Agreement holds")
+
+
+@pytest.mark.parametrize("rule", [Rule.SKIP, Rule.MATCH])
+def test_challenge_about_the_log_has_a_hint_and_a_solution_that_its_rule_defeats(page, rule):
+    challenge = CHALLENGES[rule]
+    page.get_by_role("link", name=challenge.title).click()
+    expect(page.locator("#intro")).to_contain_text(challenge.goal)
+    press(page, "Hint")
+    expect(page.get_by_text(challenge.hint)).to_be_visible()
+    press(page, "Show me")
+    finish_playing(page)
+    expect(page.locator("#verdict")).to_contain_text("Solved")
+    press(page, "every rule on")
+    finish_playing(page)
     expect(page.locator("#verdict")).to_contain_text("Agreement holds")
 
 

@@ -28,13 +28,13 @@ def test_solution_breaks_agreement_and_needs_each_of_its_moves(rule):
     assert setup.off == {rule}
     run = expand(setup, " ".join(moves))
     assert run.disagreement()
-    assert "are chosen" in run.violation()
+    assert ("are chosen" in run.violation()) == (rule is not Rule.MATCH), "that rule is about learning alone"
     assert Principle[rule.name] in {turn.explanation.principle for turn in run.turns}
     for index in range(len(moves)):
         assert not expand(setup, " ".join(moves[:index] + moves[index + 1 :])).disagreement()
 
 
-@pytest.mark.parametrize("rule", [Rule.ADOPT, Rule.PROMISES, Rule.SYNC])
+@pytest.mark.parametrize("rule", [Rule.ADOPT, Rule.PROMISES, Rule.SYNC, Rule.SKIP])
 def test_second_chosen_value_is_the_violation_before_any_node_learns_it(rule):
     setup, moves = CHALLENGES[rule].setup, solution(rule)
     run = expand(setup, " ".join(moves[:-1]))

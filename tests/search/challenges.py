@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 
-from kvstore.paxos import CatchUp, Heartbeat, Nack
+from kvstore.paxos import CatchUp, Heartbeat, HeartbeatReply, Nack
 from playground.driver import NODES, Campaign, Crash, Decision, Deliver, Propose, Step
 from playground.lessons import CHALLENGES
 from playground.rules import Rule, switched_off
@@ -20,7 +20,8 @@ def solve(rule: Rule) -> list[str]:
         rule,
         "Nodes 1 and 2 each campaign and propose a value, over all links.",
         each(Campaign(A), Campaign(B), Propose(A, b"red"), Propose(B, b"blue")) + crashes,
-        lost=(Heartbeat, CatchUp, Nack),
+        # A follower learns from heartbeats, which only one rule concerns.
+        lost=(HeartbeatReply if rule is Rule.MATCH else Heartbeat, CatchUp, Nack),
         settings=setup.node_settings(),
     )
     with switched_off([rule]):

@@ -12,7 +12,11 @@ from random import Random
 
 import pytest
 
-from kvstore.acceptor_log.errors import DiskFull, WrongCluster, WrongNode
+from kvstore.acceptor_log.errors import (
+    DiskFull,
+    WrongCluster,
+    WrongNode,
+)
 from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.acceptor_log.sqlite_log import SqliteAcceptorLog
@@ -20,7 +24,7 @@ from kvstore.acceptor_log.types import ClusterInfo, RecoveredLog
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord
 from kvstore.paxos.messages import DecidedEntry
-from kvstore.paxos.types import ZERO_BALLOT, NodeId, Noop, Payload, Slot, Value
+from kvstore.paxos.types import ZERO_BALLOT, NodeId, Noop, Payload, Slot, Value, make_acceptor_id
 from tests.acceptor_log.helpers import NODE_ID, accept, ballot, learn, open_sqlite_acceptor_log, promise, write
 
 
@@ -280,3 +284,34 @@ def test_stats(disk: Disk) -> None:
     assert after.commits - before.commits == 2
     assert (before.records, after.records) == (0, 3)
     assert after.bytes_on_disk > 5000
+
+
+def test_replacement_votes_under_the_id_of_its_generation(disk: Disk) -> None:
+    log = disk.reopen()
+    assert log.acceptor_id == NODE_ID
+    member = make_acceptor_id(NODE_ID, generation=1)
+    members = ClusterConfiguration(2, (member,), storage_ids={member: log.identity.storage_id})
+    info = replace(cluster_info(b"1" * 16), generation=1)
+    with pytest.raises(WrongCluster):
+        log.store_cluster_info(info)
+    log.store_cluster_info(replace(info, latest_configuration=members))
+    assert disk.reopen().acceptor_id == member
+
+
+@pytest.mark.parametrize("sync", [False, True])
+def test_only_synced_configurations_and_truncations_survive_a_power_loss(sync: bool) -> None:
+    disk = Disk(MemoryDisk())
+    log = disk.reopen()
+    log.store_cluster_info(cluster_info(log.identity.storage_id))
+    log.truncate(first_slot=Slot(5), sync=sync)
+    log.store_configuration(replace(log.cluster_info.configuration, epoch=2), sync=sync)
+    disk.storage.lose_power(surviving_commits=0)
+    log = Disk(disk.storage).reopen()
+    assert (log.slot_range[0], log.cluster_info.configuration.epoch) == ((5, 2) if sync else (0, 1))
+
+
+def test_slots_far_below_a_truncation_cannot_be_read(disk: Disk) -> None:
+    log = disk.reopen()
+    log.append(write(accept(slot=0, round_=1, data=b"a")))
+    log.truncate(first_slot=Slot(100_000))
+    assert log.read_decided(Slot(0), Slot(1), bytes_max=100) == ()

@@ -6,14 +6,22 @@ import signal
 import stat
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable
+from kvstore.acceptor_log.directory import INNER_DIRECTORY, DataDirectory, pending_replacement
+from kvstore.acceptor_log.errors import (
+    DirectoryLocked,
+    DirectoryUnusable,
+    LogWriteFailed,
+    PrereleaseData,
+)
 from kvstore.acceptor_log.opening import read_node_id
 from kvstore.paxos.types import Slot
-from tests.acceptor_log.helpers import open_sqlite_acceptor_log
+from tests.acceptor_log.helpers import open_sqlite_acceptor_log, promise, write
 
 PROJECT = Path(__file__).parents[2]
 
@@ -96,3 +104,58 @@ def test_either_file_tells_which_node_owns_the_directory(tmp_path: Path, damaged
     for name in damaged:
         (tmp_path / name).write_bytes(b"damaged" * 1000)
     assert read_node_id(tmp_path) == owner
+
+
+@pytest.mark.parametrize("name", [INNER_DIRECTORY, "member"])
+def test_no_second_store_is_created_beside_data_in_a_subdirectory(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).mkdir()
+    with pytest.raises(DirectoryUnusable):
+        DataDirectory(tmp_path)
+    (tmp_path / "acceptor.db").touch()
+    DataDirectory(tmp_path)
+
+
+def test_directory_of_a_prerelease_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.acceptor_log.directory.is_prerelease_directory", lambda _path: True)
+    with pytest.raises(PrereleaseData):
+        DataDirectory(tmp_path)
+
+
+def test_only_own_files_are_checked_for_what_other_users_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    check = Mock()  # creating another user's file would need root
+    monkeypatch.setattr("kvstore.acceptor_log.directory.check_leftovers", check)
+    (tmp_path / "lock").touch()
+    (tmp_path / "notes").touch()
+    DataDirectory(tmp_path)
+    check.assert_called_once_with(tmp_path, ["lock"])
+
+
+def test_making_files_private_follows_no_link_and_keeps_folders_usable(tmp_path: Path) -> None:
+    data = DataDirectory(tmp_path)
+    (tmp_path / "notes").touch(0o644)
+    (tmp_path / "audit.log").symlink_to("notes")
+    (tmp_path / "old-cluster").mkdir(0o755)
+    (tmp_path / "reserve").touch(0o644)
+    data.lock()
+    data.unlock()
+    modes = [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("notes", "old-cluster", "reserve")]
+    assert modes == [0o644, 0o700, 0o600]
+
+
+def test_log_takes_no_write_once_another_process_could_lock_the_directory(tmp_path: Path) -> None:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        (tmp_path / "lock").unlink()
+        (tmp_path / "lock").touch()
+        with pytest.raises(LogWriteFailed):
+            log.append(write(promise(round_=1)))
+
+
+def test_locking_finishes_an_interrupted_replacement(tmp_path: Path) -> None:
+    data = DataDirectory(tmp_path)
+    data.acceptor_db.write_text("old")
+    data.acceptor_db_wal.write_text("old")
+    pending_replacement(data.acceptor_db).write_text("new")
+    data.lock()
+    data.unlock()
+    assert data.acceptor_db.read_text() == "new"
+    assert not data.acceptor_db_wal.exists()

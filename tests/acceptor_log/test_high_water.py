@@ -7,11 +7,16 @@ new marks.
 
 import os
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from kvstore.acceptor_log.errors import LogWriteFailed
+from kvstore.acceptor_log.errors import (
+    LogIntegrityError,
+    LogWriteFailed,
+    UnknownFormat,
+)
 from kvstore.acceptor_log.high_water import BLOCK_BYTES, BLOCKS, HighWaterFile, HighWaterMark, read_mark
 from kvstore.paxos.types import NodeId, Slot
 from tests.acceptor_log.helpers import ballot
@@ -131,5 +136,34 @@ def test_failed_sync_fails_next_write_without_retry(path: Path) -> None:
     file._thread.join()
     with pytest.raises(LogWriteFailed, match="high-water: Input/output error"):
         file.write(mark(3))
+    before = path.read_bytes()
     file.close()
     assert len(calls) == 1
+    assert path.read_bytes() == before
+
+
+def test_short_write_is_a_failure(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "pwrite", lambda *_: 1)
+    with closing(HighWaterFile(path)) as file, pytest.raises(LogWriteFailed):
+        file.write(mark(1))
+
+
+def test_file_without_new_marks_is_left_alone(path: Path) -> None:
+    with closing(HighWaterFile(path)) as file:
+        file.sync()
+    assert read_mark(path) == mark(0)
+
+
+@pytest.mark.parametrize("content", [b"", b"garbage" * 100], ids=["empty", "garbage"])
+def test_overwritten_file_is_corrupt_rather_than_of_a_newer_format(path: Path, content: bytes) -> None:
+    path.write_bytes(content)
+    with pytest.raises(LogIntegrityError):
+        read_mark(path)
+
+
+def test_intact_mark_of_a_newer_format_is_refused(path: Path) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kvstore.acceptor_log.high_water._ENCODED_PREFIX", b"KVHIGHWM" + (99).to_bytes(4, "little"))
+        HighWaterFile.create(path, mark(1))
+    with pytest.raises(UnknownFormat):
+        read_mark(path)

@@ -12,14 +12,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.acceptor_log.errors import UnknownFormat
+from kvstore.acceptor_log.errors import (
+    UnknownFormat,
+)
 from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog, MemoryDisk
-from kvstore.acceptor_log.records import decode_value, encode_value
+from kvstore.acceptor_log.records import LogRow, compute_checksum, decode_value, encode_value, verify_checksum
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptedValue, AcceptRecord, LearnRecord, PromiseRecord, Record
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, NodeId, Noop, Payload, Slot, Value
-from tests.acceptor_log.helpers import NODE_ID, open_sqlite_acceptor_log, write
+from tests.acceptor_log.helpers import NODE_ID, ballot, open_sqlite_acceptor_log, write
 
 ballots = st.builds(Ballot, st.integers(1, 2**40), st.integers(1, 9).map(NodeId))
 # Slots come from a small range, so that they repeat; from around 1,024, where the log's index starts a new block; or
@@ -119,3 +121,9 @@ def test_value_encoding_is_stable(value: Value, encoded: bytes) -> None:
 def test_unknown_value_version_is_rejected() -> None:
     with pytest.raises(UnknownFormat, match=r"a value in the acceptor log has format version 2, .* version 1"):
         decode_value(b"\x02\x01abc")
+
+
+def test_intact_record_of_an_unknown_kind_is_refused() -> None:
+    checksum = compute_checksum(1, 99, 0, ballot(1), b"value")
+    with pytest.raises(UnknownFormat):
+        verify_checksum(LogRow(1, 99, 0, *ballot(1), b"value", checksum, b""))

@@ -1,8 +1,9 @@
 """The thresholds of `DiskSpace`, and its protection against restarting in a loop."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
-from kvstore.acceptor_log.space import DirectoryVolume, DiskSpace
+from kvstore.acceptor_log.space import DirectoryVolume, DiskSpace, Usage
 from kvstore.sim.engine.disk import SimulatedVolume
 
 MIB = 1 << 20
@@ -46,3 +47,38 @@ def test_retries_slow_down_if_the_disk_does_not_look_full() -> None:
 def test_volume_of_a_directory_that_does_not_exist_yet(tmp_path: Path) -> None:
     assert DirectoryVolume(tmp_path / "a" / "b").usage().free_bytes > 0
     assert not (tmp_path / "a").exists()
+
+
+def test_reserve_is_released_once_the_disk_stays_full() -> None:
+    volume = SimulatedVolume()
+    space = DiskSpace(volume, free_min_bytes=0)
+    for free_mib, has_reserve in ((99, True), (0, True), (2, True), (0, True), (0, False), (5, False)):
+        leave(volume, free_mib)
+        space.check()
+        assert bool(volume.usage().reserve_bytes) == has_reserve
+
+
+def test_node_on_a_full_disk_starts_on_its_reserve() -> None:
+    volume = SimulatedVolume()
+    space = DiskSpace(volume, free_min_bytes=64 * MIB)
+    for has_failed in (False, True):
+        leave(volume, 99)
+        space.check()
+        leave(volume, 0)
+        if has_failed:
+            space.on_write_failed(0.0)
+        assert space.reason_not_to_start(0.0) is None
+
+
+def test_lack_of_inodes_counts_as_a_full_disk() -> None:
+    space = DiskSpace(Mock(usage=lambda: Usage(999 * MIB, free_inodes=1, reserve_bytes=0)), free_min_bytes=MIB)
+    assert space.check()
+    assert space.reason_not_to_start(0.0)
+
+
+def test_reserve_file_is_created_and_deleted(tmp_path: Path) -> None:
+    volume = DirectoryVolume(tmp_path)
+    volume.set_reserve(4096)
+    assert volume.usage().reserve_bytes == 4096
+    volume.set_reserve(0)
+    assert not any(tmp_path.iterdir())

@@ -5,6 +5,7 @@ up to it. The `high-water` file holds three copies (*blocks*) of a *mark*: the l
 *incarnation*, which counts how often the log was opened.
 """
 
+import errno
 import re
 import shutil
 import sqlite3
@@ -12,6 +13,7 @@ from contextlib import closing
 from itertools import product
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,6 +23,7 @@ from kvstore.acceptor_log.errors import (
     CorruptMeta,
     CorruptRecord,
     DirectoryUnusable,
+    DiskFull,
     LogIntegrityError,
     LogWriteFailed,
     MissingRecord,
@@ -449,3 +452,91 @@ def test_corrupt_index_is_detected(directory: Path) -> None:
     with pytest.raises(UnreadableLog) as caught:
         open_sqlite_acceptor_log(directory)
     assert caught.value.is_corruption
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "DELETE FROM meta WHERE name = 'identity'",
+        "DELETE FROM meta WHERE name = 'truncated_prefix'",
+        "UPDATE records SET chain_hash = 7 WHERE sequence = 4",
+    ],
+)
+def test_missing_or_mistyped_data_counts_as_corruption(directory: Path, damage: str) -> None:
+    edit_log_row(directory, damage)
+    with pytest.raises(StorageError) as caught:
+        open_sqlite_acceptor_log(directory)
+    assert caught.value.is_corruption
+
+
+def test_corrupt_freelist_is_detected(directory: Path) -> None:
+    flip_bit(directory / "acceptor.db", 39)  # the number of free pages, in SQLite's header
+    with pytest.raises(UnreadableLog):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_full_disk_is_told_from_other_errors(tmp_path: Path) -> None:
+    with pytest.raises(DiskFull), schema.translate_errors(tmp_path):
+        raise OSError(errno.ENOSPC, "full")
+    with pytest.raises(DiskFull), schema.translate_errors(tmp_path):
+        raise sqlite_error(sqlite3.SQLITE_FULL)
+
+
+def sqlite_error(code: int) -> sqlite3.Error:
+    error = sqlite3.OperationalError("injected")
+    error.sqlite_errorcode = code
+    return error
+
+
+def failing_once(connection: sqlite3.Connection, statement: str, code: int) -> Mock:
+    """Return a connection on which the first statement that starts with `statement` fails."""
+    errors = [sqlite_error(code)]
+
+    def execute(sql: str, *parameters: object) -> sqlite3.Cursor:
+        if errors and sql.startswith(statement):
+            raise errors.pop()
+        return connection.execute(sql, *parameters)
+
+    wrapper = Mock(wraps=connection, execute=execute)
+    type(wrapper).in_transaction = property(lambda _self: connection.in_transaction)
+    return wrapper
+
+
+@pytest.mark.parametrize(("statement", "records"), [("INSERT", 1), ("BEGIN", 2), ("PRAGMA wal_checkpoint", 1)])
+def test_io_error_is_never_retried_or_ignored(
+    directory: Path, statement: str, records: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema, "CHECKPOINT_BYTES", 0)
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        log._connection = failing_once(log._connection, statement, sqlite3.SQLITE_IOERR)
+        with pytest.raises(LogWriteFailed):
+            log.append(write(*[promise(round_=2)] * records))
+    assert read_mark(directory / "high-water").sequence == 5, "closing must not vouch for the failed write"
+
+
+def test_log_stays_usable_after_a_commit_or_a_checkpoint_finds_the_disk_full(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema, "CHECKPOINT_BYTES", 0)
+    records = write(promise(round_=2), promise(round_=3))
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        for statement in ("COMMIT", "PRAGMA wal_checkpoint"):
+            log._connection = failing_once(log._connection, statement, sqlite3.SQLITE_FULL)
+        with pytest.raises(DiskFull):
+            log.append(records)
+        log.append(records)
+        assert log.sequence == 7
+
+
+def test_preallocation_ignores_only_a_full_disk_or_a_lock(tmp_path: Path) -> None:
+    for code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY):
+        schema.preallocate_wal(failing_once(Mock(), "", code), tmp_path / "wal")
+    with pytest.raises(sqlite3.OperationalError):
+        schema.preallocate_wal(failing_once(Mock(), "", sqlite3.SQLITE_IOERR), tmp_path / "wal")
+
+
+def test_abandoned_log_can_be_opened_again(directory: Path) -> None:
+    log = open_sqlite_acceptor_log(directory)
+    log.abandon()
+    log.abandon()
+    open_sqlite_acceptor_log(directory).close()

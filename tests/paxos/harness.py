@@ -130,6 +130,7 @@ class SingleNode:
     def take_effects(self) -> Effects:
         self.paxos.check_invariants()
         effects = self.paxos.take_effects()
+        assert all(envelope.to is not None for envelope in effects.messages)
         if effects.log_write is not None:
             self.write_id = effects.log_write.write_id
         self.paxos.check_invariants()

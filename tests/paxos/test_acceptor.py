@@ -15,9 +15,23 @@ from kvstore.paxos.durability import (
     RecoveredState,
 )
 from kvstore.paxos.effects import Outbox
-from kvstore.paxos.messages import DecidedEntry, Prepare, Promise
+from kvstore.paxos.messages import (
+    Accepted,
+    DecidedEntry,
+    Prepare,
+    Promise,
+)
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, PaxosConfig, Slot, Value
-from tests.paxos.harness import ballot, make_accept, node, payload, slot
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    decided_reply,
+    make_accept,
+    messages_of,
+    node,
+    payload,
+    slot,
+)
 
 
 class AcceptorHarness:
@@ -198,3 +212,33 @@ def test_oversized_entry_gets_its_own_page() -> None:
     promise = harness.prepare(ballot(1, by=1))
     assert [entry.slot for entry in promise.accepted] == [0]
     assert promise.next_page_start == 1
+
+
+def test_vote_for_a_learned_value_raises_the_promise() -> None:
+    acceptor, current = SingleNode(), ballot(2, by=2)
+    acceptor.receive(3, decided_reply("a", in_ballot=current))
+    acceptor.receive(2, make_accept(current, slot(0), payload("a")))
+    assert messages_of(acceptor.complete_log_writes(), Accepted)
+    assert acceptor.paxos.promised == current
+
+
+def test_own_vote_is_not_replaced_once_it_is_decided() -> None:
+    acceptor = SingleNode()
+    assert acceptor.receive(2, make_accept(ballot(1, by=2), slot(0), payload("a"), decided_end=1)).decided
+    assert acceptor.receive(3, make_accept(ballot(2, by=3), slot(0), payload("b"))).log_write is None
+
+
+def test_promise_reports_the_votes_after_an_installed_snapshot() -> None:
+    old = ballot(1, by=2)
+    acceptor = SingleNode(promised=old, accepted=dict.fromkeys(range(4), AcceptedValue(old, payload("a"))))
+    acceptor.install_snapshot(decided_end=2)
+    acceptor.receive(3, Prepare(ballot(2, by=3), slot(0)))
+    (promise,) = messages_of(acceptor.complete_log_writes(), Promise)
+    assert [entry.slot for entry in promise.accepted] == [2, 3]
+
+
+def test_promise_and_vote_in_one_write_are_both_sent() -> None:
+    acceptor, current = SingleNode(), ballot(1, by=2)
+    acceptor.paxos.receive(node(2), Prepare(current, slot(0)), acceptor.now)
+    acceptor.receive(2, make_accept(current, slot(0), payload("a")))
+    assert [type(sent.message) for sent in acceptor.complete_log_writes().messages] == [Promise, Accepted]

@@ -6,13 +6,35 @@ node's resulting output (its *effects*). A `decided_end` of n means that every s
 
 from unittest.mock import ANY
 
+import pytest
+
 from kvstore.paxos.catch_up import CatchUpScheduler
+from kvstore.paxos.durability import AcceptedValue
 from kvstore.paxos.effects import DecidedValue, LogRead, Role
-from kvstore.paxos.messages import Accepted, CatchUp, Decided, DecidedEntry, Envelope, SnapshotOffer
+from kvstore.paxos.messages import (
+    Accepted,
+    CatchUp,
+    Decided,
+    DecidedEntry,
+    Envelope,
+    Prepare,
+    SnapshotOffer,
+)
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import AcceptorId, Ballot, PaxosConfig, Payload
 from tests.paxos.cluster import Cluster, start_cluster
-from tests.paxos.harness import SingleNode, ballot, make_accept, node, payload, pre_vote_grant, slot
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    decided_reply,
+    make_accept,
+    make_heartbeat,
+    messages_of,
+    node,
+    payload,
+    pre_vote_grant,
+    slot,
+)
 
 PEERS = (node(2), node(3), node(4))
 
@@ -248,3 +270,97 @@ def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> 
     cluster.propose(3, b"next")
     cluster.run(0.5)
     assert cluster.applied_values(3) == [Payload(b"decided"), Payload(b"next")]
+
+
+def test_rejected_accept_decides_nothing() -> None:
+    """Its sender may have learned of a choice in a third ballot, to which this node's vote has lost."""
+    follower = SingleNode()
+    follower.receive(3, make_accept(ballot(2, by=3), slot(0), payload("lost")))
+    assert not follower.receive(2, make_accept(ballot(1, by=2), slot(1), payload("a"), decided_end=1)).decided
+
+
+@pytest.mark.parametrize(("has_promised_higher", "decided_end"), [(False, 2), (True, 1)])
+def test_announcement_behind_a_gap_counts_only_while_its_ballot_is_current(
+    has_promised_higher: bool, decided_end: int
+) -> None:
+    follower, old = SingleNode(), ballot(1, by=2)
+    follower.receive(2, make_accept(old, slot(1), payload("b"), decided_end=2))
+    if has_promised_higher:
+        follower.receive(3, Prepare(ballot(2, by=3), slot(0)))
+    follower.receive(2, decided_reply("a", in_ballot=old))
+    assert follower.paxos.decided_end == decided_end
+
+
+def test_announced_slots_wait_behind_an_overwrite_that_is_not_durable() -> None:
+    old, current = ballot(1, by=3), ballot(2, by=2)
+    follower = SingleNode(promised=old, accepted={0: AcceptedValue(old, payload("lost"))})
+    follower.receive(2, make_accept(current, slot(0), payload("a")))
+    assert not follower.receive(2, make_accept(current, slot(1), payload("b"), decided_end=2)).decided
+    assert [each.value for each in follower.complete_log_writes().decided] == [payload("a"), payload("b")]
+
+
+def test_page_that_overlaps_a_snapshot_writes_only_the_later_slots() -> None:
+    follower = SingleNode()
+    follower.install_snapshot(decided_end=2)
+    effects = follower.receive(2, decided_reply("a", "b", "c", in_ballot=ballot(1, by=2)))
+    assert [record.slot for record in effects.log_write.records] == [2]
+
+
+def test_page_and_cache_are_limited_in_bytes() -> None:
+    source = SingleNode(page_bytes_max=2500, cached_bytes_max=3500)
+    source.receive(2, decided_reply(*(letter * 1000 for letter in "abcd"), in_ballot=ballot(1, by=2)))
+    (page,) = messages_of(source.receive(3, CatchUp(slot(1), entries_max=9, bytes_max=9000)), Decided)
+    assert [entry.slot for entry in page.entries] == [1, 2]
+    assert source.receive(3, CatchUp(slot(0))).log_reads
+
+
+def test_snapshot_loses_only_the_proposals_that_it_covers() -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    covered = leader.paxos.propose(b"a", leader.now)
+    leader.propose("b")
+    assert leader.install_snapshot(decided_end=1).proposals_lost == (covered,)
+
+
+def test_snapshot_with_no_new_slot_leaves_the_decisions_to_be_applied() -> None:
+    follower = SingleNode()
+    follower.paxos.receive(node(2), decided_reply("a", in_ballot=ballot(1, by=2)), follower.now)
+    assert follower.install_snapshot(decided_end=1).decided
+
+
+def test_snapshot_replaces_decisions_that_were_not_handed_out() -> None:
+    follower = SingleNode()
+    follower.paxos.receive(node(2), decided_reply("a", in_ballot=ballot(1, by=2)), follower.now)
+    effects = follower.install_snapshot(decided_end=2)
+    assert not effects.decided
+    assert not effects.proposals_lost
+
+
+def test_snapshot_frees_the_votes_that_it_covers() -> None:
+    """A vote that stayed in memory would pass for the decided value, and be cast again."""
+    follower, accept = SingleNode(), make_accept(ballot(1, by=2), slot(0), payload("lost"))
+    follower.receive(2, accept)
+    follower.complete_log_writes()
+    follower.install_snapshot(decided_end=1)
+    assert not follower.receive(2, accept).messages
+
+
+@pytest.mark.parametrize("is_arriving", [False, True])
+def test_page_is_requested_again_unless_it_is_arriving(is_arriving: bool) -> None:
+    follower = SingleNode()
+    follower.paxos.heard_from(node(2), follower.now, may_be_decided=True)  # before any request
+    assert messages_of(follower.receive(2, make_heartbeat(ballot(1, by=2), decided_end=1)), CatchUp)
+    requests = []
+    for _ in range(10):
+        follower.paxos.heard_from(node(2), follower.now, may_be_decided=is_arriving)
+        requests += [sent.to for sent in follower.tick(0.1).messages if isinstance(sent.message, CatchUp)]
+    assert requests[:1] == ([] if is_arriving else [3])
+
+
+def test_catch_up_ends_if_accepts_fill_the_gap() -> None:
+    follower, current = SingleNode(), ballot(1, by=2)
+    follower.receive(2, make_heartbeat(current, decided_end=1))
+    assert not follower.tick(0.01).messages
+    assert len(follower.receive(2, make_heartbeat(current, decided_end=1)).messages) == 1, "only the reply"
+    follower.receive(2, make_accept(current, slot(0), payload("a"), decided_end=1))
+    assert not follower.paxos.status().is_catching_up

@@ -561,3 +561,33 @@ def test_latency_stretches_elections_but_not_failure_detection() -> None:
         election.follow(ballot(1, by=2), 10.0)
         assert 11.0 <= election.deadline <= 12.0
         assert not election.has_live_leader(11.0)
+
+
+def test_leader_refuses_a_pre_vote() -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    for _ in range(15):  # beyond the election timeout
+        leader.ack_heartbeat(3, messages_of(leader.tick(), Heartbeat)[0])
+    (reply,) = messages_of(leader.receive(2, PreVote(1)), PreVoteReply)
+    assert reply.has_live_leader
+
+
+def test_election_timer_runs_only_once_the_promise_is_durable() -> None:
+    voter = SingleNode()
+    voter.receive(2, Prepare(ballot(1, by=2), slot(0)))
+    assert not messages_of(voter.tick(), PreVote)
+    voter.now = voter.paxos.next_deadline()
+    voter.complete_log_writes()
+    assert not messages_of(voter.tick(0.5), PreVote)
+    assert messages_of(voter.tick(), PreVote)
+
+
+def test_candidate_waits_for_a_promise_that_is_still_arriving() -> None:
+    candidate = SingleNode()
+    candidate.campaign()
+    for _ in range(10):
+        candidate.paxos.heard_from(node(2), candidate.now)
+        candidate.take_effects()
+        assert all(sent.to == 3 for sent in candidate.tick(0.5).messages)
+    assert candidate.paxos.status().role is Role.CANDIDATE
+    assert candidate.paxos.leader is None

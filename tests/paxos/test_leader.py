@@ -12,10 +12,28 @@ from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.durability import EffectiveConfiguration
 from kvstore.paxos.effects import MemberReport, ReadReady
 from kvstore.paxos.leader import LeaderState
-from kvstore.paxos.messages import AcceptedEntry, HeartbeatReply, Promise
+from kvstore.paxos.messages import (
+    Accept,
+    AcceptedEntry,
+    Heartbeat,
+    HeartbeatReply,
+    Nack,
+    Prepare,
+    Promise,
+)
 from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Noop, PaxosConfig, ReadId
-from tests.paxos.harness import ballot, configuration_of, make_promise, node, payload, slot
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    configuration_of,
+    make_promise,
+    messages_of,
+    node,
+    payload,
+    slot,
+    start_read,
+)
 
 BALLOT = ballot(9, by=1)
 Votes = dict[int, tuple[int, str]]
@@ -180,3 +198,93 @@ def test_read_index_covers_retired_configuration() -> None:
     schedule.decide(slot(0), configuration_of(1, epoch=2))
     schedule.drop_superseded(decided_end=slot(9))
     assert leader.reads.take_confirmed(decided_end=slot(9), acked={}) == [ReadReady(ReadId(1), index=slot(8))]
+
+
+def test_leader_proposes_nothing_in_slots_that_a_new_voter_reports_as_decided() -> None:
+    leader = SingleNode(reconfig_delay_slots=4, inflight_slots_max=4)
+    current = leader.become_leader()
+    leader.paxos.propose(configuration_of(1, 4, 5, epoch=2), leader.now)
+    leader.take_effects()
+    leader.complete_log_writes()
+    assert leader.receive_vote(2, current, 0).decided
+
+    effects = leader.receive(4, make_promise(current, decided_end=6))
+
+    assert not messages_of(effects, Accept)
+    assert leader.paxos.proposal_capacity == 0
+
+
+def test_promise_of_an_earlier_campaign_does_not_count() -> None:
+    earlier = ballot(1, by=1)
+    candidate = SingleNode(promised=earlier)
+    candidate.campaign()
+    candidate.receive(2, make_promise(earlier))
+    assert not candidate.paxos.is_leader
+
+
+def test_repeated_page_of_a_promise_causes_no_request() -> None:
+    candidate = SingleNode()
+    page = make_promise(candidate.campaign(), next_page_start=1)
+    assert messages_of(candidate.receive(2, page), Prepare)
+    assert not candidate.receive(2, page).messages
+
+
+def test_waiting_read_causes_only_one_heartbeat() -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    start_read(leader)
+    assert not leader.take_effects().messages
+
+
+def test_wait_for_a_quorum_counts_from_the_first_open_proposal() -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    leader.tick()
+    assert leader.paxos.progress().waiting_since is None
+    proposed_at = leader.now
+    leader.propose("a")
+    leader.tick()
+    leader.propose("b")
+    assert leader.paxos.progress().waiting_since == proposed_at
+
+
+def test_progress_tells_members_that_answer_from_silent_ones() -> None:
+    leader = SingleNode(voters=(1, 2, 3))
+    leader.become_leader()
+    assert not leader.paxos.progress().is_silent(node(3), leader.now)
+    for _ in range(15):
+        heartbeat = messages_of(leader.tick(), Heartbeat)[0]
+        leader.ack_heartbeat(2, heartbeat)
+    progress = leader.paxos.progress()
+    assert [peer for peer in leader.peers if progress.is_silent(peer, leader.now)] == [3]
+    assert sorted(progress.replied_since(heartbeat.sent_at - 0.01)) == [1, 2]
+    assert progress.replied_since(heartbeat.sent_at) == [1]
+    assert leader.paxos.leader == 1
+
+
+def test_accepts_beyond_a_full_window_wait_for_the_answer_to_a_later_heartbeat() -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    earlier = messages_of(leader.tick(), Heartbeat)[0]
+    later = messages_of(leader.propose("a" * (1 << 20)), Heartbeat)[0]
+    effects = leader.propose("b")
+    assert effects.log_write is not None, "the leader's own vote needs no link"
+    assert not messages_of(effects, Accept)
+    assert not messages_of(leader.ack_heartbeat(2, earlier), Accept)
+    assert [accept.slot for accept in messages_of(leader.ack_heartbeat(2, later), Accept)] == [1]
+
+
+def test_late_rejection_of_an_earlier_ballot_does_not_depose_the_leader() -> None:
+    leader = SingleNode()
+    leader.receive(2, Nack(promised=leader.become_leader()))
+    assert leader.paxos.is_leader
+
+
+def test_leader_measures_the_round_trip_of_its_heartbeats() -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    for _ in range(5):
+        heartbeat = messages_of(leader.tick(0.2), Heartbeat)[0]
+        leader.now += 0.05
+        leader.ack_heartbeat(2, heartbeat)
+    assert leader.paxos.round_trip_timeout_s > 0

@@ -7,11 +7,20 @@ outputs in response. `start_cluster` returns three nodes, of which node 1 is the
 import pytest
 
 from kvstore.paxos.effects import Role
-from kvstore.paxos.messages import Envelope, Transfer
+from kvstore.paxos.messages import (
+    Envelope,
+    Transfer,
+)
 from kvstore.paxos.types import NotLeader
 from kvstore.replica.leadership.handover import best_successor
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, start_cluster
-from tests.paxos.harness import SingleNode, ballot, node, payload
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    messages_of,
+    node,
+    payload,
+)
 
 
 def test_transfer_drains_proposals_and_rejects_new_ones() -> None:
@@ -59,3 +68,26 @@ def test_best_successor_is_live_voter() -> None:
     cluster.run(ELECTION_TIMEOUT_S + 0.1)
     assert best_successor(cluster.paxos(1)) == 3
     assert best_successor(cluster.paxos(2)) is None
+
+
+def test_only_a_leader_can_transfer() -> None:
+    with pytest.raises(NotLeader):
+        SingleNode().paxos.transfer_leadership(node(2), 0.0)
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+def test_transfer_stops_proposals_and_waits_for_open_ones_unless_it_is_urgent(at_once: bool) -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    leader.propose("a")
+    leader.paxos.transfer_leadership(node(2), leader.now, at_once=at_once)
+    assert leader.paxos.proposal_capacity == 0
+    assert bool(messages_of(leader.tick(0.2), Transfer)) == at_once
+    assert leader.paxos.leader == (None if at_once else 1)
+
+
+def test_leader_ignores_a_transfer() -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    leader.receive(2, Transfer(ballot(9, by=2)))
+    assert leader.paxos.is_leader

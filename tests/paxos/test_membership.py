@@ -8,23 +8,42 @@ outputs in response.
 """
 
 import itertools
+from dataclasses import replace
 
 import pytest
 
 from kvstore.paxos.configurations import ConfigurationSchedule, is_quorum
-from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration
 from kvstore.paxos.effects import ReadReady, Role
-from kvstore.paxos.messages import Accept, CatchUp, Decided, DecidedEntry, HeartbeatReply, Prepare
-from kvstore.paxos.types import Configuration, Payload, TooManySlotsInFlight
+from kvstore.paxos.messages import (
+    Accept,
+    AcceptedEntry,
+    CatchUp,
+    Decided,
+    DecidedEntry,
+    HeartbeatReply,
+    Prepare,
+    PreVote,
+    Transfer,
+)
+from kvstore.paxos.types import (
+    Configuration,
+    Noop,
+    Payload,
+    TooManySlotsInFlight,
+    make_acceptor_id,
+)
 from tests.paxos.cluster import Cluster
 from tests.paxos.harness import (
     SingleNode,
     ballot,
     configuration_of,
+    decided_reply,
     envelopes_to,
     make_accept,
     make_heartbeat,
     make_promise,
+    messages_of,
     node,
     payload,
     pre_vote_grant,
@@ -283,3 +302,75 @@ def test_non_voter_discovers_its_promotion_without_leader() -> None:
     cluster.propose(4, b"first")
     cluster.run(0.2)
     assert payload("first") in cluster.applied_values(4)
+
+
+def test_recovered_value_waits_for_the_promises_of_its_own_voters() -> None:
+    old, newer = ballot(1, by=2), ballot(2, by=4)
+    votes = {0: AcceptedValue(old, configuration_of(1, 4, 5, epoch=2)), 1: AcceptedValue(old, payload("lost"))}
+    leader = SingleNode(promised=newer, accepted=votes, reconfig_delay_slots=1, inflight_slots_max=1)
+    current = leader.become_leader()
+    leader.complete_log_writes()
+    assert not messages_of(leader.receive_vote(2, current, 0), Accept)
+    effects = leader.receive(4, make_promise(current, (AcceptedEntry(slot(1), newer, payload("chosen")),)))
+    assert {accept.value for accept in messages_of(effects, Accept)} == {payload("chosen")}
+
+
+def test_leader_without_a_vote_replaces_its_old_value_with_the_chosen_one() -> None:
+    old = ballot(1, by=2)
+    votes = {0: AcceptedValue(old, configuration_of(2, epoch=2)), 1: AcceptedValue(old, payload("lost"))}
+    leader = SingleNode(promised=ballot(2, by=2), accepted=votes, reconfig_delay_slots=1, inflight_slots_max=1)
+    current = leader.campaign()
+    leader.receive(2, make_promise(current, (AcceptedEntry(slot(1), ballot(2, by=2), payload("chosen")),)))
+    leader.complete_log_writes()
+    leader.receive_vote(2, current, 0)
+    assert not leader.receive_vote(2, current, 1).decided
+    assert [each.value for each in leader.complete_log_writes().decided] == [payload("chosen")]
+
+
+def test_second_configuration_of_one_epoch_has_no_effect() -> None:
+    follower, first = SingleNode(), configuration_of(1, 2, epoch=2)
+    follower.receive(2, make_accept(ballot(1, by=2), slot(0), first))
+    follower.receive(2, make_accept(ballot(1, by=2), slot(1), configuration_of(1, 3, epoch=2), decided_end=2))
+    assert follower.paxos.decided_end == 2
+    assert follower.paxos.pending_configuration == first
+
+
+def test_next_change_waits_until_padding_has_put_the_last_one_into_effect() -> None:
+    leader, change = SingleNode(reconfig_delay_slots=3, inflight_slots_max=1), configuration_of(1, 2, epoch=2)
+    assert not leader.paxos.may_reconfigure
+    assert not leader.paxos.needs_noop_padding
+    current = leader.become_leader()
+    leader.paxos.propose(change, leader.now)
+    for number, value in enumerate([change, Noop(), Noop()]):
+        assert leader.paxos.pending_configuration == change
+        assert not leader.paxos.may_reconfigure
+        leader.paxos.pad_with_noops(leader.now)
+        assert len(messages_of(leader.take_effects(), Accept)) == len(leader.peers), "one slot at a time"
+        leader.complete_log_writes()
+        assert [each.value for each in leader.receive_vote(2, current, number).decided] == [value]
+    assert leader.paxos.may_reconfigure
+    assert not leader.paxos.needs_noop_padding
+    leader.propose("fills the window")
+    assert leader.paxos.pending_configuration is None
+    assert not leader.paxos.may_reconfigure
+
+
+def test_new_leader_changes_no_members_before_it_knows_the_earlier_slots() -> None:
+    leader = SingleNode()
+    leader.become_leader(decided_end=1)
+    assert not leader.paxos.may_reconfigure
+    leader.receive(2, decided_reply("a", in_ballot=ballot(0, by=2)))
+    assert leader.paxos.may_reconfigure
+
+
+def test_node_without_a_vote_does_not_campaign() -> None:
+    outsider = SingleNode(4)
+    assert not messages_of(outsider.tick(), PreVote)
+    outsider.receive(1, Transfer(ballot(1, by=1)))
+    assert outsider.paxos.status().role is Role.FOLLOWER
+
+
+def test_member_is_found_by_its_node_id_or_address() -> None:
+    replacement = make_acceptor_id(2, generation=1)
+    members = replace(configuration_of(1, replacement), addresses={1: "a:1", replacement: "b:1"})
+    assert members.acceptor_id_of(2) == members.member_at_address("b:1") == replacement

@@ -2,10 +2,19 @@
 
 import pytest
 
-from kvstore.paxos.durability import EffectiveConfiguration
-from kvstore.paxos.effects import ReadReady
-from kvstore.paxos.messages import Accepted, Envelope, Heartbeat, Nack
-from kvstore.paxos.types import Asker, Ballot, Configuration
+from kvstore.paxos.configurations import ConfigurationSchedule
+from kvstore.paxos.durability import DurabilityBarrier, EffectiveConfiguration
+from kvstore.paxos.effects import Outbox, ReadReady
+from kvstore.paxos.leader import LeaderState
+from kvstore.paxos.messages import (
+    Accepted,
+    Envelope,
+    Heartbeat,
+    Nack,
+)
+from kvstore.paxos.phase_one import PhaseOne
+from kvstore.paxos.shared_votes import share_votes
+from kvstore.paxos.types import Asker, Ballot, Configuration, PaxosConfig
 from tests.paxos.harness import (
     SingleNode,
     ballot,
@@ -154,3 +163,41 @@ def test_learner_does_not_vouch() -> None:
     leader = node_in(configuration_of(1, 2, 3, learners=(4,)), 1)
     ask(leader, leader.become_leader(), by=4)
     assert leader.take_effects().reads_ready == ()
+
+
+def test_leader_shares_no_vote_that_is_not_on_its_own_disk() -> None:
+    leader = SingleNode()
+    current = leader.become_leader()
+    first_write = leader.propose("a").log_write
+    leader.paxos.propose(b"b", leader.now, awaited_by=(node(2),))
+    leader.take_effects()
+    assert not messages_of(leader.receive_vote(3, current, 1), Accepted)
+    leader.paxos.on_persisted(first_write.write_id, leader.now)
+    assert not messages_of(leader.take_effects(), Accepted)
+    assert messages_of(leader.complete_log_writes(), Accepted) == [Accepted(current, slot(0), slot(2))]
+
+
+def test_shared_votes_leave_out_a_slot_in_which_the_leader_has_not_voted() -> None:
+    current = ballot(1, by=1)
+    schedule = ConfigurationSchedule(SingleNode().paxos.configurations(), reconfig_delay_slots=4)
+    leader = LeaderState(
+        PaxosConfig(acceptor_id=node(1)), PhaseOne(current, slot(0)), schedule, decided_end=slot(0), now=0
+    )
+    leader.propose(payload("a"), now=0)
+    leader.propose(payload("b"), now=0, awaited_by=(node(2),))
+    outbox = Outbox(node(1), DurabilityBarrier(durable_promise=current))
+    vote = Accepted(current, slot(1), slot(2))
+    share_votes(leader, vote, outbox)
+    assert messages_of(outbox.effects, Accepted) == [vote]
+
+
+def test_shared_vote_that_overtakes_its_accept_decides_nothing() -> None:
+    assert not SingleNode().receive_vote(2, ballot(1, by=2), 0).decided
+
+
+def test_shared_vote_writes_nothing_below_a_snapshot() -> None:
+    follower, current = SingleNode(), ballot(1, by=2)
+    follower.receive(2, make_accept(current, slot(0), payload("a")))
+    follower.receive_vote(2, current, 0)
+    follower.install_snapshot(decided_end=1)
+    assert follower.complete_log_writes().log_write is None

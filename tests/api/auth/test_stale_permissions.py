@@ -3,10 +3,13 @@
 A new RPC fails these tests until it is known to wait, or is listed here.
 """
 
+from unittest.mock import Mock
+
 import pytest
 from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import ClientBatch
 
+from kvstore.api.pipeline.write_path import WritePath
 from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.api.auth.test_routes import ANY_USER, KEY, REQUESTS, store_secret
 from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
@@ -140,3 +143,24 @@ async def test_token_from_the_future_makes_a_node_without_authentication_catch_u
         secret, _, _ = node.tokens["alice"].rpartition(".")
         node.tokens["alice"] = f"{secret}.{node.store.applied_end + 1}"
         assert await node.outcome("alice", "Range", **KEY, serializable=True) == INVALID_TOKEN
+
+
+async def test_write_that_loses_its_permission_while_it_waits_gets_no_dry_run(monkeypatch):
+    """The duration of a dry run depends on the data."""
+    async with secured_node() as node:
+        make_root(node)
+        measure = WritePath._measure
+
+        async def revoke_and_measure(*arguments):
+            node.apply(LOSE_ROOT)
+            return await measure(*arguments)
+
+        dry_run = Mock(wraps=node.store.dry_run_in_steps)
+        monkeypatch.setattr(node.store, "dry_run_in_steps", dry_run)
+        request = {"key": b"a", "range_end": b"z", "prev_kv": True}
+        assert await node.outcome("nobody", "DeleteRange", **request) == "ok"
+        dry_run.assert_called()
+        dry_run.reset_mock()
+        monkeypatch.setattr(WritePath, "_measure", revoke_and_measure)
+        assert await node.outcome("nobody", "DeleteRange", **request) == DENIED
+        dry_run.assert_not_called()

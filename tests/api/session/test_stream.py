@@ -463,3 +463,14 @@ async def test_late_result_of_an_earlier_stream_does_not_leak_the_retrys_place_i
         client.send(write)
         assert (await client.receive()).put_revisions == [2]
     assert not tickets
+
+
+async def test_acknowledgement_lets_the_store_drop_the_results_that_the_client_has(replica):
+    async with open_session(replica) as client:
+        first = client.entry(1, put=put(b"a"))
+        client.send(first)
+        await client.receive()
+        assert replica.apply(first).header.revision == 2
+        client.send(client.entry(2, put=put(b"b")), acknowledged_below=2)
+        await client.receive()
+        assert replica.apply(first).code is Code.FAILED_PRECONDITION

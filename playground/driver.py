@@ -124,7 +124,14 @@ class Reconfigure:
     learners: tuple[AcceptorId, ...]
 
 
-Step = Deliver | Sync | Crash | Timeout | Campaign | HandOver | Propose | Read | Reconfigure
+@dataclass(frozen=True, slots=True)
+class Truncate:
+    """The node's state machine becomes durable, and its log now starts after the applied slots."""
+
+    node: AcceptorId
+
+
+Step = Deliver | Sync | Crash | Timeout | Campaign | HandOver | Propose | Read | Reconfigure | Truncate
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,12 +178,13 @@ class Node:
     """One `Paxos` object with its clock, log and state machine.
 
     Attributes:
-        log: The durable records, oldest first.
+        log: The durable records, oldest first. Those of truncated slots stay in the list, but Paxos never sees them.
         pending_writes: The writes that a crash would lose, oldest first.
         applied_end: The first slot that the state machine has not applied.
     """
 
     _now: float
+    _durable_end: int
 
     def __init__(
         self,
@@ -196,6 +204,7 @@ class Node:
         settings.setdefault("announce_delay_s", 0.0)
         self._config = PaxosConfig(acceptor_id=node_id, **settings)
         self.log: list[Record] = []
+        self._first_slot = Slot(0)
         self._start((EffectiveConfiguration(Slot(0), Configuration(epoch=1, voters=voters)),), applied_end=0)
 
     def can_take(self, step: Step) -> bool:
@@ -206,7 +215,7 @@ class Node:
             case Sync():
                 return bool(self.pending_writes)
             case Crash():
-                return step.applied_end is None or self._recovered_end <= step.applied_end <= self.applied_end
+                return step.applied_end is None or self._durable_end <= step.applied_end <= self.applied_end
             case Timeout():
                 return self.paxos.next_deadline() < float("inf")
             case Campaign():
@@ -219,6 +228,8 @@ class Node:
                 return step.leader != self.id or self._is_leader
             case Reconfigure():
                 return self.paxos.may_reconfigure
+            case Truncate():
+                return self._first_slot < self.applied_end
             case _:
                 assert_never(step)
 
@@ -264,6 +275,10 @@ class Node:
                 epoch = self.paxos.status().configuration_epoch + 1
                 configuration = Configuration(epoch, step.voters, step.learners)
                 self._proposals[self.paxos.propose(configuration, self._now)] = configuration
+            case Truncate():
+                self._first_slot = Slot(self.applied_end)
+                self._durable_end = self.applied_end
+                self.paxos.on_log_truncated(first_slot=self._first_slot)
             case _:
                 assert_never(step)
         self.paxos.pad_with_noops(self._now)
@@ -279,12 +294,14 @@ class Node:
     def _start(self, configurations: tuple[EffectiveConfiguration, ...], *, applied_end: int) -> None:
         self._now = 0.0
         self.applied_end: int = applied_end
-        self._recovered_end: int = applied_end
+        self._durable_end = applied_end
         self.pending_writes: list[LogWrite] = []
         self._proposals: dict[ProposalId, Value] = {}
         self._required_indexes: dict[ReadId, int] = {}
         self._read_requests: list[Deliver] = []
-        recovered = RecoveredState.from_records(self.log, configurations=configurations, decided_end=applied_end)
+        recovered = RecoveredState.from_records(
+            self.log, configurations=configurations, first_slot=self._first_slot, decided_end=applied_end
+        )
         self.paxos: Paxos = Paxos(self._config, recovered, rng=_NO_JITTER, now=self._now)
 
     def _carry_out_effects(self) -> list[Event]:

@@ -83,6 +83,11 @@ MUTANTS: Final = (
         test="tests/paxos/test_leader.py::test_phase_1_skips_slots_that_a_promise_reports_as_decided",
     ),
     Mutant(
+        "proposes in slots that a late promise reports as decided",
+        Edit(Proposer.on_promise, "self.leader_state.skip_reported_slots()", "pass"),
+        test="tests/paxos/test_leader.py::test_leader_proposes_nothing_in_slots_that_a_new_voter_reports_as_decided",
+    ),
+    Mutant(
         "ends phase 1 one promise short of a majority",
         Edit(
             Proposer.on_promise,

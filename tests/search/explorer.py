@@ -63,7 +63,7 @@ class Counterexample:
             except Exception as error:
                 violation = Violation("Assertions", repr(error))
             else:
-                violation = find_violation(cluster.events)
+                violation = find_violation(cluster.events, scope)
                 # Of the messages, only those that arrive are of interest.
                 lines += [f"       {describe_event(e)}" for e in events if not isinstance(e, Deliver) or e in steps]
         assert violation is not None, f"the search found a violation that does not recur in {steps}"
@@ -246,7 +246,7 @@ class Explorer:
         facts &= self._checked
         if facts not in self._valid:
             members = list(self._members(facts))
-            if any(isinstance(fact, Violation) for fact in members) or find_violation(members):
+            if any(isinstance(fact, Violation) for fact in members) or find_violation(members, self._scope):
                 return True
             self._valid.add(facts)
         return False
@@ -365,7 +365,8 @@ class Explorer:
         for event in events:
             if isinstance(event, Deliver) and self._scope.loses(event):
                 continue
-            if not isinstance(event, ReadAnswer) or find_violation([event]):  # a correct answer leaves no trace
+            # A correct answer leaves no trace.
+            if not isinstance(event, ReadAnswer) or find_violation([event], self._scope):
                 adds |= self._add(event, source.index)
         return _Edge(step, needs, target, adds)
 

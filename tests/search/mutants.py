@@ -33,17 +33,12 @@ LIVENESS_MUTANTS: Final = frozenset(
 OUT_OF_REACH: Final = frozenset(
     {
         "treats half of the voters as a majority",
-        "counts the votes of non-voting members",
-        "uses a configuration before it takes effect",
-        "activates a configuration without the reconfiguration delay",
-        "proposes before the new configuration's voters have promised",
-        "counts votes in the newest configuration instead of the slot's",
         "lets an outdated configuration undo a change",
         "takes a shared vote and its own for a quorum of any voters",
         "counts a shared vote in a slot whose voters are unknown",
     }
 )
-"""The safety mutants that change nothing for three fixed voters. They count as missed, without being searched."""
+"""The safety mutants that need other members than any scope has. They count as missed, without being searched."""
 
 
 def safety_mutants() -> dict[str, Mutant]:

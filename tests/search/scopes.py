@@ -13,7 +13,20 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvstore.paxos import AcceptorId, AcceptRecord, CatchUp, Heartbeat, HeartbeatReply, Nack
-from playground.driver import NODES, Campaign, Crash, Deliver, HandOver, Node, Propose, Read, Step, Timeout
+from playground.driver import (
+    NODES,
+    Campaign,
+    Crash,
+    Deliver,
+    HandOver,
+    Node,
+    Propose,
+    Read,
+    Reconfigure,
+    Step,
+    Timeout,
+    Truncate,
+)
 
 A, B, C = NODES
 BETWEEN_A_AND_B: Final = ((A, B), (B, A))
@@ -71,6 +84,7 @@ _X, _Y, _Z = Propose(A, b"x"), Propose(B, b"y"), Propose(A, b"z")
 _X_FOR_C, _Y_FOR_C = Propose(A, b"x", awaited_by=(C,)), Propose(B, b"y", awaited_by=(C,))
 _RIVALS: Final = each(Campaign(A), Campaign(B))
 _ALL_BUT_THE_TWO_PHASES: Final = (Heartbeat, HeartbeatReply, CatchUp)
+_CHANGES_AT_NEXT_SLOT: Final = {"reconfig_delay_slots": 1, "inflight_slots_max": 1, "syncs_at_once": True}
 
 # The number of states grows fastest with the number of peers that a leader hears from. Most scopes therefore cut the
 # link between nodes 1 and 2. Their quorums then meet in node 3 alone, and neither hears directly of the other's ballot.
@@ -187,6 +201,37 @@ COMPLETE_SCOPES: Final = (
         lost=(HeartbeatReply,),
         cut=BETWEEN_A_AND_B,
         blocks_on_writes=True,
+    ),
+    Scope(
+        "truncation",
+        "Node 2 takes over from node 1 with the promise of node 3, which truncates its log and crashes.",
+        _RIVALS + each(_X_FOR_C, _Y, Truncate(C)) + crash_of(C),
+        lost=(Heartbeat,),
+        cut=BETWEEN_A_AND_B,
+        settings={"syncs_at_once": True},
+    ),
+    Scope(
+        "rival-changes",
+        "Nodes 1 and 2 each campaign, propose to be the only voter with the others as learners, and propose a value.",
+        _RIVALS + each(Reconfigure(A, (A,), (B, C)), Reconfigure(B, (B,), (A, C)), _X, _Y),
+        lost=_ALL_BUT_THE_TWO_PHASES,
+        cut=BETWEEN_A_AND_B,
+        settings={"reconfig_delay_slots": 2, "inflight_slots_max": 2, "syncs_at_once": True},
+    ),
+    Scope(
+        "new-voter",
+        "Node 1, the only voter, gives its place to node 3, which campaigns. Each proposes a value.",
+        each(Campaign(A), Reconfigure(A, (C,), (A,)), Timeout(A), _X, Campaign(C), Propose(C, b"y")),
+        lost=(HeartbeatReply, Nack),
+        cut=BETWEEN_A_AND_B,
+        settings={**_CHANGES_AT_NEXT_SLOT, "voters": (A,)},
+    ),
+    Scope(
+        "late-promise",
+        "Node 1 becomes the only voter and proposes a value, while node 2 takes over, over all links.",
+        _RIVALS + each(Reconfigure(A, (A,), (B,)), _X),
+        lost=(*_ALL_BUT_THE_TWO_PHASES, Nack),
+        settings=_CHANGES_AT_NEXT_SLOT,
     ),
 )
 """The scopes that finish in seconds."""

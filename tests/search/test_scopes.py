@@ -3,12 +3,14 @@
 import pytest
 from click.testing import CliRunner
 
+from kvstore.paxos.acceptor import Acceptor
+from playground.driver import Truncate
 from tests.mutants.catalogue import MUTANTS
-from tests.mutants.mutant import Mutant
+from tests.mutants.mutant import Edit, Mutant
 from tests.search.__main__ import main
 from tests.search.explorer import Explorer
 from tests.search.mutants import LIVENESS_MUTANTS, OUT_OF_REACH, search_with
-from tests.search.scopes import COMPLETE_SCOPES, SCOPES
+from tests.search.scopes import COMPLETE_SCOPES, SCOPES, C
 
 
 def mutant(description: str) -> Mutant:
@@ -34,25 +36,43 @@ def test_invariants_hold_in_every_state(name: str) -> None:
 @pytest.mark.parametrize(
     ("description", "scope", "invariant"),
     [
-        ("accepts below the promised ballot", "two-values", "Agreement"),
+        ("accepts below the promised ballot", "two-values", "Value selection"),
         ("does not raise the promised ballot on accept", "one-value", "Assertions"),
-        ("ignores the values reported in promises", "two-values", "Agreement"),
+        ("ignores the values reported in promises", "two-values", "Value selection"),
         ("sends Accepted before the vote is durable", "two-values", "Agreement"),
-        ("adopts the value of the lowest ballot", "three-ballots", "Agreement"),
-        ("skips a slot between promise pages", "pages", "Agreement"),
+        ("adopts the value of the lowest ballot", "three-ballots", "Value selection"),
+        ("skips a slot between promise pages", "pages", "Value selection"),
         ("reuses the recovered ballot after a restart", "restart", "Agreement"),
-        ("discards the recovered promise", "crash", "Agreement"),
+        ("discards the recovered promise", "crash", "Value selection"),
         ("counts a shared vote with its own from another ballot", "shared-votes", "Agreement"),
         ("leaves shared votes out of the read index", "shared-vote-read", "Linearizable reads"),
         ("confirms a read with an earlier heartbeat round", "deposed-reader", "Linearizable reads"),
         ("lets a follower with a higher promise vouch for a read", "deposed-reader", "Linearizable reads"),
         ("serves reads before the slots recovered in phase 1 are decided", "new-reader", "Linearizable reads"),
+        ("proposes in slots that a late promise reports as decided", "late-promise", "Value selection"),
+        ("proposes before the new configuration's voters have promised", "rival-changes", "Value selection"),
+        ("activates a configuration without the reconfiguration delay", "rival-changes", "Agreement"),
+        ("counts votes in the newest configuration instead of the slot's", "rival-changes", "Agreement"),
+        ("counts the votes of non-voting members", "new-voter", "Agreement"),
     ],
 )
 def test_planted_bug_is_found(description: str, scope: str, invariant: str) -> None:
     counterexample = search_with(mutant(description), [SCOPES[scope]])
     assert counterexample is not None
     assert counterexample.violation.invariant == invariant, f"\n{counterexample}"
+
+
+@pytest.mark.release("exhaustive")
+def test_bug_that_needs_a_truncated_log_is_found() -> None:
+    """Reporting the votes of decided slots, as in the paper, is correct for as long as the acceptor has them."""
+    bug = Mutant(
+        "relies on the votes of decided slots",
+        Edit(Acceptor.on_prepare, "max(message.page_start, decided_end)", "message.page_start"),
+        *mutant("treats slots decided elsewhere as empty").edits,
+    )
+    counterexample = search_with(bug, [SCOPES["truncation"]])
+    assert counterexample is not None
+    assert Truncate(C) in counterexample.steps
 
 
 @pytest.mark.slow

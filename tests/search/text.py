@@ -18,6 +18,7 @@ from playground.driver import (
     Step,
     Sync,
     Timeout,
+    Truncate,
     Vote,
 )
 
@@ -61,6 +62,8 @@ def describe_step(step: Step) -> str:
             action = "gets a read" + (f", and asks node {step.leader}" if step.leader != step.node else "")
         case Reconfigure():
             action = f"proposes the voters {step.voters} and the learners {step.learners}"
+        case Truncate():
+            action = "truncates its log"
         case _:
             assert_never(step)
     return f"node {step.node} {action}"

@@ -131,6 +131,11 @@ test-versions: setup ## Test the wheel with the oldest and the newest Python and
 release-check: setup ## Run all that .ci/run does not, in MINUTES=90; resumes if repeated; ARGS=--help lists the checks
 	$(BIN)/python -m tests.release_check --minutes $(MINUTES) $(ARGS)
 
+.PHONY: mutants
+mutants: require-linux setup ## Mutate every condition of a package and list the survivors: make mutants ARGS=paxos
+	PYTHONHASHSEED=0 $(BIN)/uv run --quiet --no-project --python $(BIN)/python --with cosmic-ray==8.9.0 \
+	  python -m tests.mutants.generated $(ARGS)
+
 .PHONY: cover
 cover: setup ## Measure the branch coverage of test-ci; reports the core packages, and writes all to htmlcov/
 	$(BIN)/coverage erase

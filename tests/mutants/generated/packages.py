@@ -1,0 +1,63 @@
+"""The code to mutate, and the tests that must notice."""
+
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+
+
+@dataclass(frozen=True)
+class Package:
+    """Code that is mutated in one run.
+
+    Attributes:
+        sources: Patterns of files below `kvstore`, each with a regular expression. A function of those files is mutated
+            if the expression is found in its source.
+        tests: Files and folders below `tests`, whose fast tests are used.
+        slow_tests: Those among them whose slow tests are used too.
+        moves_bounds: Whether also to exchange `<` with `<=`, and `>` with `>=`.
+    """
+
+    sources: dict[str, str]
+    tests: tuple[str, ...]
+    slow_tests: tuple[str, ...] = ()
+    moves_bounds: bool = False
+
+
+_ALL = ""
+_CHECKS_PERMISSIONS = r"\b_?auth\.|authorize\w*\(|check_policy\(|may_watch\(|_may_read\(|permitted\.covers|owner_id"
+
+PACKAGES = {
+    "paxos": Package({"paxos/*.py": _ALL}, ("paxos",), moves_bounds=True),
+    "acceptor_log": Package(
+        {"acceptor_log/*.py": _ALL}, ("acceptor_log", "recovery"), slow_tests=("acceptor_log/test_readers.py",)
+    ),
+    "recovery": Package({"recovery/*.py": _ALL}, ("recovery", "sim/engine", "sim/test_snapshots.py")),
+    "requests": Package({"replica/requests/*.py": _ALL}, ("replica",)),
+    "membership": Package(
+        {"replica/membership/*.py": _ALL},
+        ("replica/membership", "sim/test_membership.py"),
+        slow_tests=("replica/membership",),
+    ),
+    "retry_sessions": Package(
+        {"state/retry_sessions.py": _ALL, "state/response_cache.py": _ALL, "api/**/*.py": r"\.acknowledged_below"},
+        ("state/test_retry_sessions.py", "replica/requests", "api/session"),
+    ),
+    "permissions": Package(
+        {
+            "state/auth/*.py": _ALL,
+            "state/*.py": _CHECKS_PERMISSIONS,
+            "api/auth/interceptor.py": _ALL,
+            "api/auth/tokens.py": _ALL,
+            "api/**/*.py": _CHECKS_PERMISSIONS,
+        },
+        ("state/test_auth.py", "api/auth", "api/session"),
+        slow_tests=("api/auth/test_authorization.py", "api/auth/test_routes.py", "api/auth/test_stale_permissions.py"),
+    ),
+}
+
+
+def reasons_left(package: str) -> dict[str, str]:
+    """Return why each surviving mutant of a package needs no test, by the mutant's name."""
+    path = Path(__file__).with_name("left") / f"{package}.toml"
+    functions = tomllib.loads(path.read_text()) if path.exists() else {}
+    return {f"{function}: {change}": reason for function, left in functions.items() for change, reason in left.items()}

@@ -35,6 +35,7 @@ from kvstore.acceptor_log.errors import (
     WrongNode,
 )
 from kvstore.acceptor_log.high_water import BLOCK_BYTES, BLOCKS, HighWaterFile, read_mark
+from kvstore.acceptor_log.opening import read_rows
 from kvstore.paxos.durability import LogWrite, PromiseRecord
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, WriteId
 from tests.acceptor_log.helpers import (
@@ -469,10 +470,10 @@ def test_missing_or_mistyped_data_counts_as_corruption(directory: Path, damage: 
     assert caught.value.is_corruption
 
 
-def test_corrupt_freelist_is_detected(directory: Path) -> None:
+def test_corrupt_freelist_is_detected_before_any_write(directory: Path) -> None:
     flip_bit(directory / "acceptor.db", 39)  # the number of free pages, in SQLite's header
-    with pytest.raises(UnreadableLog):
-        open_sqlite_acceptor_log(directory)
+    with closing(sqlite3.connect(directory / "acceptor.db")) as connection, pytest.raises(UnreadableLog):
+        list(read_rows(connection, truncated_prefix=Mock(sequence=0), path=directory))
 
 
 def test_full_disk_is_told_from_other_errors(tmp_path: Path) -> None:
@@ -540,3 +541,16 @@ def test_abandoned_log_can_be_opened_again(directory: Path) -> None:
     log.abandon()
     log.abandon()
     open_sqlite_acceptor_log(directory).close()
+
+
+def test_one_lock_keeps_other_programs_from_checkpointing_from_the_start(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock_class = Mock()
+    monkeypatch.setattr(schema, "CheckpointLock", lock_class)
+    monkeypatch.setattr(schema, "CHECKPOINT_BYTES", 0)
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        assert lock_class.return_value.take.call_count == 1
+        log.append(write(promise(round_=2)))
+        assert lock_class.return_value.take.call_count == 2, "a checkpoint drops the lock"
+    lock_class.assert_called_once()

@@ -32,7 +32,11 @@ PACKAGES = {
         {"acceptor_log/*.py": _ALL}, ("acceptor_log", "recovery"), slow_tests=("acceptor_log/test_readers.py",)
     ),
     "recovery": Package({"recovery/*.py": _ALL}, ("recovery", "sim/engine", "sim/test_snapshots.py")),
-    "requests": Package({"replica/requests/*.py": _ALL}, ("replica",)),
+    "requests": Package(
+        {"replica/requests/*.py": _ALL},
+        ("replica", "sim/test_downtime.py", "sim/test_leases_and_locks.py"),
+        slow_tests=("replica/requests/test_applier.py",),
+    ),
     "membership": Package(
         {"replica/membership/*.py": _ALL},
         ("replica/membership", "sim/test_membership.py"),

@@ -61,10 +61,18 @@ class Runner:
             if "kv_cluster" not in item.fixturenames:  # on the real clock, a failure need not be due to the mutant
                 self._tests[f"{item.nodeid} {_digest(inspect.getsource(item.function))}"] = item
         affected = self._affected_tests()
-        for _, mutants in groupby(self._mutants, lambda mutant: mutant.function):
+        for _, group in groupby(self._mutants, lambda mutant: mutant.function):
+            mutants = list(group)
+            # A test that reaches the rare branches of a function is probably about that function.
+            relevance: Counter[str] = Counter()
+            for mutant in mutants:
+                for test in affected[mutant.name]:
+                    relevance[test] += 1 / len(affected[mutant.name])
             catches: Counter[str] = Counter()
             for mutant in mutants:
-                tests = sorted(affected[mutant.name], key=lambda test: (-catches[test], self._seconds[test]))
+                tests = sorted(
+                    affected[mutant.name], key=lambda test: (-catches[test], self._seconds[test] / relevance[test])
+                )
                 if test := self._find_failing_test(mutant, tests):
                     catches[test] += 1
                     continue

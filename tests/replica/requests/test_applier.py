@@ -4,13 +4,23 @@ A replica spreads a large command over many iterations of its main loop.
 """
 
 from collections.abc import Callable
+from math import inf
+from unittest.mock import Mock
 
 import pytest
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse
 
+from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.effects import DecidedValue
+from kvstore.paxos.types import Configuration, Noop, Payload
+from kvstore.replica.requests.applier import Applier
 from kvstore.state.store import Phase
-from tests.replica.cluster import Cluster, Member
-from tests.state.helpers import delete, entry, grant, put, revoke, txn
+from tests.replica.cluster import (
+    Cluster,
+    Member,
+    replica_config,
+)
+from tests.state.helpers import batch, delete, entry, grant, put, revoke, txn
 
 KEYS = 600
 LOCK_LEASE, BULK_LEASE, NEW_LEASE = 1, 2, 3  # lease ids; all the keys are attached to BULK_LEASE
@@ -25,12 +35,12 @@ def delete_one_key_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.state.mvcc.keyspace._PAGE_ROWS", 1)
 
 
-def slow_cluster() -> tuple[Cluster, Member, Member]:
+def slow_cluster(keys: int = KEYS) -> tuple[Cluster, Member, Member]:
     """Return a cluster that applies about two keys per iteration, its leader and a follower."""
     cluster = Cluster(apply_work_max=1)  # the budget per iteration, in units of about one small row write
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     cluster.write(leader, entry(grant(BULK_LEASE, 600)))
-    for first in range(0, KEYS, 20):
+    for first in range(0, keys, 20):
         cluster.write(leader, entry(txn(success=[put(b"k%d" % n, lease=BULK_LEASE) for n in range(first, first + 20)])))
     cluster.write(leader, entry(grant(LOCK_LEASE, TTL_S)))
     return cluster, leader, follower
@@ -68,9 +78,8 @@ def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
     assert [member.replica.promised for member in cluster.up] == [ballot] * 3
 
 
-@pytest.mark.slow
 def test_renewal_waits_for_a_decided_revoke() -> None:
-    cluster, leader, follower = slow_cluster()
+    cluster, leader, follower = slow_cluster(keys=40)
     leader.replica.writes.add(entry(revoke(BULK_LEASE)))
     iterate_until(cluster, lambda: leader.store.phase is Phase.IN_SLOT)
     assert renew(cluster, follower, BULK_LEASE) == NOT_FOUND
@@ -107,3 +116,50 @@ def test_leader_elected_during_a_long_apply_renews_leases() -> None:
     cluster.start(leader.node_id)
     # The restarted node must reach the same state as the others. An empty store has revision 1.
     iterate_until(cluster, lambda: cluster[leader.node_id].store.revision > 1 and cluster.converged())
+
+
+def test_leader_with_a_backlog_proposes_no_write() -> None:
+    cluster, leader, _ = slow_cluster(keys=20)
+    leader.replica.writes.add(entry(delete(b"k", b"l")))
+    iterate_until(cluster, lambda: leader.store.phase is Phase.IN_SLOT)
+    write = leader.replica.writes.add(entry(put(b"a")))
+    cluster.run_loop_iteration(leader.node_id)
+    assert not write.attempts
+
+
+def lone_applier(store: Mock) -> Applier:
+    """Return an applier that applies one slot per iteration to `store`, starting in a configuration of epoch 1."""
+    store.apply_in_steps.return_value = ()
+    return Applier(
+        Mock(config=Mock(reconfig_delay_slots=4)),
+        store,
+        Mock(),
+        Mock(),
+        Mock(),
+        config=replica_config(apply_work_max=1),
+        membership=Mock(),
+        maintainer=Mock(),
+        timers=Mock(clock=lambda: 0.0),
+        configurations=(EffectiveConfiguration(0, Configuration(1, (1,))),),
+        encode_configurations=lambda _entries: [(0, b"")],
+    )
+
+
+def test_lease_may_end_until_its_last_revocation_in_the_backlog_is_applied() -> None:
+    store = Mock(phase=Phase.CHECKPOINTING)
+    applier, revocation = lone_applier(store), Payload(batch(entry(revoke(LOCK_LEASE))).SerializeToString())
+    values = (revocation, Noop(), revocation)
+    applier.apply([DecidedValue(slot, value, None) for slot, value in enumerate(values)], 0.0)
+    assert applier.next_deadline() == inf
+    store.phase = None
+    for _ in values:
+        assert applier.may_end_lease(LOCK_LEASE)
+        assert applier.next_deadline() == -inf
+        applier.apply([], 0.0)
+    assert not applier.may_end_lease(LOCK_LEASE)
+
+
+def test_outdated_configuration_is_applied_as_a_noop() -> None:
+    store = Mock()
+    lone_applier(store).apply([DecidedValue(0, Configuration(1, (2,)), None)], 0.0)
+    store.apply_in_steps.assert_called_once_with(0, None, configuration=None, members=None)

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 from kvproto.command_pb2 import Origin
 
+from kvstore.paxos.types import Configuration
 from kvstore.replica.requests.cluster_clock import ClusterClock
 
 NOW_S = 2_000_000_000
@@ -53,3 +54,18 @@ def test_downtime(boot_id: int, uptime_s: int, wall_s: int, has_remote_clients: 
         wall=lambda: NOW_S + wall_s, monotonic=lambda: uptime_s, boot_id=boot_id, has_remote_clients=has_remote_clients
     )
     assert later.since_ms(origin) == expected_s * 1000
+
+
+def test_reboot_is_noticed_without_a_boot_id() -> None:
+    clock = ClusterClock(wall=lambda: NOW_S + 900, monotonic=lambda: 20)
+    assert clock.since_ms(Origin(time_ms=NOW_S * 1000, uptime_ms=100_000)) == 20_000
+
+
+def test_one_of_several_voters_needs_a_majority_for_the_time_and_records_no_uptime() -> None:
+    clock, origin = ClusterClock(wall=lambda: NOW_S, monotonic=lambda: 17.0), Origin()
+    configuration = Configuration(1, (1, 2, 3))
+    assert clock.agreed_ms(configuration) is None
+    clock.on_peer_reading(2, NOW_S * 1000)
+    assert clock.agreed_ms(configuration) == NOW_S * 1000
+    clock.stamp(origin, configuration, latest_ms=0)
+    assert not origin.uptime_ms

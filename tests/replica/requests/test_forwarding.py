@@ -6,13 +6,14 @@ member, and returns the members with the leader first. `lose_forwards` lets a me
 those messages. `forwards_of` returns the packets sent so far that forward a put of the given key.
 """
 
+import pytest
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
 
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Decided, DecidedEntry
 from kvstore.paxos.types import Payload, Slot
-from kvstore.replica.messages import Forward, ForwardRejected
+from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, RenewLeases
 from tests.replica.cluster import (
     REQUEST_TO_LEADER_RETRY_S,
     Cluster,
@@ -153,3 +154,19 @@ def test_forward_is_resent_immediately_on_reconnect(cluster: Cluster) -> None:
     cluster.run_until_idle()
     assert request_id in follower.results
     assert follower.times_put("k") == 1
+
+
+@pytest.mark.parametrize("kind", [ReadIndex, RenewLeases])
+def test_lost_read_or_renewal_is_resent(cluster: Cluster, kind: type) -> None:
+    _, follower, _ = cluster.elect()
+    cluster.hold_if = lambda packet: isinstance(packet.message, kind) and not cluster.held
+    follower.replica.read()
+    follower.replica.keep_alive([7])
+    cluster.run_until(lambda: follower.allowed_reads and follower.lease_ttls)
+
+
+def test_read_and_renewal_are_sent_to_nobody_without_a_leader(cluster: Cluster) -> None:
+    cluster[1].replica.read()
+    cluster[1].replica.keep_alive([7])
+    cluster.run_loop_iteration(1)
+    assert not cluster.sent

@@ -264,3 +264,20 @@ def test_read_does_not_join_read_index_request_in_flight(cluster: Cluster) -> No
     cluster.run_until_idle()
     assert first in follower.allowed_reads
     assert second not in follower.allowed_reads
+
+
+def test_answer_to_an_earlier_attempt_leaves_the_timeout_of_the_latest_running() -> None:
+    reads = LinearizableReads(replica_config())
+    earlier = reads.start_attempt(sent_at=1.0)
+    reads.add()
+    reads.start_attempt(sent_at=2.0)
+    reads.on_answer(earlier, confirmed=True, index=Slot(0))
+    assert reads.sent_at == 2.0
+
+
+def test_served_reads_leave_no_confirmations_behind() -> None:
+    reads = LinearizableReads(replica_config())
+    request_id = reads.add()
+    reads.on_answer(reads.start_attempt(), confirmed=True, index=Slot(0))
+    assert reads.take_ready_to_serve(Slot(0)) == [request_id]
+    assert not reads._awaiting_apply

@@ -17,7 +17,14 @@ from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.steps import SessionReady
 from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult, RetrySessionOpened
-from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, proposed_batches, put, replica_config, session_put
+from tests.replica.cluster import (
+    REQUEST_TO_LEADER_RETRY_S,
+    Cluster,
+    proposed_batches,
+    put,
+    replica_config,
+    session_put,
+)
 
 SESSION = 1
 PUT_BYTES = session_put(1, 1, "k00", "x" * 50).ByteSize()
@@ -406,3 +413,32 @@ def test_differently_batched_copy_does_not_complete_put_batch(decided: list[tupl
     )
     (response,) = tracker.responses
     assert [sequence for sequence, _ in response.results] == [1, 3, 6]
+
+
+@pytest.mark.parametrize("sign", ["log_queue.LogQueue.is_full", "disk_scheduler.DiskScheduler.is_collection_owed"])
+def test_leader_proposes_no_write_while_its_storage_is_behind(
+    cluster: Cluster, sign: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, *_ = cluster.elect_and_put_via_each_member()
+    monkeypatch.setattr(f"kvstore.replica.storage.{sign}", True)
+    write = leader.replica.writes.add(put("k"))
+    cluster.run_loop_iteration(leader.node_id)
+    assert not write.attempts
+
+
+def test_leader_whose_queued_writes_were_all_cancelled_proposes_nothing(cluster: Cluster) -> None:
+    leader, *_ = cluster.elect_and_put_via_each_member()
+    assert leader.replica.writes.cancel(leader.replica.writes.add(put("k")))
+    cluster.run_until_idle()
+    assert leader.value("k") is None
+
+
+def test_lease_renewal_waits_for_a_free_slot() -> None:
+    cluster = Cluster(paxos={"inflight_slots_max": 1})
+    leader, *_ = cluster.elect_and_put_via_each_member()
+    leader.replica.writes.add(put("k"))
+    cluster.run_loop_iteration(leader.node_id)
+    request_id = leader.replica.keep_alive([7])
+    cluster.run_loop_iteration(leader.node_id)
+    assert leader.replica.next_deadline() > cluster.now
+    cluster.run_until(lambda: request_id in leader.lease_ttls)

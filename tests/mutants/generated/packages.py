@@ -54,7 +54,7 @@ PACKAGES = {
             "api/auth/tokens.py": _ALL,
             "api/**/*.py": _CHECKS_PERMISSIONS,
         },
-        ("state/test_auth.py", "api/auth", "api/session"),
+        ("state/test_auth.py", "state/test_permissions.py", "api/auth", "api/session"),
         slow_tests=("api/auth/test_authorization.py", "api/auth/test_routes.py", "api/auth/test_stale_permissions.py"),
     ),
 }

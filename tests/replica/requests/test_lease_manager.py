@@ -135,3 +135,9 @@ def test_leases_that_a_reply_omits_are_retried() -> None:
     renewals.on_reply(RenewLeasesReply(message.message_id, {7: TTL_S}))
     renewals.sent.retry_all()
     assert [retry.lease_ids for retry in renewals.take_messages(1.0)] == [(8,)]
+
+
+def test_new_leader_refreshes_the_earliest_deadline_before_its_first_batch() -> None:
+    leader = Leader()
+    leader.manager.on_leadership_changed(0.0)
+    leader.leases.due.assert_called_once()

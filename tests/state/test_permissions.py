@@ -1,0 +1,126 @@
+"""Every way to check a request gives the same answer, for every kind of request and of permission."""
+
+from itertools import combinations, product
+
+import pytest
+from kvproto.command_pb2 import Increment, PutBatch
+from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
+
+from kvstore.state.auth.access_control import AccessDenied
+from kvstore.state.auth.permissions import KeySet
+from kvstore.state.resumable import finish
+from kvstore.state.transactions.intervals import interval
+from tests.state.accounts import enable_auth
+from tests.state.helpers import apply_batches, batch, compact, delete, entry, footprint, get, grant, put, revoke, txn
+
+LEASE_ID = 7
+
+
+def requests_on(key: bytes) -> list[tuple[object, set[str]]]:
+    """Return requests, each with the access to `key` that it needs. The lease has that key."""
+    read, write, both = {"read"}, {"write"}, {"read", "write"}
+    operations = [
+        (get(key), read),
+        (put(key), write),
+        (put(key, prev_kv=True), both),
+        (put(b"a/other", lease=LEASE_ID), write),
+        (delete(key), write),
+        (delete(key, prev_kv=True), both),
+        (txn(compare=[Compare(key=key)]), read),
+        (TxnRequest(success=[RequestOp(request_count=get(key))]), read),
+        (TxnRequest(success=[RequestOp(request_increment={"key": key, "delta": 1})]), both),
+    ]
+    transactions = [(txn(failure=[operation]), needs) for operation, needs in operations]
+    return [
+        *operations,
+        *transactions,
+        *((footprint(request), needs) for request, needs in transactions),
+        (Increment(key=key), both),
+        (PutBatch(keys=[b"a/other", key]), write),
+        (PutBatch(keys=[b"a/other"], leases=[LEASE_ID]), write),
+        (revoke(LEASE_ID), write),
+        (grant(8), set()),
+        (compact(1), {"root"}),
+    ]
+
+
+def passes(check, *arguments, **options) -> bool:
+    try:
+        if steps := check(*arguments, **options):
+            finish(steps)
+    except AccessDenied:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("user", "key", "granted"),
+    [
+        ("alice", b"a/k", {"read", "write"}),
+        ("alice", b"r/k", {"read"}),
+        ("alice", b"w/k", {"write"}),
+        ("alice", b"b/k", set()),
+        ("root", b"b/k", {"read", "write", "root"}),
+    ],
+)
+def test_request_is_permitted_exactly_if_its_access_is_granted(store, user, key, granted):
+    commands = grant(LEASE_ID), put(b"a/first", lease=LEASE_ID), put(key, lease=LEASE_ID)
+    apply_batches(store, batch(*map(entry, commands), *enable_auth()))
+    auth = store.auth
+    principal = auth.users[user].id
+    for request, needs in requests_on(key):
+        assert passes(auth.check_in_steps, principal, request) == (needs <= granted), request
+        assert auth.permits(principal, request) == (needs <= granted), request
+    may_read = "read" in granted
+    assert passes(auth.check, principal, footprint(txn(success=[get(key)]))) == may_read
+    assert passes(auth.check_get, principal, key) == may_read
+    assert passes(auth.check_lease, principal, LEASE_ID, read=True) == may_read
+    assert auth.may_get(principal, [key]) == may_read
+    assert auth.may_put(principal, [key]) == ("write" in granted)
+    assert passes(auth.check_root, principal) == ("root" in granted)
+
+
+def test_key_set_covers_a_range_exactly_if_it_has_all_its_keys():
+    bounds = [b"a", b"b", b"c", b"d"]
+    ranges = [*combinations(bounds, 2), *product(bounds, [b"", b"\0"])]
+    samples = [bound + suffix for bound in bounds for suffix in (b"", b"x")]
+    keys_of = {
+        (start, end): {key for key in samples if key == start or (key > start and (end == b"\0" or key < end))}
+        for start, end in ranges
+    }
+    for one, other in combinations(ranges, 2):
+        key_set, keys = KeySet([interval(*one), interval(*other)]), keys_of[one] | keys_of[other]
+        for asked in ranges:
+            assert key_set.covers(*asked) == (keys_of[asked] <= keys), (one, other, asked)
+        assert key_set.covers(b"c", b"c") == (b"c" in keys)
+        assert not key_set.covers(b"c", b"b")
+
+
+@pytest.mark.parametrize(
+    ("operations", "is_read_only", "is_serializable", "read_keys"),
+    [
+        ([], True, False, []),
+        ([get(b"k", serializable=True)], True, True, [b"k"]),
+        ([get(b"k", serializable=True), get(b"l")], True, False, [b"k", b"l"]),
+        ([get(b"k", b"l")], True, False, None),
+        ([get(b"k")] * 100, True, False, None),
+        ([put(b"k"), delete(b"l")], False, False, []),
+        (
+            [put(b"k", prev_kv=True), put(b"l", ignore_value=True), delete(b"m", prev_kv=True)],
+            False,
+            False,
+            [b"k", b"l", b"m"],
+        ),
+        ([txn(success=[put(b"k")])], False, False, None),
+    ],
+)
+def test_footprint_tells_what_a_transaction_may_read_and_write(operations, is_read_only, is_serializable, read_keys):
+    found = footprint(txn(success=operations))
+    assert (found.is_read_only, found.is_serializable, found.read_keys) == (is_read_only, is_serializable, read_keys)
+
+
+@pytest.mark.parametrize(
+    ("fields", "read_keys"), [({}, []), ({"target": "VALUE"}, [b"k"]), ({"range_end": b"l"}, None)]
+)
+def test_footprint_includes_the_values_that_are_compared(fields, read_keys):
+    assert footprint(txn(compare=[Compare(key=b"k", **fields)])).read_keys == read_keys

@@ -69,3 +69,12 @@ def test_one_of_several_voters_needs_a_majority_for_the_time_and_records_no_upti
     assert clock.agreed_ms(configuration) == NOW_S * 1000
     clock.stamp(origin, configuration, latest_ms=0)
     assert not origin.uptime_ms
+
+
+@pytest.mark.parametrize("unset_s", [0, 30, 30 * YEAR_S, 50 * YEAR_S])
+def test_boot_with_an_unset_clock_adds_no_downtime(unset_s: int) -> None:
+    origin, alone = Origin(), SimpleNamespace(voters=[1], quorum_size=1)
+    for boot_id, wall_s in enumerate([NOW_S, unset_s, NOW_S + 900], start=1):
+        clock = ClusterClock(wall=lambda s=wall_s: s, monotonic=lambda: 20, boot_id=boot_id, has_remote_clients=False)
+        assert boot_id == 1 or clock.since_ms(origin) <= 900_000
+        clock.stamp(origin, alone, latest_ms=0)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import resource
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -86,3 +87,37 @@ async def test_only_the_first_scrub_relies_on_the_check_at_start(
     with pytest.raises(StateCorrupt, match="a page is damaged"):
         await integrity.scrub(state_db, AsyncMock(), Mock(), are_pages_checked=True)
     assert log_check.call_count == 1
+
+
+def test_shutdown_is_not_clean_without_a_database_or_with_a_wal(tmp_path: Path) -> None:
+    state_db = tmp_path / "state.db"
+    mark_clean_shutdown(state_db)
+    state_db.touch()
+    (tmp_path / "state.db-wal").touch()
+    mark_clean_shutdown(state_db)
+    assert not consume_shutdown_marker(state_db)
+
+
+async def test_scrub_reads_every_decided_slot_of_the_log_and_every_row(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(integrity, "_SCRUB_CPU_SHARE", 1.0)
+    connection, starts = open_state(tmp_path / "state.db"), []
+
+    async def read_decided(start: int, _end: int, _bytes_max: int) -> list[Mock]:
+        assert start not in starts, "the second round has missed the damage"
+        starts.append(start)
+        connection.execute("UPDATE authors SET name = 'altered'")
+        return [Mock(slot=start + 1)] if start else []
+
+    with closing(connection):
+        Store(connection)
+        with pytest.raises(StateCorrupt):
+            await integrity.scrub(tmp_path / "state.db", read_decided, lambda: Mock(first_slot=0, decided_end=5))
+    assert starts == [0, 1, 3]
+
+
+def test_file_that_is_no_database_is_corruption(tmp_path: Path) -> None:
+    (tmp_path / "state.db").write_bytes(b"garbage" * 1000)
+    with pytest.raises(StateCorrupt):
+        integrity.check_pages(tmp_path / "state.db")

@@ -5,35 +5,45 @@ Deleting the `high-water` file, which records the log's end, makes the log count
 
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
 import pytest
-from kvproto.command_pb2 import CommandBatch
+from kvproto.command_pb2 import CommandBatch, PublishMember
 
 from kvstore.acceptor_log import SqliteAcceptorLog
-from kvstore.acceptor_log.errors import UnrecoverableLog
+from kvstore.acceptor_log.directory import DataDirectory
+from kvstore.acceptor_log.errors import DirectoryUnusable, UnrecoverableLog, WrongNode
 from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.recovery.replica import (
+    HistoryDiverged,
     SnapshotNeeded,
+    check_not_diverged,
     is_state_marked_corrupt,
+    knows_peers,
+    mark_diverged,
     mark_log_rolled_back,
     mark_state_corrupt,
     open_log,
     open_store,
     recover_replica,
+    reset_log_if_removed,
 )
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.membership.changes import Join, PromoteMember, next_configuration
 from kvstore.replica.replica import Replica
 from kvstore.state.database.connection import PAGE_BYTES
 from kvstore.state.database.schema import mark_as_installed_snapshot
-from kvstore.state.errors import StateFailed
+from kvstore.state.errors import StateFailed, StateFormatError
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
+from kvstore.system.sqlite import SNAPSHOT_MAGIC
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
-from tests.acceptor_log.helpers import accept, open_sqlite_acceptor_log, write
+from tests.acceptor_log.helpers import accept, flip_bit, open_sqlite_acceptor_log, write
+from tests.acceptor_log.test_identity import interrupt_reset
 from tests.state.helpers import put, run_in_one_slot
 
 GARBAGE = b"this is no database" * 100
@@ -244,3 +254,96 @@ def test_state_with_a_corrupt_membership_row_is_rebuilt(log: SqliteAcceptorLog) 
     store.close()
     with opened_store(log) as store:
         assert recover(log, store).configurations()[0].from_slot == 0
+
+
+def change_members(log: SqliteAcceptorLog, **fields: object) -> ClusterConfiguration:
+    changed = replace(log.cluster_info.configuration, epoch=2, **fields)
+    log.store_configuration(changed)
+    return changed
+
+
+def test_node_does_not_start_during_an_unfinished_force_new_cluster(tmp_path: Path) -> None:
+    DataDirectory(tmp_path).staged_new_cluster.mkdir()
+    with pytest.raises(DirectoryUnusable):
+        open_log(tmp_path, node_id=NodeId(1), has_peers=True)
+
+
+def test_log_is_reset_neither_for_another_node_nor_without_its_identity(tmp_path: Path) -> None:
+    open_sqlite_acceptor_log(tmp_path).close()
+    with pytest.raises(WrongNode):
+        open_log(tmp_path, node_id=NodeId(2), has_peers=True)
+    for name in ("acceptor.db", "high-water"):
+        (tmp_path / name).write_bytes(GARBAGE)
+    with pytest.raises(UnrecoverableLog):
+        open_log(tmp_path, node_id=NodeId(1), has_peers=True)
+
+
+def test_learner_of_a_small_cluster_may_reset_its_log(log: SqliteAcceptorLog) -> None:
+    store_initial_members(log, cluster_size=2)
+    change_members(log, voters=(2,), learners=(1,))
+    log.close()
+    log.directory.high_water.unlink()
+    open_log(log.directory.path, node_id=NodeId(1), has_peers=False).close()
+
+
+def test_state_shows_the_peers_if_the_log_cannot(log: SqliteAcceptorLog) -> None:
+    directory = log.directory.path
+    log.close()
+    assert not knows_peers(directory)
+    log.directory.acceptor_db.unlink()
+    with pytest.raises(UnrecoverableLog):
+        open_log(directory, node_id=NodeId(1), has_peers=False)
+    with opened_store(log) as store:
+        run_in_one_slot(store, PublishMember(node_id=1), PublishMember(node_id=2))
+    assert knows_peers(directory)
+    open_log(directory, node_id=NodeId(1), has_peers=False).close()
+
+
+def test_interrupted_reset_is_finished_even_without_peers(log: SqliteAcceptorLog) -> None:
+    log.close()
+    interrupt_reset(log.directory.path)
+    open_log(log.directory.path, node_id=NodeId(1), has_peers=False).close()
+
+
+@pytest.mark.parametrize("voters", [(1, 2), (2,)])
+def test_only_a_removed_node_gets_a_new_log_to_join_again(tmp_path: Path, voters: tuple[int, ...]) -> None:
+    reset_log_if_removed(tmp_path, node_id=NodeId(1))
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        reset_log_if_removed(tmp_path, node_id=NodeId(1))
+        store_initial_members(log, cluster_size=2)
+        change_members(log, voters=voters)
+    reset_log_if_removed(tmp_path, node_id=NodeId(1))
+    assert knows_peers(tmp_path)
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        assert (log.replaced_log is None) == (1 in voters)
+
+
+def test_diverged_node_does_not_start_again(tmp_path: Path) -> None:
+    check_not_diverged(DataDirectory(tmp_path))
+    mark_diverged(tmp_path, "the finding")
+    with pytest.raises(HistoryDiverged, match="the finding"):
+        check_not_diverged(DataDirectory(tmp_path))
+
+
+def test_backup_in_the_place_of_the_state_is_not_set_aside(log: SqliteAcceptorLog) -> None:
+    log.directory.state.write_bytes(SNAPSHOT_MAGIC + GARBAGE)
+    with pytest.raises(StateFormatError):
+        open_store(log)
+
+
+def test_sole_node_rebuilds_its_state_from_a_whole_log(log: SqliteAcceptorLog) -> None:
+    store_initial_members(log, cluster_size=1)
+    log.directory.state.write_bytes(GARBAGE)
+    with opened_store(log) as store:
+        assert store.applied_end == 0
+
+
+def test_only_copy_of_state_keeps_its_mark_if_a_page_is_damaged(log: SqliteAcceptorLog) -> None:
+    store_initial_members(log, cluster_size=1)
+    log.truncate(first_slot=Slot(1))
+    with opened_store(log) as store:
+        apply_no_ops(store, count=1)
+    flip_bit(log.directory.state, 2 * PAGE_BYTES + 7)
+    mark_state_corrupt(log.directory.path)
+    with pytest.raises(StateFailed):
+        open_store(log)

@@ -10,9 +10,10 @@ import sqlite3
 import struct
 
 import pytest
-from kvproto.command_pb2 import ExpireRetrySessions, OpenRetrySession
+from kvproto.command_pb2 import ExpireRetrySessions, OpenRetrySession, PutBatch
 from kvproto.status import Code
 
+from kvstore.state.errors import StateCorrupt
 from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import Rejection, RetrySessionsExpired
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
@@ -256,3 +257,29 @@ def test_responses_from_before_a_restart_count_against_the_limit():
         large = txn(success=[put(b"k", bytes(300)), get(b"k")])
         run(Store(connection, limits), large, session=session, sequence=sequence)
     assert connection.execute("SELECT sequence FROM responses").fetchall() == [(2,)]
+
+
+def test_late_write_does_not_make_a_later_one_look_new(store):
+    session = open_session(store)
+    for sequence in (2, 1, 2):
+        run(store, put(b"a"), session=session, sequence=sequence)
+    assert store.revision == 3
+
+
+def test_retried_put_batch_is_applied_once(store):
+    session = open_session(store)
+    for _ in range(2):
+        run(store, PutBatch(keys=[b"a", b"b"], values=[b"", b""]), session=session, sequence=1)
+    assert store.revision == 3
+
+
+def test_request_may_evict_its_own_session():
+    store = new_store(StateLimits(sessions_max=1))
+    assert run(store, OpenRetrySession(), session=open_session(store), sequence=1).session == 2
+
+
+def test_response_without_its_session_is_corruption(store):
+    run(store, txn(success=[put(b"a")]), session=open_session(store), sequence=1)
+    store._connection.execute("DELETE FROM retry_sessions")
+    with pytest.raises(StateCorrupt):
+        Store(store._connection)

@@ -31,7 +31,7 @@ PACKAGES = {
     "acceptor_log": Package(
         {"acceptor_log/*.py": _ALL}, ("acceptor_log", "recovery"), slow_tests=("acceptor_log/test_readers.py",)
     ),
-    "recovery": Package({"recovery/*.py": _ALL}, ("recovery", "sim/engine", "sim/test_snapshots.py")),
+    "recovery": Package({"recovery/*.py": _ALL}, ("recovery", "sim/test_downtime.py"), slow_tests=("recovery",)),
     "requests": Package(
         {"replica/requests/*.py": _ALL},
         ("replica", "sim/test_downtime.py", "sim/test_leases_and_locks.py"),
@@ -44,7 +44,12 @@ PACKAGES = {
     ),
     "retry_sessions": Package(
         {"state/retry_sessions.py": _ALL, "state/response_cache.py": _ALL, "api/**/*.py": r"\.acknowledged_below"},
-        ("state/test_retry_sessions.py", "replica/requests", "api/session"),
+        (
+            "state/test_retry_sessions.py",
+            "state/test_response_cache.py",
+            "replica/requests/test_sessions.py",
+            "api/session",
+        ),
     ),
     "permissions": Package(
         {

@@ -14,6 +14,7 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Decided, DecidedEntry
 from kvstore.paxos.types import Payload, Slot
 from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, RenewLeases
+from kvstore.replica.steps import Send
 from tests.replica.cluster import (
     REQUEST_TO_LEADER_RETRY_S,
     Cluster,
@@ -169,4 +170,4 @@ def test_read_and_renewal_are_sent_to_nobody_without_a_leader(cluster: Cluster) 
     cluster[1].replica.read()
     cluster[1].replica.keep_alive([7])
     cluster.run_loop_iteration(1)
-    assert not cluster.sent
+    assert not cluster[1].steps(Send)

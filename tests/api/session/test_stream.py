@@ -23,8 +23,9 @@ from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
 from kvstore.callers.write_window import WriteWindow
 from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
-from tests.api.helpers import stream_of
+from tests.api.helpers import api_error, stream_of
 from tests.api.session.client import SessionClient, open_session, session_client
+from tests.state.accounts import enable_auth
 from tests.state.helpers import delete, get, put, txn
 from tests.waiting import until
 
@@ -474,3 +475,34 @@ async def test_acknowledgement_lets_the_store_drop_the_results_that_the_client_h
         client.send(client.entry(2, put=put(b"b")), acknowledged_below=2)
         await client.receive()
         assert replica.apply(first).code is Code.FAILED_PRECONDITION
+
+
+async def test_copy_of_a_pending_write_is_not_proposed(replica):
+    async with open_session(replica) as client:
+        client.send(*[client.entry(1, put=put(b"a"))] * 2)
+        await client.receive()
+        assert len(replica.proposed) == 1
+
+
+async def test_long_batch_is_proposed_in_parts(replica):
+    async with open_session(replica) as client:
+        replica.lose_quorum()
+        client.send(*(client.entry(n, put=put(b"a")) for n in range(1, 501)))
+        await replica.has_blocked_calls.wait()
+        assert len(replica.proposed) < 500
+
+
+async def test_write_beyond_the_bytes_in_flight_ends_stream(replica, monkeypatch):
+    monkeypatch.setattr("kvstore.api.session.stream.IN_FLIGHT_BYTES_MAX", 100)
+    async with open_session(replica) as client:
+        client.send(client.entry(1, put=put(b"a", bytes(200))))
+        assert (await api_error(client.receive()))[0] is Code.RESOURCE_EXHAUSTED
+
+
+@pytest.mark.parametrize(("first_new_sequence", "may_be_retry"), [(0, True), (1, False), (2, True)])
+async def test_denied_write_asks_the_log_for_its_result_unless_it_is_new(replica, first_new_sequence, may_be_retry):
+    async with open_session(replica) as client:
+        replica.apply_all(enable_auth())
+        client.send(client.entry(1, put=put(b"a")), first_new_sequence=first_new_sequence)
+        assert (await client.receive_write()).HasField("error")
+        assert bool(replica.proposed) == may_be_retry

@@ -1,0 +1,96 @@
+"""Random steps of bare `Paxos` instances, under the simulator's checker.
+
+A replica changes one voter at a time, waits until each change has settled, and campaigns only after a timeout. Some
+rules of the core matter only without that care, so here any node campaigns at any time, and proposes any voters.
+"""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from kvstore.paxos.messages import Transfer
+from kvstore.paxos.types import AcceptorId
+from tests.paxos.cluster import Cluster
+from tests.paxos.harness import configuration_of
+from tests.seeds import seeds
+
+NODES = (1, 2, 3, 4, 5)
+WEIGHTS = {
+    "deliver": 60,
+    "repeat": 3,
+    "sync": 25,
+    "propose": 8,
+    "reconfigure": 3,
+    "read": 1,
+    "campaign": 2,
+    "wait": 2,
+    "delay": 1.5,
+    "truncate": 0.5,
+    "restart": 0.5,
+}
+
+
+def take_step(cluster: Cluster, rng: Random) -> None:
+    node_id = AcceptorId(rng.choice(NODES))
+    leaders = [each for each in NODES if cluster.paxos(each).proposal_capacity]
+    match rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]:
+        case "deliver" if cluster.in_flight:
+            cluster.deliver(rng.randrange(len(cluster.in_flight)))
+        case "repeat" if cluster.sent:
+            cluster.in_flight.append(rng.choice(cluster.sent))
+        case "sync":
+            cluster.complete_one_log_write_per_node(among=rng.sample(NODES, 2))
+        case "propose" if leaders:
+            leader = rng.choice(leaders)
+            awaited_by = () if node_id == leader else (node_id,)
+            cluster.call(leader, lambda paxos: paxos.propose(rng.randbytes(8), cluster.now, awaited_by=awaited_by))
+        case "reconfigure" if leaders:
+            leader = rng.choice(leaders)
+            voters = sorted(rng.sample(NODES, rng.randint(1, 4)))
+            epoch = cluster.paxos(leader).configurations()[-1].configuration.epoch + 1
+            cluster.propose_configuration(
+                leader, replace(configuration_of(*voters, epoch=epoch), change_ids=(rng.randbytes(8).hex(),))
+            )
+        case "read" if leaders:
+            cluster.read(rng.choice(leaders))
+        case "campaign":
+            cluster.call(node_id, lambda paxos: paxos.receive(node_id, Transfer(paxos.latest_promise), cluster.now))
+        case "wait":
+            cluster.pass_time(0.05)
+        case "delay":
+            links = {(sender, to) for sender in NODES for to in NODES if rng.random() < 0.25}
+            cluster.release_held_messages()
+            cluster.hold_if = lambda packet: (packet.sender, packet.to) in links
+        case "truncate":
+            while cluster.complete_log_write(node_id):
+                pass
+            cluster.persist_applied_state(node_id)
+            cluster.truncate_log(node_id)
+        case "restart":
+            cluster.crash(node_id)
+            cluster.restart(node_id)
+
+
+def run(seed: int) -> Cluster:
+    rng = Random(seed)
+    delay_slots = rng.randint(1, 4)
+    cluster = Cluster(
+        NODES[:3],
+        non_members=NODES[3:],
+        seed=seed,
+        reconfig_delay_slots=delay_slots,
+        inflight_slots_max=rng.randint(1, delay_slots),
+        page_entries_max=rng.choice((1, 2, 256)),
+        cached_slots_max=rng.choice((1, 64)),
+    )
+    for _ in range(2000):
+        take_step(cluster, rng)
+    return cluster
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds([0], "simulator"))
+def test_invariants_hold_under_any_change_of_leader_and_voters(seed: int) -> None:
+    decided_slots = sum(len(run(seed + offset).checker.decided) for offset in range(30))
+    assert decided_slots > 30

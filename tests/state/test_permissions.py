@@ -3,14 +3,15 @@
 from itertools import combinations, product
 
 import pytest
-from kvproto.command_pb2 import Increment, PutBatch
+from kvproto.command_pb2 import Entry, Increment, PutBatch
 from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
 
 from kvstore.state.auth.access_control import AccessDenied
 from kvstore.state.auth.permissions import KeySet
+from kvstore.state.results import Rejection
 from kvstore.state.resumable import finish
 from kvstore.state.transactions.intervals import interval
-from tests.state.accounts import enable_auth
+from tests.state.accounts import auth_entry, enable_auth
 from tests.state.helpers import apply_batches, batch, compact, delete, entry, footprint, get, grant, put, revoke, txn
 
 LEASE_ID = 7
@@ -124,3 +125,82 @@ def test_footprint_tells_what_a_transaction_may_read_and_write(operations, is_re
 )
 def test_footprint_includes_the_values_that_are_compared(fields, read_keys):
     assert footprint(txn(compare=[Compare(key=b"k", **fields)])).read_keys == read_keys
+
+
+@pytest.fixture
+def secured(store):
+    apply_batches(store, batch(*enable_auth()))
+    return store
+
+
+def is_refused(store, *changes: dict) -> bool:
+    """Apply changes of users and roles, and return whether the last one is refused."""
+    *earlier, last = apply_batches(store, batch(*(auth_entry(**change) for change in changes)))
+    assert not any(isinstance(result, Rejection) for result in earlier)
+    return isinstance(last, Rejection)
+
+
+DISABLE = {"disable": {}}
+DELETE_ROOT = {"user_delete": {"name": "root"}}
+DEMOTE_ROOT = {"user_revoke_role": {"name": "root", "role": "root"}}
+
+
+def grant_to_bob(**permission) -> dict:
+    return {"role_grant_permission": {"name": "bob", "perm": permission}}
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        [DELETE_ROOT],
+        [DEMOTE_ROOT],
+        [DISABLE, DELETE_ROOT, {"enable": {}}],
+        [DISABLE, DEMOTE_ROOT, {"enable": {}}],
+        [DISABLE, {"store_token": {}}],
+        *([{kind: {"name": name}}] for kind in ("user_add", "role_add") for name in ("", "bob")),
+        [{"user_grant_role": {"user": "bob", "role": "missing"}}],
+        [{"user_revoke_role": {"name": "bob", "role": "alice"}}],
+        [{"role_revoke_permission": {"role": "bob", "key": b"other"}}],
+        [grant_to_bob(key=b"")],
+        [grant_to_bob(key=b"b", range_end=b"a")],
+        [grant_to_bob(key=b"a", permType=9)],
+    ],
+    ids=str,
+)
+def test_invalid_change_of_users_and_roles_is_refused(secured, changes):
+    assert is_refused(secured, *changes)
+
+
+def test_nothing_grows_the_users_and_roles_beyond_their_limit(secured, monkeypatch):
+    monkeypatch.setattr("kvstore.state.auth.access_control.USERS_AND_ROLES_BYTES_MAX", 0)
+    assert is_refused(secured, {"user_add": {"name": "new"}})
+    assert is_refused(secured, {"user_grant_role": {"user": "bob", "role": "alice"}})
+    assert is_refused(secured, grant_to_bob(key=b"a"))
+
+
+def test_root_role_need_not_be_added(store):
+    assert not is_refused(store, {"user_add": {"name": "root"}}, {"user_grant_role": {"user": "root", "role": "root"}})
+
+
+def test_repeated_change_counts_once_and_a_revocation_keeps_the_other_roles(secured):
+    before, granting = secured.auth.revision, {"user_grant_role": {"user": "bob", "role": "alice"}}
+    assert not is_refused(
+        secured, granting, granting, DISABLE, DISABLE, {"user_revoke_role": {"name": "bob", "role": "bob"}}
+    )
+    assert (secured.auth.revision, secured.auth.users["bob"].roles) == (before + 3, ["alice"])
+
+
+def test_caches_and_quick_checks_are_bounded(secured, monkeypatch):
+    monkeypatch.setattr("kvstore.state.auth.access_control._CACHE_MAX", 1)
+    monkeypatch.setattr("kvstore.state.auth.access_control._QUICK_CHECK_STEPS", 0)
+    auth = secured.auth
+    assert auth.permits(auth.users["alice"].id, footprint(txn(success=[get(b"a/k")] * 100))) is None
+    auth.permissions(auth.users["bob"].id)
+    assert len(auth._permissions) == 1
+    assert not is_refused(secured, {"store_token": {}}, DISABLE)
+    assert not auth._tokens_by_expiry
+
+
+def test_commands_of_a_newer_release_pass_the_check_and_are_left_to_the_executor(secured):
+    assert passes(secured.auth.authorize, Entry())
+    assert passes(secured.auth.check_in_steps, secured.auth.users["bob"].id, TxnRequest(success=[RequestOp()]))

@@ -1,7 +1,7 @@
 """Makes the mutants of a package, one function at a time.
 
 Cosmic Ray's own operators negate a condition, which almost any test notices. Those here remove a rule instead: they fix
-the value of a condition, or drop the call of a check.
+the value of a condition, or drop a call.
 """
 
 import ast
@@ -26,6 +26,7 @@ from parso.tree import NodeOrLeaf
 from tests.mutants.generated.packages import Package
 from tests.mutants.mutant import ROOT, Edit, Mutant
 
+_ANY_CALL = re.compile(r"(?!assert_never)")
 _CALL_OF_CHECK = re.compile(r"(await |yield from )?[\w.]*(check|verify|authorize|require|validate|permissions)\w*\(")
 
 # The new comparison, Cosmic Ray's name for the change, and the value of the old comparison where the two differ.
@@ -50,12 +51,15 @@ class FixCondition(Operator):
         return ()
 
 
-class RemoveCheck(Operator):
-    """Skips a statement that calls a function with a name such as `check` or `authorize`."""
+class RemoveCall(Operator):
+    """Skips a statement that is a call, if its start matches a pattern."""
+
+    def __init__(self, pattern: re.Pattern[str]) -> None:
+        self._pattern = pattern
 
     def mutation_positions(self, node):
         is_statement = node.type in ("atom_expr", "yield_expr") and node.parent.type == "simple_stmt"
-        if is_statement and _CALL_OF_CHECK.match(_code(node)):
+        if is_statement and self._pattern.match(_code(node)):
             yield node.start_pos, node.end_pos
 
     def mutate(self, node, index):
@@ -115,9 +119,9 @@ def generate(package: Package) -> Iterator[Generated]:
     operators = [
         ("False", FixCondition(value=False), (True,)),
         ("True", FixCondition(value=True), (False,)),
-        ("removed", RemoveCheck(), (False, True)),
+        ("removed", RemoveCall(_ANY_CALL if package.is_thorough else _CALL_OF_CHECK), (False, True)),
     ]
-    if package.moves_bounds:
+    if package.is_thorough:
         for change, name, value in _BOUNDS:
             operators.append((change, get_operator(f"core/ReplaceComparisonOperator_{name}")(), (value,)))
     names: Counter[str] = Counter()

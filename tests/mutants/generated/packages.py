@@ -14,20 +14,21 @@ class Package:
             if the expression is found in its source.
         tests: Files and folders below `tests`, whose fast tests are used.
         slow_tests: Those among them whose slow tests are used too.
-        moves_bounds: Whether also to exchange `<` with `<=`, and `>` with `>=`.
+        is_thorough: Whether also to remove every call that is a statement, and to exchange `<` with `<=`
+            and `>` with `>=`.
     """
 
     sources: dict[str, str]
     tests: tuple[str, ...]
     slow_tests: tuple[str, ...] = ()
-    moves_bounds: bool = False
+    is_thorough: bool = False
 
 
 _ALL = ""
 _CHECKS_PERMISSIONS = r"\b_?auth\.|authorize\w*\(|check_policy\(|may_watch\(|_may_read\(|permitted\.covers|owner_id"
 
 PACKAGES = {
-    "paxos": Package({"paxos/*.py": _ALL}, ("paxos",), moves_bounds=True),
+    "paxos": Package({"paxos/*.py": _ALL}, ("paxos",), is_thorough=True),
     "acceptor_log": Package(
         {"acceptor_log/*.py": _ALL}, ("acceptor_log", "recovery"), slow_tests=("acceptor_log/test_readers.py",)
     ),
@@ -59,8 +60,23 @@ PACKAGES = {
             "api/auth/tokens.py": _ALL,
             "api/**/*.py": _CHECKS_PERMISSIONS,
         },
-        ("state/test_auth.py", "state/test_permissions.py", "api/auth", "api/session"),
-        slow_tests=("api/auth/test_authorization.py", "api/auth/test_routes.py", "api/auth/test_stale_permissions.py"),
+        (
+            "state/test_auth.py",
+            "state/test_permissions.py",
+            "state/test_alarms.py",
+            "state/test_leases.py",
+            "state/mvcc/test_stamps.py",
+            "state/transactions",
+            "api/test_cluster.py",
+            "api/test_concurrency.py",
+            "api/test_kv.py",
+            "api/test_lease.py",
+            "api/frontend/test_range_stream.py",
+            "api/watch/test_service.py",
+            "api/auth",
+            "api/session",
+        ),
+        slow_tests=("api/auth/test_login.py", "api/auth/test_routes.py", "api/auth/test_stale_permissions.py"),
     ),
 }
 

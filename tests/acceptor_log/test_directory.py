@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.acceptor_log.directory import INNER_DIRECTORY, DataDirectory, pending_replacement
+from kvstore.acceptor_log.directory import INNER_DIRECTORY, DataDirectory, pending_replacement, set_aside
 from kvstore.acceptor_log.errors import (
     DirectoryLocked,
     DirectoryUnusable,
@@ -159,3 +159,11 @@ def test_locking_finishes_an_interrupted_replacement(tmp_path: Path) -> None:
     data.unlock()
     assert data.acceptor_db.read_text() == "new"
     assert not data.acceptor_db_wal.exists()
+
+
+def test_file_is_set_aside_with_its_wal(tmp_path: Path) -> None:
+    assert set_aside(tmp_path / "db") is None
+    (tmp_path / "db").touch()
+    (tmp_path / "db-wal").write_text("the last commits")
+    kept = set_aside(tmp_path / "db")
+    assert Path(f"{kept}-wal").read_text() == "the last commits"

@@ -18,6 +18,8 @@ from kvstore.paxos.messages import (
     DecidedEntry,
     Envelope,
     Prepare,
+    PreVoteReply,
+    Promise,
     SnapshotOffer,
 )
 from kvstore.paxos.timeouts import AdaptiveTimeouts
@@ -29,6 +31,7 @@ from tests.paxos.harness import (
     decided_reply,
     make_accept,
     make_heartbeat,
+    make_promise,
     messages_of,
     node,
     payload,
@@ -364,3 +367,29 @@ def test_catch_up_ends_if_accepts_fill_the_gap() -> None:
     assert len(follower.receive(2, make_heartbeat(current, decided_end=1)).messages) == 1, "only the reply"
     follower.receive(2, make_accept(current, slot(0), payload("a"), decided_end=1))
     assert not follower.paxos.status().is_catching_up
+
+
+def test_restarted_node_decides_its_learned_values_without_a_leader() -> None:
+    restarted = SingleNode(accepted={0: AcceptedValue(ballot(1, by=2), payload("a"), learned=True)})
+    assert restarted.take_effects().decided
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        make_promise(ballot(1, by=1), decided_end=5),
+        PreVoteReply(1, False, ballot(1, by=2), slot(5)),
+        Decided((), slot(5)),
+    ],
+    ids=lambda message: type(message).__name__,
+)
+def test_node_without_a_leader_fetches_what_any_reply_reports_as_decided(
+    message: Promise | PreVoteReply | Decided,
+) -> None:
+    assert messages_of(SingleNode().receive(2, message), CatchUp)
+
+
+def test_slots_beyond_the_cache_leave_the_memory() -> None:
+    follower = SingleNode(cached_slots_max=1)
+    follower.receive(2, decided_reply("a", "b", in_ballot=ballot(1, by=2)))
+    assert list(follower.paxos._acceptor.accepted) == [1]

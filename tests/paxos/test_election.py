@@ -576,6 +576,7 @@ def test_election_timer_runs_only_once_the_promise_is_durable() -> None:
     voter = SingleNode()
     voter.receive(2, Prepare(ballot(1, by=2), slot(0)))
     assert not messages_of(voter.tick(), PreVote)
+    assert voter.paxos.next_deadline() > voter.now
     voter.now = voter.paxos.next_deadline()
     voter.complete_log_writes()
     assert not messages_of(voter.tick(0.5), PreVote)

@@ -27,6 +27,7 @@ from tests.paxos.harness import (
     SingleNode,
     ballot,
     configuration_of,
+    make_heartbeat,
     make_promise,
     messages_of,
     node,
@@ -288,3 +289,10 @@ def test_leader_measures_the_round_trip_of_its_heartbeats() -> None:
         leader.now += 0.05
         leader.ack_heartbeat(2, heartbeat)
     assert leader.paxos.round_trip_timeout_s > 0
+
+
+def test_leader_steps_down_at_the_heartbeat_of_a_higher_ballot() -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    leader.receive(2, make_heartbeat(ballot(9, by=2)))
+    assert not leader.paxos.is_leader

@@ -350,6 +350,7 @@ def test_next_change_waits_until_padding_has_put_the_last_one_into_effect() -> N
         assert [each.value for each in leader.receive_vote(2, current, number).decided] == [value]
     assert leader.paxos.may_reconfigure
     assert not leader.paxos.needs_noop_padding
+    assert [entry.configuration for entry in leader.paxos.configurations()] == [change]
     leader.propose("fills the window")
     assert leader.paxos.pending_configuration is None
     assert not leader.paxos.may_reconfigure
@@ -366,6 +367,7 @@ def test_new_leader_changes_no_members_before_it_knows_the_earlier_slots() -> No
 def test_node_without_a_vote_does_not_campaign() -> None:
     outsider = SingleNode(4)
     assert not messages_of(outsider.tick(), PreVote)
+    assert outsider.paxos.next_deadline() > outsider.now
     outsider.receive(1, Transfer(ballot(1, by=1)))
     assert outsider.paxos.status().role is Role.FOLLOWER
 

@@ -8,11 +8,24 @@ from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
 
 from kvstore.state.auth.access_control import AccessDenied
 from kvstore.state.auth.permissions import KeySet
+from kvstore.state.mvcc.stamps import NO_AUTHOR
 from kvstore.state.results import Rejection
 from kvstore.state.resumable import finish
 from kvstore.state.transactions.intervals import interval
 from tests.state.accounts import auth_entry, enable_auth
-from tests.state.helpers import apply_batches, batch, compact, delete, entry, footprint, get, grant, put, revoke, txn
+from tests.state.helpers import (
+    apply_batches,
+    batch,
+    compact,
+    delete,
+    entry,
+    footprint,
+    get,
+    grant,
+    put,
+    revoke,
+    txn,
+)
 
 LEASE_ID = 7
 
@@ -204,3 +217,12 @@ def test_caches_and_quick_checks_are_bounded(secured, monkeypatch):
 def test_commands_of_a_newer_release_pass_the_check_and_are_left_to_the_executor(secured):
     assert passes(secured.auth.authorize, Entry())
     assert passes(secured.auth.check_in_steps, secured.auth.users["bob"].id, TxnRequest(success=[RequestOp()]))
+
+
+def test_write_names_its_user_only_while_authentication_is_on(secured):
+    alice = secured.auth.users["alice"].id
+    write = entry(put(b"a/k"), principal=alice)
+    apply_batches(secured, batch(write))
+    assert secured.stamps.author == alice
+    apply_batches(secured, batch(write, auth_entry(**DISABLE), write))
+    assert secured.stamps.author == NO_AUTHOR

@@ -1,7 +1,8 @@
 """Single checks of the interceptor and the handlers, which other checks would hide in a whole call."""
 
 import asyncio
-from contextlib import aclosing
+from collections import deque
+from contextlib import aclosing, closing
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -15,14 +16,15 @@ from kvstore.api.auth.tokens import find_token
 from kvstore.api.method import Caller
 from kvstore.api.pacing import ReadPacer
 from kvstore.api.pipeline.read_path import ReadPath
+from kvstore.api.pipeline.write_path import WritePath
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from tests.api.auth.test_login import LOGIN_FAILED
 from tests.api.auth.test_stale_permissions import GAIN_ROOT, LOSE_LOGIN, LOSE_ROOT
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica
-from tests.api.helpers import call_group, stream_of
+from tests.api.helpers import RecordedRequest, call_group, stream_of
 from tests.api.session.client import SessionClient
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, auth_entry, enable_auth, permit
-from tests.state.helpers import grant, put
+from tests.state.helpers import get, grant, put
 
 DISABLE = auth_entry(disable={})
 
@@ -285,3 +287,56 @@ async def test_wait_for_memory_does_not_reveal_the_size_of_a_forbidden_value(nod
     account.wait_until.assert_called_once_with(
         account.can_build_large_response if is_large else account.can_build_response
     )
+
+
+async def test_linearizable_member_list_fails_without_a_quorum(node):
+    node.lose_quorum()
+    assert isinstance(await node.call(user("alice"), "MemberList", linearizable=True), str)
+
+
+async def test_lock_is_authorized_for_the_key_of_its_implicit_lease(node):
+    node.apply(permit("alice", "WRITE", b"r/lock/0"))
+    assert await node.call(user("alice"), "Lock", name=b"r/lock") == DENIED
+    assert not node.proposed
+
+
+async def test_cancelled_read_gets_no_answer(node):
+    node.lose_quorum()
+    context = user("alice")
+    request = RecordedRequest(get(b"a/k"), context)
+    request.refuse = Mock()
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(node.methods["Range"].group_handler([request], context), 0.1)
+    request.refuse.assert_not_called()
+
+
+# The limits on memory and work beside those checks
+
+
+async def test_lock_with_a_long_name_waits_for_memory_before_it_writes(node):
+    account = Mock(wait_until=AsyncMock(side_effect=TimeoutError))
+    with pytest.raises(TimeoutError):
+        await node.call(user("root", account=account), "Lock", name=bytes(100_000))
+    account.wait_until.assert_called_once_with(account.can_build_large_response)
+
+
+async def test_large_range_waits_for_room_and_then_has_all_its_keys(node):
+    node.apply_all([Entry(put=put(b"a/%d" % n, bytes(100_000)), principal=INTERNAL_PRINCIPAL) for n in range(20)])
+    has_room = Mock(side_effect=[False, True])
+    (parts,) = await call_group(node.methods["Range"], [get(b"a/", b"a0")], user("alice", can_build_response=has_room))
+    assert has_room.call_count == 2
+    assert len(rpc.RangeResponse.FromString(b"".join(parts)).kvs) == 20
+
+
+async def test_checks_of_gets_and_writes_let_others_run(node):
+    account = Mock(is_slice_over=lambda: True, scheduler=Mock(is_under_pressure=False))
+    context = Context(principal=node.store.auth.users["alice"].id, account=account)
+    gets = Mock(keys=[b"a/1", b"a/2"], answer_first=lambda _values: gets.keys.pop())
+    denied = Mock(command=put(b"b/k"), request=Mock(holds_up_others=True))
+    for work in (
+        ReadPath(node, Mock(), Mock())._execute_gets(gets, context),
+        WritePath(node)._find_denials(deque([denied]), context, {}),
+    ):
+        with closing(work):
+            work.send(None)  # raises StopIteration if it ends without a pause
+    denied.request.continue_alone.assert_called_once()

@@ -506,3 +506,9 @@ async def test_denied_write_asks_the_log_for_its_result_unless_it_is_new(replica
         client.send(client.entry(1, put=put(b"a")), first_new_sequence=first_new_sequence)
         assert (await client.receive_write()).HasField("error")
         assert bool(replica.proposed) == may_be_retry
+
+
+async def test_stream_without_any_message_ends_quietly(replica):
+    batches = stream_of(ClientBatch())
+    await anext(batches)
+    assert await anext(SessionService.create(replica).stream(batches, Context()), None) is None

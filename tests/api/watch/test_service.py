@@ -6,6 +6,7 @@ covers the whole stream.
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from kvproto.command_pb2 import Entry
@@ -21,9 +22,10 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context
 from kvstore.api.watch import WatchService
 from kvstore.api.watch.events import WatchLimits
+from kvstore.api.watch.service import _WatchCall
 from kvstore.state.errors import StateCorrupt
 from tests.api.fake_replica import FakeReplica
-from tests.api.helpers import api_error
+from tests.api.helpers import api_error, stream_of
 from tests.api.watch.harness import format_event
 from tests.state.helpers import compact, put
 from tests.waiting import until
@@ -242,3 +244,24 @@ async def test_malformed_request_ends_stream():
 
     with pytest.raises(ApiError, match="unmarshalling"):
         await anext(Node().service.watch(broken(), Context()))
+
+
+def call_with_stream(**fields: object) -> _WatchCall:
+    service, hub = Mock(may_watch=AsyncMock()), Mock(open=lambda *_: Mock(**fields))
+    return _WatchCall(service, hub, Context(account=Mock(wait_until=AsyncMock())))
+
+
+async def test_requests_wait_for_memory_and_for_the_client_to_read_the_replies():
+    call = call_with_stream(is_full=True)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(call.read(stream_of(WatchRequest(create_request={"key": b"k"})), None), 1)
+    call.context.account.wait_until.assert_called_once_with(call.context.account.can_create_watch)
+
+
+@pytest.mark.parametrize("watch_count", [0, 1])
+async def test_half_closed_stream_fails_at_shutdown_if_it_has_watches_or_that_has_begun(watch_count):
+    stopping = asyncio.create_task(asyncio.sleep(1))
+    if not watch_count:
+        await stopping
+    with pytest.raises(ApiError):
+        await call_with_stream(is_full=False, watch_count=watch_count).read(stream_of(WatchRequest()), stopping)

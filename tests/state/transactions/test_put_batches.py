@@ -14,6 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from kvproto.command_pb2 import Entry, OpenRetrySession, PutBatch
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest
 from kvproto.status import Code
 
 from kvstore.state.database.schema import Progress, read_progress
@@ -215,3 +216,17 @@ def test_put_revisions_discard_a_prefix(last_sequence):
     assert before == {2: 20, 3: 21, 4: 22, 6: 40, 7: 41} | dict.fromkeys((0, 1, 5, 8, 9))
     puts.discard_through(last_sequence)
     assert {n: puts.get(n) for n in range(10)} == {n: r if n > last_sequence else None for n, r in before.items()}
+
+
+@pytest.mark.parametrize(
+    ("keys", "leases", "rejected"),
+    [([b"a", b""], [], [1]), ([b"a", b"b"], [0, 9], [1]), ([b"a", b"b"], [0, 7], [1]), ([b"a", b"b"], [], [])],
+    ids=["empty key", "unknown lease", "lease that the first put ends", "no failure"],
+)
+def test_new_batch_rejects_puts_and_ends_leases_as_single_puts_would(store, keys, leases, rejected):
+    run(store, LeaseGrantRequest(ID=7, TTL=60, ends_with_keys=True))
+    run(store, put(b"a", lease=7))
+    session = run(store, OpenRetrySession()).session
+    result = run(store, PutBatch(keys=keys, values=[b"", b""], leases=leases), session=session, sequence=1)
+    assert list(result.rejections) == rejected
+    assert store.leases.get(7) is None

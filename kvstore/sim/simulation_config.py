@@ -38,10 +38,12 @@ _AWAIT_LEASE_EXPIRY_CHANCE: Final = 0.5
 _MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
 _CORRUPTION_CHANCE: Final = 0.4
 _IMPAIRMENT_CHANCE: Final = 0.25
+_TIGHT_LIMITS_CHANCE: Final = 0.25
 _CLOCK_DRIFT: Final = 0.1
 """Relative drift between two clocks in runs with bounded drift: the most that client leases allow for."""
 
 _LEASE_HOLDERS: Final = 2
+_TIGHT_LIMITS_FIRST_SEED: Final = 100  # the seeds that tests have saved are lower
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -193,6 +195,12 @@ def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> W
     priority_rng = seeded_rng(seed, "priorities")
     if priority_rng.random() < _LEADER_PRIORITIES_CHANCE:
         world = replace(world, leader_priorities=tuple(priority_rng.choices(range(4), k=world.nodes)))
+    limits_rng = seeded_rng(seed, "limits")
+    if seed >= _TIGHT_LIMITS_FIRST_SEED and limits_rng.random() < _TIGHT_LIMITS_CHANCE:
+        # Applying then pauses within slots, and a node that falls behind stops taking new ones.
+        world = replace(
+            world, apply_work_max=limits_rng.choice((1, 4)), backlog_bytes_max=limits_rng.choice((4 << 10, 32 << 10))
+        )
     monitors_hosts = seeded_rng(seed, "hosts").random() < _HOST_MONITOR_CHANCE
     thrifty_leader = seeded_rng(seed, "thrifty").random() < _THRIFTY_LEADER_CHANCE
     return replace(world, monitors_hosts=monitors_hosts, thrifty_leader=thrifty_leader)

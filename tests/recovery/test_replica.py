@@ -347,3 +347,9 @@ def test_only_copy_of_state_keeps_its_mark_if_a_page_is_damaged(log: SqliteAccep
     mark_state_corrupt(log.directory.path)
     with pytest.raises(StateFailed):
         open_store(log)
+
+
+def test_start_after_a_crash_while_the_state_was_set_aside(log: SqliteAcceptorLog) -> None:
+    mark_state_corrupt(log.directory.path)
+    with opened_store(log):
+        assert not is_state_marked_corrupt(log.directory.path)

@@ -310,6 +310,12 @@ async def test_cancelled_read_gets_no_answer(node):
     request.refuse.assert_not_called()
 
 
+async def test_watch_stream_outlives_its_token(node, monkeypatch):
+    principals = iter([node.store.auth.users["alice"].id])  # the token is valid only when the stream opens
+    monkeypatch.setattr("kvstore.api.auth.tokens.TokenProvider.validate_and_renew", lambda *_: next(principals, None))
+    assert not isinstance(await node.call(Context(metadata=[("token", "t")]), "Watch", progress_request={}), str)
+
+
 # The limits on memory and work beside those checks
 
 

@@ -512,3 +512,19 @@ async def test_stream_without_any_message_ends_quietly(replica):
     batches = stream_of(ClientBatch())
     await anext(batches)
     assert await anext(SessionService.create(replica).stream(batches, Context()), None) is None
+
+
+async def test_write_is_not_proposed_if_the_leader_is_lost_while_it_waits_for_room(replica, monkeypatch):
+    enter_window = WritePath.enter_window
+
+    async def enter_without_leader(*arguments):
+        replica.change_leadership(has_leader=False)
+        await asyncio.sleep(5)
+        return await enter_window(*arguments)
+
+    async with open_session(replica) as client:
+        monkeypatch.setattr(WritePath, "enter_window", enter_without_leader)
+        client.send(client.entry(1, put=put(b"a")))
+        assert (await client.receive_write()).error.code == Code.UNAVAILABLE
+        await asyncio.sleep(10)
+        assert not replica.proposed

@@ -108,6 +108,11 @@ def test_inspecting_a_missing_directory_does_not_create_it(tmp_path: Path) -> No
     assert not (tmp_path / "missing").exists()
 
 
+def test_inspecting_an_empty_directory_creates_no_file(tmp_path: Path) -> None:
+    assert read_node_id(tmp_path) is None
+    assert not any(tmp_path.iterdir())
+
+
 def test_old_log_never_opens_once_a_reset_has_begun(directory: Path) -> None:
     interrupt_reset(directory)
     with pytest.raises(UnfinishedReset):

@@ -54,6 +54,14 @@ def test_log_that_begins_after_its_mark_is_refused(disk: MemoryDisk) -> None:
         open_log(disk)
 
 
+def test_mark_without_its_log_is_not_given_a_new_identity(disk: MemoryDisk) -> None:
+    """A second identity would contradict the mark, and so prevent a reset."""
+    disk.meta = None
+    with pytest.raises(LogIntegrityError):
+        open_log(disk)
+    assert disk.meta is None
+
+
 def test_mark_may_be_from_before_the_node_joined_its_cluster(disk: MemoryDisk) -> None:
     disk.meta = replace(disk.meta, identity=replace(disk.meta.identity, cluster_id=b"cluster"))
     assert open_log(disk).identity.cluster_id == b"cluster"

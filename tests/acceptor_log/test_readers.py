@@ -150,6 +150,17 @@ def test_connection_first_used_after_a_swap_cannot_checkpoint(tmp_path: Path, op
     assert (slots_after_restart(tmp_path), is_busy) == ((0, 3), 1)
 
 
+def test_log_stays_in_its_file_if_a_reader_blocks_checkpoints_only_briefly(tmp_path: Path, open_reader) -> None:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        inode = log.directory.acceptor_db.stat().st_ino
+        with closing(open_reader()) as reader:
+            reader.run("BEGIN", COUNT)
+            fill(log, schema.CHECKPOINT_BYTES // VALUE_BYTES)
+        for _ in range(schema.BLOCKED_WAL_BYTES_MAX // VALUE_BYTES):
+            fill(log, 1)
+            assert log.directory.acceptor_db.stat().st_ino == inode
+
+
 def test_node_restarts_and_resets_under_a_reader(tmp_path: Path, open_reader) -> None:
     with closing(open_sqlite_acceptor_log(tmp_path)) as log:
         fill(log, 2)

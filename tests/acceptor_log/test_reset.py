@@ -43,6 +43,10 @@ def delete_database(directory: Path) -> None:
     (directory / "acceptor.db").unlink()
 
 
+def empty_database(directory: Path) -> None:
+    (directory / "acceptor.db").write_bytes(b"")
+
+
 def delete_high_water(directory: Path) -> None:
     (directory / "high-water").unlink()
 
@@ -67,6 +71,7 @@ def corrupt_schema(directory: Path) -> None:
 CORRUPTIONS = (
     corrupt_record,
     delete_database,
+    empty_database,
     delete_high_water,
     roll_back_database,
     overwrite_database,

@@ -3,6 +3,8 @@
 from pathlib import Path
 from unittest.mock import Mock
 
+import pytest
+
 from kvstore.acceptor_log.space import DirectoryVolume, DiskSpace, Usage
 from kvstore.sim.engine.disk import SimulatedVolume
 
@@ -74,6 +76,26 @@ def test_lack_of_inodes_counts_as_a_full_disk() -> None:
     space = DiskSpace(Mock(usage=lambda: Usage(999 * MIB, free_inodes=1, reserve_bytes=0)), free_min_bytes=MIB)
     assert space.check()
     assert space.reason_not_to_start(0.0)
+
+
+@pytest.mark.parametrize(("total_inodes", "may_start"), [(0, True), (1000, False)])
+def test_free_inodes_count_only_if_the_file_system_limits_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, total_inodes: int, may_start: bool
+) -> None:
+    """Btrfs reports that 0 of 0 inodes are free."""
+    status = Mock(f_files=total_inodes, f_favail=0, f_bavail=999, f_frsize=MIB)
+    monkeypatch.setattr("os.statvfs", lambda _path: status)
+    space = DiskSpace(DirectoryVolume(tmp_path), free_min_bytes=MIB)
+    assert (space.reason_not_to_start(0.0) is None) == may_start
+
+
+def test_reserve_is_left_alone_while_there_is_space() -> None:
+    volume = Mock(wraps=SimulatedVolume())
+    space = DiskSpace(volume, free_min_bytes=64 * MIB)
+    for _ in range(2):
+        assert space.reason_not_to_start(0.0) is None
+        assert space.check() is None
+    volume.set_reserve.assert_called_once()
 
 
 def test_reserve_file_is_created_and_deleted(tmp_path: Path) -> None:

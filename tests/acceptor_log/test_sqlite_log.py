@@ -72,6 +72,13 @@ def test_write_to_a_deleted_file_fails(directory: Path, name: str) -> None:
     log.abandon()
 
 
+def test_size_is_still_reported_after_a_file_is_deleted(directory: Path) -> None:
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        before = log.stats().bytes_on_disk
+        (directory / "high-water").unlink()
+        assert 0 < log.stats().bytes_on_disk < before
+
+
 def test_flipped_bit_in_value_is_detected(directory: Path) -> None:
     """SQLite's own integrity check does not notice this."""
     database = directory / "acceptor.db"
@@ -127,6 +134,13 @@ def test_deleted_database_is_detected(directory: Path) -> None:
 def test_emptied_database_is_detected(directory: Path) -> None:
     (directory / "acceptor.db").write_bytes(b"")
     with pytest.raises(LogIntegrityError, match="no node identity"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_loss_of_both_the_identity_and_the_mark_is_detected(directory: Path) -> None:
+    edit_log_row(directory, "DELETE FROM meta WHERE name = 'identity'")
+    (directory / "high-water").unlink()
+    with pytest.raises(LogIntegrityError):
         open_sqlite_acceptor_log(directory)
 
 
@@ -282,6 +296,14 @@ def test_wrong_node_id_leaves_files_unchanged(directory: Path) -> None:
     assert contents(directory) == before
 
 
+def test_log_that_fails_verification_is_left_unchanged(directory: Path) -> None:
+    edit_log_row(directory, "DELETE FROM records WHERE sequence = 5")
+    before = contents(directory)
+    with pytest.raises(LogIntegrityError):
+        open_sqlite_acceptor_log(directory)
+    assert contents(directory) == before
+
+
 def test_interrupted_initialization_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     def power_failure(*_: object) -> None:
@@ -385,6 +407,25 @@ def test_peer_log_sequences_are_persisted_periodically(tmp_path: Path) -> None:
     log = open_sqlite_acceptor_log(crashed)
     assert log.peer_log_sequence(NodeId(2)) == 2
     log.close()
+
+
+def test_closing_stores_a_peer_log_sequence_that_commits_have_skipped(tmp_path: Path) -> None:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        for number in (1, 2):
+            log.record_peer_log_sequence(NodeId(2), log_sequence=number)
+            log.append(write(promise(round_=number), accept(slot=0, round_=number, data=b"a")))
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        assert log.peer_log_sequence(NodeId(2)) == 2
+
+
+def test_size_of_the_values_decides_when_to_checkpoint(directory: Path) -> None:
+    database = directory / "acceptor.db"
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        before = database.stat().st_size
+        log.append(write(accept(slot=4, round_=1, data=bytes(schema.CHECKPOINT_BYTES // 2))))
+        assert database.stat().st_size == before
+        log.append(write(accept(slot=5, round_=1, data=bytes(schema.CHECKPOINT_BYTES // 2))))
+        assert database.stat().st_size > schema.CHECKPOINT_BYTES
 
 
 def test_wal_is_checkpointed_and_reused(tmp_path: Path) -> None:

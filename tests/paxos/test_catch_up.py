@@ -200,6 +200,25 @@ def test_late_response_starts_no_second_series_of_requests_and_lengthens_the_tim
     assert request(scheduler, 1.7, learned_end=1) is None
 
 
+def test_late_page_from_a_peer_that_is_no_longer_awaited_is_ignored() -> None:
+    scheduler = lagging_scheduler(source=3)
+    assert [request(scheduler, now) for now in (0.0, 0.5)] == [3, 4]
+    scheduler.on_response(node(4), (), peers=PEERS, now=0.6)
+    assert request(scheduler, 0.6) == 2
+    scheduler.on_response(node(3), page(0), peers=PEERS, now=0.7)
+    assert request(scheduler, 0.7, learned_end=1) is None
+
+
+def test_pages_grow_while_each_one_arrives_quickly() -> None:
+    scheduler = lagging_scheduler(source=3)
+    for number in range(4):
+        size_bytes = scheduler.window.bytes
+        assert request(scheduler, now=number, learned_end=number) == 3
+        entry = DecidedEntry(slot(number), ballot(1, by=2), Payload(bytes(size_bytes)))
+        scheduler.on_response(node(3), (entry,), peers=PEERS, now=number + 0.01)
+        assert scheduler.window.bytes > size_bytes
+
+
 def test_no_request_when_up_to_date() -> None:
     scheduler = lagging_scheduler(peers_decided_end=10)
     assert request(scheduler, 0.0, learned_end=10) is None
@@ -220,6 +239,15 @@ def test_one_request_at_a_time() -> None:
 def test_timeout_rotates_source() -> None:
     scheduler = lagging_scheduler(source=3)
     assert [request(scheduler, now) for now in (0.0, 0.5, 1.0, 1.5)] == [3, 4, 2, 3]
+
+
+def test_announcements_do_not_restart_the_rotation_of_sources() -> None:
+    scheduler = lagging_scheduler(peers_decided_end=10, source=3)
+    asked = []
+    for number in range(3):
+        scheduler.record_peer_progress(node(3), slot(11 + number))
+        asked.append(request(scheduler, now=number))
+    assert asked == [3, 4, 2]
 
 
 def test_progress_allows_next_request_immediately() -> None:

@@ -8,6 +8,7 @@ from random import Random
 
 import pytest
 
+from kvstore.paxos.durability import AcceptedValue
 from kvstore.paxos.effects import Role
 from kvstore.paxos.election import Delay, Election
 from kvstore.paxos.messages import (
@@ -29,6 +30,7 @@ from tests.paxos.cluster import ELECTION_TIMEOUT_S, Cluster, start_cluster
 from tests.paxos.harness import (
     SingleNode,
     ballot,
+    decided_reply,
     envelopes_to,
     make_heartbeat,
     make_promise,
@@ -295,6 +297,40 @@ def test_partial_promise_does_not_count() -> None:
     assert candidate.paxos.status().role is Role.LEADER
 
 
+def test_leader_still_names_itself_after_the_last_pages_of_its_own_promise() -> None:
+    old = ballot(1, by=2)
+    votes = {number: AcceptedValue(old, payload(str(number))) for number in range(3)}
+    leader = SingleNode(promised=old, accepted=votes, page_entries_max=1)
+    leader.tick()
+    promise_write = leader.receive(2, pre_vote_grant(pre_vote_id=1)).log_write
+    leader.receive(2, decided_reply("a", in_ballot=ballot(1, by=3)))  # the second page will wait for this write
+    leader.paxos.on_persisted(promise_write.write_id, leader.now)
+    for peer in leader.peers:
+        leader.receive(peer, make_promise(leader.paxos.ballot, decided_end=1))
+    assert leader.paxos.leader == 1
+    leader.complete_log_writes()
+    assert leader.paxos.leader == 1
+
+
+def test_candidate_waits_as_long_for_the_disks_of_its_peers_as_for_its_own() -> None:
+    sync_s = 5 * ELECTION_TIMEOUT_S
+    candidate = SingleNode()
+    candidate.tick()
+    candidate.receive(2, pre_vote_grant(pre_vote_id=1))
+    candidate.tick(sync_s)
+    (prepare, _) = messages_of(candidate.complete_log_writes(), Prepare)
+    candidate.tick(sync_s)
+    candidate.receive(2, make_promise(prepare.ballot))
+    assert candidate.paxos.is_leader
+
+
+def test_rejected_prepare_does_not_postpone_an_election() -> None:
+    voter = SingleNode(promised=ballot(2, by=3))
+    deadline = voter.paxos.next_deadline()
+    voter.receive(2, Prepare(ballot(1, by=2), slot(0)))
+    assert voter.paxos.next_deadline() == deadline
+
+
 def test_timed_out_candidate_starts_pre_vote_immediately() -> None:
     candidate = SingleNode(1)
     candidate.campaign()
@@ -441,6 +477,26 @@ def test_large_message_keeps_the_leader_but_confirms_no_read() -> None:
         assert not leader.receive(2, sign_of_life.message).reads_ready
         assert not leader.tick(after_s=0.5).reads_ready
     assert leader.paxos.is_leader
+
+
+@pytest.mark.parametrize("sender", [2, 3])
+def test_voter_waits_only_for_a_large_message_of_its_candidate(sender: int) -> None:
+    voter = SingleNode()
+    voter.receive(2, Prepare(ballot(1, by=2), slot(0)))
+    voter.complete_log_writes()
+    for _ in range(10):
+        voter.now += ELECTION_TIMEOUT_S / 2
+        voter.paxos.heard_from(node(sender), voter.now)
+    is_waiting = not messages_of(voter.tick(after_s=0.0), PreVote)
+    assert is_waiting == (sender == 2)
+
+
+def test_node_without_a_vote_gives_up_on_a_silent_leader() -> None:
+    learner = SingleNode(4, voters=(1, 2, 3))
+    learner.receive(1, make_heartbeat(ballot(1, by=1)))
+    assert learner.paxos.leader == 1
+    learner.tick()
+    assert learner.paxos.leader is None
 
 
 def test_leader_that_only_gets_pre_votes_steps_down() -> None:

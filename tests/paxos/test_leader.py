@@ -9,7 +9,7 @@ reports as decided, through the last slot with a reported vote. A long promise i
 import pytest
 
 from kvstore.paxos.configurations import ConfigurationSchedule
-from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.durability import AcceptedValue, EffectiveConfiguration
 from kvstore.paxos.effects import MemberReport, ReadReady
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.messages import (
@@ -27,6 +27,7 @@ from tests.paxos.harness import (
     SingleNode,
     ballot,
     configuration_of,
+    decided_reply,
     make_heartbeat,
     make_promise,
     messages_of,
@@ -177,6 +178,18 @@ def test_unexpected_chosen_value_contradicts_leader() -> None:
     assert not lagging_leader.decision_implies_higher_ballot(slot(3), payload("x")), "decided before this ballot"
 
 
+@pytest.mark.parametrize("is_syncing", [False, True])
+def test_accept_is_repeated_unless_the_vote_waits_for_a_disk(is_syncing: bool) -> None:
+    leader = make_leader()
+    assert leader.try_send(leader.propose(payload("a"), now=0.0), node(2))
+    repeated = []
+    for now in (1.0, 2.0):
+        leader.start_heartbeat(now)
+        reply = HeartbeatReply(BALLOT, leader.heartbeat_number, now, decided_end=slot(0), is_syncing=is_syncing)
+        repeated += leader.take_accepts_due(node(2), reply, now)
+    assert repeated == ([] if is_syncing else [(0, payload("a"))])
+
+
 def test_late_reply_does_not_replace_a_newer_one() -> None:
     leader = make_leader()
     for number, context in ((2, b"newer"), (1, b"older")):
@@ -213,6 +226,22 @@ def test_leader_proposes_nothing_in_slots_that_a_new_voter_reports_as_decided() 
 
     assert not messages_of(effects, Accept)
     assert leader.paxos.proposal_capacity == 0
+
+
+def test_new_value_never_takes_the_slot_of_a_recovered_one() -> None:
+    """The write that decides slot 0 makes room for slot 1, in which a value may be chosen already."""
+    old, newer = ballot(1, by=3), ballot(2, by=2)
+    leader = SingleNode(promised=newer, accepted={0: AcceptedValue(old, payload("lost"))}, inflight_slots_max=1)
+    vote = AcceptedEntry(slot(1), newer, payload("chosen"))
+    leader.receive(2, make_promise(leader.campaign(), (vote,), decided_end=1))
+    leader.receive(2, decided_reply("a", in_ballot=newer))
+
+    effects = leader.complete_log_writes()
+
+    assert effects.decided
+    assert leader.paxos.proposal_capacity == 0
+    accepts = messages_of(effects, Accept) + messages_of(leader.tick(), Accept)
+    assert {(accept.slot, accept.value) for accept in accepts} == {(vote.slot, vote.value)}
 
 
 def test_promise_of_an_earlier_campaign_does_not_count() -> None:

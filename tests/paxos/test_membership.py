@@ -129,6 +129,17 @@ def test_superseded_configurations_are_dropped() -> None:
         schedule.at(slot(3))
 
 
+def test_configuration_is_not_reported_once_superseded_by_a_restart_or_a_snapshot() -> None:
+    """Callers take the first configuration for the one in effect."""
+    _, new = TWO_CONFIGURATIONS
+    restarted = SingleNode(configurations=TWO_CONFIGURATIONS, decided_end=new.from_slot)
+    assert restarted.paxos.configurations() == (new,)
+
+    lagging = SingleNode(configurations=TWO_CONFIGURATIONS)
+    lagging.install_snapshot(decided_end=new.from_slot)
+    assert lagging.paxos.configurations() == (new,)
+
+
 def test_configurations_need_distinct_start_slots() -> None:
     with pytest.raises(AssertionError):
         make_schedule((4, configuration_of(1)), (4, configuration_of(2)))

@@ -44,6 +44,13 @@ def test_state_is_neither_used_nor_served(cluster: Cluster, role: str, message_d
     assert other.lease_ttls
 
 
+def test_leader_without_a_successor_proposes_its_own_alarm() -> None:
+    cluster = Cluster(1)
+    (leader,) = cluster.elect()
+    leader.replica.quarantine(StateCorrupt("injected"))
+    cluster.run_until(lambda: any(report.alarm_decided for report in leader.quarantine_reports))
+
+
 def test_alarm_that_is_lost_with_the_leader_goes_to_the_next_one(cluster: Cluster) -> None:
     leader, victim, _ = cluster.elect_and_put_via_each_member()
     cluster.isolate(leader.node_id)

@@ -3,7 +3,7 @@
 from itertools import combinations, product
 
 import pytest
-from kvproto.command_pb2 import Entry, Increment, PutBatch
+from kvproto.command_pb2 import Entry, Increment, OpenRetrySession, PutBatch
 from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
 
 from kvstore.state.auth.access_control import AccessDenied
@@ -24,6 +24,7 @@ from tests.state.helpers import (
     grant,
     put,
     revoke,
+    run,
     txn,
 )
 
@@ -43,6 +44,7 @@ def requests_on(key: bytes) -> list[tuple[object, set[str]]]:
         (txn(compare=[Compare(key=key)]), read),
         (TxnRequest(success=[RequestOp(request_count=get(key))]), read),
         (TxnRequest(success=[RequestOp(request_increment={"key": key, "delta": 1})]), both),
+        (TxnRequest(success=[RequestOp(request_lease_grant=grant(8))]), set()),
     ]
     transactions = [(txn(failure=[operation]), needs) for operation, needs in operations]
     return [
@@ -144,6 +146,25 @@ def test_footprint_includes_the_values_that_are_compared(fields, read_keys):
 def secured(store):
     apply_batches(store, batch(*enable_auth()))
     return store
+
+
+def test_put_batch_with_a_permitted_lease_is_still_authorized_and_applied_once(secured):
+    alice = secured.auth.users["alice"].id
+    session = run(secured, OpenRetrySession(), principal=alice).session
+    run(secured, grant(LEASE_ID), principal=alice)
+    for sequence, key in ((1, b"b/k"), (2, b"a/k"), (2, b"a/k")):
+        puts = PutBatch(keys=[key], values=[b""], leases=[LEASE_ID])
+        run(secured, puts, principal=alice, session=session, sequence=sequence)
+    assert [(kv.key, kv.version) for kv in secured.range(get(b"a", b"c")).kvs] == [(b"a/k", 1)]
+
+
+@pytest.mark.parametrize("user", ["root", "alice"])
+def test_only_root_may_read_a_range_that_ends_before_its_start(secured, user):
+    auth, request = secured.auth, get(b"a/2", b"a/1")
+    principal = auth.users[user].id
+    assert passes(auth.check, principal, request) == (user == "root")
+    assert passes(auth.check_in_steps, principal, request) == (user == "root")
+    assert auth.permits(principal, request) == (user == "root")
 
 
 def is_refused(store, *changes: dict) -> bool:

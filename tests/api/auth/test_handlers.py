@@ -3,7 +3,7 @@
 import asyncio
 from collections import deque
 from contextlib import aclosing, closing
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import ANY, AsyncMock, Mock
 
 import pytest
 from kvproto.command_pb2 import Entry
@@ -12,11 +12,12 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvstore.api import ApiError, Context, all_methods
 from kvstore.api.auth import root_reset
 from kvstore.api.auth.passwords import PasswordChecker
-from kvstore.api.auth.tokens import find_token
+from kvstore.api.auth.tokens import TokenProvider, find_token
 from kvstore.api.method import Caller
 from kvstore.api.pacing import ReadPacer
 from kvstore.api.pipeline.read_path import ReadPath
 from kvstore.api.pipeline.write_path import WritePath
+from kvstore.callers import Account
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from tests.api.auth.test_login import LOGIN_FAILED
 from tests.api.auth.test_stale_permissions import GAIN_ROOT, LOSE_LOGIN, LOSE_ROOT
@@ -25,6 +26,7 @@ from tests.api.helpers import RecordedRequest, call_group, stream_of
 from tests.api.session.client import SessionClient
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, auth_entry, enable_auth, permit
 from tests.state.helpers import get, grant, put
+from tests.waiting import WAIT_S
 
 DISABLE = auth_entry(disable={})
 
@@ -80,6 +82,27 @@ async def test_only_the_right_password_gets_a_token(node, monkeypatch, name, is_
     assert node.audited() == [(name.replace("unknown", ""), "Authenticate", "ok" if is_correct else LOGIN_FAILED)]
 
 
+async def test_remembered_password_is_not_hashed_again(node, monkeypatch):
+    monkeypatch.setattr(PasswordChecker, "is_remembered", Mock(return_value=True))
+    monkeypatch.setattr(PasswordChecker, "verify", AsyncMock(side_effect=AssertionError))
+    assert (await node.call(Context(), "Authenticate", name="alice")).token
+
+
+@pytest.mark.parametrize(("age_s", "renewals"), [(0, 0), (400, 1)])
+async def test_many_uses_renew_an_old_token_once_and_a_new_one_never(node, monkeypatch, age_s, renewals):
+    clock = Mock(time=lambda: 1000)
+    monkeypatch.setattr("kvstore.api.auth.tokens.time", clock)
+    tokens = TokenProvider(node, WritePath(node), ttl_s=300)
+    token = await tokens.issue(Context(principal=node.store.auth.users["alice"].password_id))
+    node.proposed.clear()
+    clock.time = lambda: 1000 + age_s
+    earlier_tasks = asyncio.all_tasks()
+    for _ in range(3):
+        assert tokens.validate_and_renew(token)
+    await asyncio.gather(*(asyncio.all_tasks() - earlier_tasks))
+    assert len(node.proposed) == renewals
+
+
 async def test_credentials_count_for_nothing_while_authentication_is_off(node):
     node.apply(DISABLE)
     await node.call(Context(), "Authenticate", name="alice")
@@ -87,6 +110,18 @@ async def test_credentials_count_for_nothing_while_authentication_is_off(node):
     for context in (user("alice"), Context(metadata=[("token", "malformed")])):
         assert not (await node.call(context, "Status", with_caller=True)).caller.user
     assert (await node.call(Context(), "UserGet", name="bob")).roles == ["bob"]
+
+
+async def test_session_of_a_user_can_be_resumed_once_authentication_is_off(node):
+    stream = node.methods["Stream"].stream_handler
+    first = SessionClient(stream, context=user("alice"))
+    await first.open()
+    await first.close()
+    node.apply(DISABLE)
+    second = SessionClient(stream, resume=first.resume_request)
+    await second.open()
+    await second.close()
+    assert second.session == first.session
 
 
 def test_empty_token_does_not_hide_another():
@@ -238,8 +273,26 @@ async def test_serializable_read_waits_until_a_restarted_node_has_caught_up(node
     assert node.read_index_requests == 1
 
 
+@pytest.mark.parametrize(("name", "fields"), [("StampList", {"serializable": True}), ("MemberList", {})])
+async def test_serializable_call_needs_no_leader(node, name, fields):
+    node.has_leader = False
+    assert (await node.call(user("alice"), name, **fields)).header
+    assert not node.read_index_requests
+
+
+async def test_permitted_write_needs_no_read_index(node):
+    await call_group(node.methods["Put"], [put(b"a/k")], user("alice"))
+    assert (len(node.proposed), node.read_index_requests) == (1, 0)
+
+
 async def test_list_of_stamps_is_bounded_before_it_is_authorized(node):
     assert await node.call(user("nobody"), "StampList", changes=[{"key": b"k"}] * 10_001) != DENIED
+
+
+async def test_watches_are_counted_in_the_metrics(replica):
+    metrics = Mock()
+    all_methods(replica, metrics=metrics)
+    metrics.add_gauge.assert_any_call("etcd_debugging_mvcc_watcher_total", ANY, ANY)
 
 
 async def test_revocation_cancels_and_audits_only_the_watches_that_it_forbids(node):
@@ -318,6 +371,15 @@ async def test_lock_with_a_long_name_waits_for_memory_before_it_writes(node):
     with pytest.raises(TimeoutError):
         await node.call(user("root", account=account), "Lock", name=bytes(100_000))
     account.wait_until.assert_called_once_with(account.can_build_large_response)
+
+
+async def test_small_lock_and_probe_of_a_watch_stream_do_not_wait_for_memory(node, monkeypatch):
+    for check in ("can_build_large_response", "can_create_watch"):
+        monkeypatch.setattr(Account, check, lambda _account: False)
+    async with asyncio.timeout(WAIT_S):
+        assert (await node.call(user("root"), "Lock", name=b"lock")).key
+        (encoded,) = await node.call(user("root"), "Watch", create_request={"key": b"k", "range_end": b"k"})
+    assert rpc.WatchResponse.FromString(encoded).canceled
 
 
 async def test_large_range_waits_for_room_and_then_has_all_its_keys(node):

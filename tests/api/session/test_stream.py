@@ -153,6 +153,17 @@ async def test_write_reports_expired_session(replica):
         assert response.error.code == Code.FAILED_PRECONDITION
 
 
+async def test_stream_goes_on_after_a_dry_run_refuses_its_only_write(replica):
+    replica.apply(Entry(put=put(b"a", bytes(1 << 20))))
+    too_large = txn(success=[put(b"c"), *[get(b"a", b"b")] * 100])
+    async with open_session(replica) as client:
+        client.send(client.entry(1, txn=too_large), first_new_sequence=1)
+        assert (await client.receive_write()).error.code
+        assert not replica.proposed
+        client.send(client.entry(2, put=put(b"c")))
+        assert list((await client.receive()).put_sequences) == [2]
+
+
 async def test_leader_change_is_pushed_to_client(replica):
     async with open_session(replica) as client:
         replica.leader_urls = ["http://127.0.0.1:2389"]
@@ -232,6 +243,36 @@ async def test_new_stream_on_leaderless_node_rejects_writes_immediately(replica)
         pass
     assert list(batch.put_sequences) == [1]
     await second.close()
+
+
+async def test_leaderless_node_rejects_a_write_without_waiting_for_room(replica, monkeypatch):
+    sessions = SessionService.create(replica)
+    client = SessionClient(sessions.stream)
+    await client.open()
+    replica.change_leadership(has_leader=False)
+    await until(lambda: sessions.leader_monitor.is_leaderless)
+    monkeypatch.setattr(WritePath, "enter_window", lambda *_: asyncio.Event().wait())
+    client.send(client.entry(1, put=put(b"a")))
+    assert (await client.receive_write()).error.message == "etcdserver: no leader"
+    await client.close()
+
+
+async def test_write_is_rejected_if_the_leader_is_lost_while_it_waits_for_room(replica, monkeypatch):
+    sessions, enter_window = SessionService.create(replica), WritePath.enter_window
+
+    async def lose_leader_and_enter(*arguments):
+        replica.change_leadership(has_leader=False)
+        await until(lambda: sessions.leader_monitor.is_leaderless)
+        return await enter_window(*arguments)
+
+    client = SessionClient(sessions.stream)
+    await client.open()
+    monkeypatch.setattr(WritePath, "enter_window", lose_leader_and_enter)
+    monkeypatch.setattr(replica, "withdraw_write", lambda *_: False)  # the replica does not have the write yet
+    client.send(client.entry(1, put=put(b"a")))
+    assert (await client.receive_write()).error.message == "etcdserver: no leader"
+    assert not replica.proposed
+    await client.close()
 
 
 async def test_open_fails_without_leader(replica):

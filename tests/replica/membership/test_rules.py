@@ -209,6 +209,14 @@ def test_change_may_rely_on_a_voter_short_of_space_only_if_the_cluster_does_alre
     assert leader.ask(RemoveMember(3), wait_s=1.1) == answer
 
 
+def test_refusal_for_an_impaired_voter_needs_no_report_from_a_dead_one() -> None:
+    leader = Leader()
+    leader.hear_from(2, impairments=[Impairment.STALLED_STATE])
+    del leader.progress.reports[3]
+    leader.progress.alive.remove(3)
+    assert leader.ask(PromoteMember(4), wait_s=1.1) == "NO_QUORUM"
+
+
 def test_leader_has_work_until_a_decided_change_is_in_effect() -> None:
     leader = Leader()
     leader.paxos.configurations = lambda: [None, None]
@@ -291,6 +299,14 @@ def test_request_is_repeated_after_a_timeout_and_to_a_new_leader_until_it_is_can
     paxos.ballot = Ballot(3, 3)
     membership.run(1.0)
     assert [request.is_inherited for request in sent] == [False, False, True]
+
+
+def test_cancelled_requests_do_not_accumulate_without_a_leader() -> None:
+    membership, paxos, _ = follower_with_a_request()
+    paxos.leader = None
+    membership.cancel(membership.request(ADD))
+    membership.run(0.0)
+    assert not membership._queued
 
 
 def test_success_counts_once_and_from_any_leader() -> None:

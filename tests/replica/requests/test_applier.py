@@ -127,8 +127,8 @@ def test_leader_with_a_backlog_proposes_no_write() -> None:
     assert not write.attempts
 
 
-def lone_applier(store: Mock) -> Applier:
-    """Return an applier that applies one slot per iteration to `store`, starting in a configuration of epoch 1."""
+def lone_applier(store: Mock, *, apply_work_max: int = 1) -> Applier:
+    """Return an applier for `store`, in a configuration of epoch 1. By default it applies one slot per iteration."""
     store.apply_in_steps.return_value = ()
     return Applier(
         Mock(config=Mock(reconfig_delay_slots=4)),
@@ -136,7 +136,7 @@ def lone_applier(store: Mock) -> Applier:
         Mock(),
         Mock(),
         Mock(),
-        config=replica_config(apply_work_max=1),
+        config=replica_config(apply_work_max=apply_work_max),
         membership=Mock(),
         maintainer=Mock(),
         timers=Mock(clock=lambda: 0.0),
@@ -157,6 +157,18 @@ def test_lease_may_end_until_its_last_revocation_in_the_backlog_is_applied() -> 
         assert applier.next_deadline() == -inf
         applier.apply([], 0.0)
     assert not applier.may_end_lease(LOCK_LEASE)
+
+
+def test_iteration_that_finishes_a_long_slot_stops_there_so_that_the_state_can_be_committed() -> None:
+    store = Mock()
+    applier = lone_applier(store, apply_work_max=10)
+    store.apply_in_steps.return_value = (11,)  # the cost of each step of a slot
+    applier.apply([DecidedValue(slot, Noop(), None) for slot in range(2)], 0.0)
+    applier.apply([], 0.0)
+    assert store.apply_in_steps.call_count == 1
+    assert applier.has_backlog
+    applier.apply([], 0.0)
+    assert store.apply_in_steps.call_count == 2
 
 
 def test_outdated_configuration_is_applied_as_a_noop() -> None:

@@ -6,6 +6,8 @@ member, and returns the members with the leader first. `lose_forwards` lets a me
 those messages. `forwards_of` returns the packets sent so far that forward a put of the given key.
 """
 
+from unittest.mock import patch
+
 import pytest
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
@@ -13,8 +15,9 @@ from kvproto.etcd.rpc_pb2 import PutResponse
 from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, Decided, DecidedEntry
 from kvstore.paxos.types import Payload, Slot
-from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, RenewLeases
+from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, RenewLeases, RenewLeasesReply
 from kvstore.replica.steps import Send
+from kvstore.state.store import Phase
 from tests.replica.cluster import (
     REQUEST_TO_LEADER_RETRY_S,
     Cluster,
@@ -94,6 +97,17 @@ def test_write_waits_for_link_to_leader(cluster: Cluster) -> None:
     assert follower.value("k") is None
 
 
+@pytest.mark.parametrize("kind", ["write", "renewal"])
+def test_request_that_waits_for_a_leader_lets_the_loop_sleep(cluster: Cluster, kind: str) -> None:
+    replica = cluster[1].replica
+    if kind == "write":
+        replica.writes.add(put("k"))
+    else:
+        replica.keep_alive([7])
+    cluster.run_until_idle()
+    assert replica.next_deadline() > cluster.now
+
+
 def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
     leader, follower, other = cluster.elect_and_put_via_each_member()
     request_id = follower.replica.writes.add(put("k", "v"))
@@ -108,6 +122,30 @@ def test_rejected_forward_is_resent_after_backoff(cluster: Cluster) -> None:
     assert len(forwards_of(cluster, "k")) == 2
     cluster.run_until(cluster.converged)
     assert other.times_put("k") == 1
+
+
+def test_rejected_renewal_is_resent_after_backoff(cluster: Cluster) -> None:
+    leader, follower, _ = cluster.elect()
+    cluster.hold_if = lambda packet: isinstance(packet.message, RenewLeases) and not cluster.held
+    follower.replica.keep_alive([7])
+    cluster.run_until_idle()
+    (renewal,) = cluster.held
+    follower.replica.receive(leader.node_id, RenewLeasesReply(renewal.message.message_id, {}), cluster.now)
+    cluster.run(0.9 * REQUEST_TO_LEADER_RETRY_S)
+    assert not follower.lease_ttls
+    cluster.run_until(lambda: follower.lease_ttls)
+
+
+def test_successful_read_and_renewal_cause_no_backoff(cluster: Cluster) -> None:
+    _, follower, _ = cluster.elect_and_put_via_each_member()
+    follower.replica.read()
+    follower.replica.keep_alive([7])
+    cluster.run_until_idle()
+    assert follower.allowed_reads
+    assert follower.lease_ttls
+    request_id = follower.replica.writes.add(put("k"))
+    cluster.run_until_idle()
+    assert request_id in follower.results
 
 
 def test_leader_change_ends_backoff(cluster: Cluster) -> None:
@@ -131,6 +169,39 @@ def test_lost_forward_is_resent_after_timeout(cluster: Cluster) -> None:
     assert FORWARDED_WRITE_TIMEOUT_S <= cluster.now - started_at < FORWARDED_WRITE_TIMEOUT_S + 0.2
     assert len(forwards_of(cluster, "k")) == 2
     assert follower.times_put("k") == 1
+
+
+@pytest.mark.parametrize(("is_from_leader", "forwards"), [(True, 1), (False, 2)])
+def test_slow_transfer_postpones_resending_only_on_the_link_to_the_leader(
+    cluster: Cluster, is_from_leader: bool, forwards: int
+) -> None:
+    leader, follower, other = cluster.elect_and_put_via_each_member()
+    follower.replica.writes.add(put("k"))
+    lose_forwards(cluster, follower)
+    cluster.run(0.6 * FORWARDED_WRITE_TIMEOUT_S)
+    sender = leader if is_from_leader else other
+    follower.replica.heard_from(sender.node_id, cluster.now, is_bulk=False)
+    cluster.run(0.6 * FORWARDED_WRITE_TIMEOUT_S)
+    assert len(forwards_of(cluster, "k")) == forwards
+
+
+def test_forward_is_not_resent_while_the_follower_catches_up(cluster: Cluster) -> None:
+    _, follower, _ = cluster.elect_and_put_via_each_member()
+    cluster.hold_if = lambda packet: packet.to == follower.node_id and isinstance(packet.message, Accept | Decided)
+    follower.replica.writes.add(put("k"))
+    cluster.run(FORWARDED_WRITE_TIMEOUT_S + 0.1)
+    assert follower.replica.status().is_catching_up
+    assert len(forwards_of(cluster, "k")) == 1
+
+
+def test_forward_that_waits_to_be_applied_is_not_resent_and_lets_the_loop_sleep(cluster: Cluster) -> None:
+    _, follower, _ = cluster.elect_and_put_via_each_member()
+    request_id = follower.replica.writes.add(put("k"))
+    with patch.object(follower.store, "phase", Phase.CHECKPOINTING):
+        cluster.run(FORWARDED_WRITE_TIMEOUT_S + 0.1)
+        assert request_id not in follower.results
+        assert follower.replica.next_deadline() > cluster.now
+    assert len(forwards_of(cluster, "k")) == 1
 
 
 def test_delayed_and_resent_forward_is_applied_once(cluster: Cluster) -> None:

@@ -296,6 +296,17 @@ def test_renewal_waits_for_expiry_in_flight(cluster: Cluster) -> None:
     cluster.run_until(is_removed(cluster, LEASE_ID))
 
 
+def test_only_one_batch_of_lease_updates_is_in_flight(cluster: Cluster) -> None:
+    leader, *_ = cluster.elect()
+    grant(cluster, leader, LEASE_ID, ttl_s=2)
+    cluster.hold_if = lambda packet: expiries(packet) == [LEASE_ID]
+    cluster.run_until(lambda: cluster.held)
+    cluster.hold_if = lambda packet: isinstance(packet.message, Accept)
+    leader.replica.keep_alive([OTHER_ID])
+    cluster.run(0.2)
+    assert len({packet.message.slot for packet in cluster.held}) == 1
+
+
 def test_deposed_leader_does_not_renew(cluster: Cluster) -> None:
     old, follower, _ = cluster.elect_and_put_via_each_member()
     grant(cluster, old, LEASE_ID)

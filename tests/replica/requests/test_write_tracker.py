@@ -4,6 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 from kvproto.command_pb2 import CommandBatch
+from kvproto.etcd.rpc_pb2 import PutResponse
 from kvproto.status import Code
 
 from kvstore.replica.requests.abandoned import AbandonedWrites
@@ -59,6 +60,17 @@ def test_forward_can_time_out_until_its_entry_is_applied(tracker: WriteTracker, 
     tracker.on_applied(CommandBatch(), [])
     tracker.forget_applied_forwards()
     assert tracker.forwards.unanswered
+
+
+def test_applied_forward_is_released_while_later_writes_are_pending(tracker: WriteTracker) -> None:
+    tracker.attach(1)
+    tracker.submit(1, [session_put(1, 1, "k")])
+    forward = tracker.queue.take(0.0)
+    tracker.forwards.track(forward.local, 0.0)
+    tracker.submit(1, [session_put(1, 2, "k")])
+    tracker.on_applied(forward.batch, [PutResponse()])
+    tracker.forget_applied_forwards()
+    assert not tracker.forwards.unanswered
 
 
 def test_caller_is_charged_until_all_its_abandoned_writes_have_settled() -> None:

@@ -426,6 +426,23 @@ def test_leader_proposes_no_write_while_its_storage_is_behind(
     assert not write.attempts
 
 
+def test_write_that_waits_for_the_log_lets_the_loop_sleep(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, *_ = cluster.elect_and_put_via_each_member()
+    monkeypatch.setattr("kvstore.replica.storage.log_queue.LogQueue.is_full", True)
+    leader.replica.writes.add(put("k"))
+    cluster.run_loop_iteration(leader.node_id)
+    assert leader.replica.next_deadline() > cluster.now
+
+
+def test_next_batch_waits_as_long_as_the_quota_asks(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, *_ = cluster.elect_and_put_via_each_member()
+    monkeypatch.setattr("kvstore.replica.storage.quota.Quota.delay_after_s", lambda *_: 0.5)
+    started_at = cluster.now
+    for key in ("k", "l"):
+        cluster.write(leader, put(key))
+    assert cluster.now - started_at == pytest.approx(0.5, abs=0.1)
+
+
 def test_leader_whose_queued_writes_were_all_cancelled_proposes_nothing(cluster: Cluster) -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
     assert leader.replica.writes.cancel(leader.replica.writes.add(put("k")))

@@ -5,6 +5,7 @@ up to it. The `high-water` file holds three copies (*blocks*) of a *mark*: the l
 *incarnation*, which counts how often the log was opened.
 """
 
+import errno
 import re
 import shutil
 import sqlite3
@@ -12,6 +13,7 @@ from contextlib import closing
 from itertools import product
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -21,6 +23,7 @@ from kvstore.acceptor_log.errors import (
     CorruptMeta,
     CorruptRecord,
     DirectoryUnusable,
+    DiskFull,
     LogIntegrityError,
     LogWriteFailed,
     MissingRecord,
@@ -32,6 +35,7 @@ from kvstore.acceptor_log.errors import (
     WrongNode,
 )
 from kvstore.acceptor_log.high_water import BLOCK_BYTES, BLOCKS, HighWaterFile, read_mark
+from kvstore.acceptor_log.opening import read_rows
 from kvstore.paxos.durability import LogWrite, PromiseRecord
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, WriteId
 from tests.acceptor_log.helpers import (
@@ -66,6 +70,13 @@ def test_write_to_a_deleted_file_fails(directory: Path, name: str) -> None:
     with pytest.raises(LogWriteFailed, match=f"{name}: it has been deleted"):
         log.append(write(promise(round_=2)))
     log.abandon()
+
+
+def test_size_is_still_reported_after_a_file_is_deleted(directory: Path) -> None:
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        before = log.stats().bytes_on_disk
+        (directory / "high-water").unlink()
+        assert 0 < log.stats().bytes_on_disk < before
 
 
 def test_flipped_bit_in_value_is_detected(directory: Path) -> None:
@@ -123,6 +134,13 @@ def test_deleted_database_is_detected(directory: Path) -> None:
 def test_emptied_database_is_detected(directory: Path) -> None:
     (directory / "acceptor.db").write_bytes(b"")
     with pytest.raises(LogIntegrityError, match="no node identity"):
+        open_sqlite_acceptor_log(directory)
+
+
+def test_loss_of_both_the_identity_and_the_mark_is_detected(directory: Path) -> None:
+    edit_log_row(directory, "DELETE FROM meta WHERE name = 'identity'")
+    (directory / "high-water").unlink()
+    with pytest.raises(LogIntegrityError):
         open_sqlite_acceptor_log(directory)
 
 
@@ -278,6 +296,14 @@ def test_wrong_node_id_leaves_files_unchanged(directory: Path) -> None:
     assert contents(directory) == before
 
 
+def test_log_that_fails_verification_is_left_unchanged(directory: Path) -> None:
+    edit_log_row(directory, "DELETE FROM records WHERE sequence = 5")
+    before = contents(directory)
+    with pytest.raises(LogIntegrityError):
+        open_sqlite_acceptor_log(directory)
+    assert contents(directory) == before
+
+
 def test_interrupted_initialization_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
     def power_failure(*_: object) -> None:
@@ -383,6 +409,25 @@ def test_peer_log_sequences_are_persisted_periodically(tmp_path: Path) -> None:
     log.close()
 
 
+def test_closing_stores_a_peer_log_sequence_that_commits_have_skipped(tmp_path: Path) -> None:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        for number in (1, 2):
+            log.record_peer_log_sequence(NodeId(2), log_sequence=number)
+            log.append(write(promise(round_=number), accept(slot=0, round_=number, data=b"a")))
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        assert log.peer_log_sequence(NodeId(2)) == 2
+
+
+def test_size_of_the_values_decides_when_to_checkpoint(directory: Path) -> None:
+    database = directory / "acceptor.db"
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        before = database.stat().st_size
+        log.append(write(accept(slot=4, round_=1, data=bytes(schema.CHECKPOINT_BYTES // 2))))
+        assert database.stat().st_size == before
+        log.append(write(accept(slot=5, round_=1, data=bytes(schema.CHECKPOINT_BYTES // 2))))
+        assert database.stat().st_size > schema.CHECKPOINT_BYTES
+
+
 def test_wal_is_checkpointed_and_reused(tmp_path: Path) -> None:
     log = open_sqlite_acceptor_log(tmp_path / "data")
     wal = tmp_path / "data" / "acceptor.db-wal"
@@ -449,3 +494,104 @@ def test_corrupt_index_is_detected(directory: Path) -> None:
     with pytest.raises(UnreadableLog) as caught:
         open_sqlite_acceptor_log(directory)
     assert caught.value.is_corruption
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "DELETE FROM meta WHERE name = 'identity'",
+        "DELETE FROM meta WHERE name = 'truncated_prefix'",
+        "UPDATE records SET chain_hash = 7 WHERE sequence = 4",
+    ],
+)
+def test_missing_or_mistyped_data_counts_as_corruption(directory: Path, damage: str) -> None:
+    edit_log_row(directory, damage)
+    with pytest.raises(StorageError) as caught:
+        open_sqlite_acceptor_log(directory)
+    assert caught.value.is_corruption
+
+
+def test_corrupt_freelist_is_detected_before_any_write(directory: Path) -> None:
+    flip_bit(directory / "acceptor.db", 39)  # the number of free pages, in SQLite's header
+    with closing(sqlite3.connect(directory / "acceptor.db")) as connection, pytest.raises(UnreadableLog):
+        list(read_rows(connection, truncated_prefix=Mock(sequence=0), path=directory))
+
+
+def test_full_disk_is_told_from_other_errors(tmp_path: Path) -> None:
+    with pytest.raises(DiskFull), schema.translate_errors(tmp_path):
+        raise OSError(errno.ENOSPC, "full")
+    with pytest.raises(DiskFull), schema.translate_errors(tmp_path):
+        raise sqlite_error(sqlite3.SQLITE_FULL)
+
+
+def sqlite_error(code: int) -> sqlite3.Error:
+    error = sqlite3.OperationalError("injected")
+    error.sqlite_errorcode = code
+    return error
+
+
+def failing_once(connection: sqlite3.Connection, statement: str, code: int) -> Mock:
+    """Return a connection on which the first statement that starts with `statement` fails."""
+    errors = [sqlite_error(code)]
+
+    def execute(sql: str, *parameters: object) -> sqlite3.Cursor:
+        if errors and sql.startswith(statement):
+            raise errors.pop()
+        return connection.execute(sql, *parameters)
+
+    wrapper = Mock(wraps=connection, execute=execute)
+    type(wrapper).in_transaction = property(lambda _self: connection.in_transaction)
+    return wrapper
+
+
+@pytest.mark.parametrize(("statement", "records"), [("INSERT", 1), ("BEGIN", 2), ("PRAGMA wal_checkpoint", 1)])
+def test_io_error_is_never_retried_or_ignored(
+    directory: Path, statement: str, records: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema, "CHECKPOINT_BYTES", 0)
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        log._connection = failing_once(log._connection, statement, sqlite3.SQLITE_IOERR)
+        with pytest.raises(LogWriteFailed):
+            log.append(write(*[promise(round_=2)] * records))
+    assert read_mark(directory / "high-water").sequence == 5, "closing must not vouch for the failed write"
+
+
+def test_log_stays_usable_after_a_commit_or_a_checkpoint_finds_the_disk_full(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(schema, "CHECKPOINT_BYTES", 0)
+    records = write(promise(round_=2), promise(round_=3))
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        for statement in ("COMMIT", "PRAGMA wal_checkpoint"):
+            log._connection = failing_once(log._connection, statement, sqlite3.SQLITE_FULL)
+        with pytest.raises(DiskFull):
+            log.append(records)
+        log.append(records)
+        assert log.sequence == 7
+
+
+def test_preallocation_ignores_only_a_full_disk_or_a_lock(tmp_path: Path) -> None:
+    for code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY):
+        schema.preallocate_wal(failing_once(Mock(), "", code), tmp_path / "wal")
+    with pytest.raises(sqlite3.OperationalError):
+        schema.preallocate_wal(failing_once(Mock(), "", sqlite3.SQLITE_IOERR), tmp_path / "wal")
+
+
+def test_abandoned_log_can_be_opened_again(directory: Path) -> None:
+    log = open_sqlite_acceptor_log(directory)
+    log.abandon()
+    log.abandon()
+    open_sqlite_acceptor_log(directory).close()
+
+
+def test_one_lock_keeps_other_programs_from_checkpointing_from_the_start(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock_class = Mock()
+    monkeypatch.setattr(schema, "CheckpointLock", lock_class)
+    monkeypatch.setattr(schema, "CHECKPOINT_BYTES", 0)
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        assert lock_class.return_value.take.call_count == 1
+        log.append(write(promise(round_=2)))
+        assert lock_class.return_value.take.call_count == 2, "a checkpoint drops the lock"
+    lock_class.assert_called_once()

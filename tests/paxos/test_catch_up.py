@@ -6,13 +6,38 @@ node's resulting output (its *effects*). A `decided_end` of n means that every s
 
 from unittest.mock import ANY
 
+import pytest
+
 from kvstore.paxos.catch_up import CatchUpScheduler
+from kvstore.paxos.durability import AcceptedValue
 from kvstore.paxos.effects import DecidedValue, LogRead, Role
-from kvstore.paxos.messages import Accepted, CatchUp, Decided, DecidedEntry, Envelope, SnapshotOffer
+from kvstore.paxos.messages import (
+    Accepted,
+    CatchUp,
+    Decided,
+    DecidedEntry,
+    Envelope,
+    Prepare,
+    PreVoteReply,
+    Promise,
+    SnapshotOffer,
+)
 from kvstore.paxos.timeouts import AdaptiveTimeouts
 from kvstore.paxos.types import AcceptorId, Ballot, PaxosConfig, Payload
 from tests.paxos.cluster import Cluster, start_cluster
-from tests.paxos.harness import SingleNode, ballot, make_accept, node, payload, pre_vote_grant, slot
+from tests.paxos.harness import (
+    SingleNode,
+    ballot,
+    decided_reply,
+    make_accept,
+    make_heartbeat,
+    make_promise,
+    messages_of,
+    node,
+    payload,
+    pre_vote_grant,
+    slot,
+)
 
 PEERS = (node(2), node(3), node(4))
 
@@ -175,6 +200,25 @@ def test_late_response_starts_no_second_series_of_requests_and_lengthens_the_tim
     assert request(scheduler, 1.7, learned_end=1) is None
 
 
+def test_late_page_from_a_peer_that_is_no_longer_awaited_is_ignored() -> None:
+    scheduler = lagging_scheduler(source=3)
+    assert [request(scheduler, now) for now in (0.0, 0.5)] == [3, 4]
+    scheduler.on_response(node(4), (), peers=PEERS, now=0.6)
+    assert request(scheduler, 0.6) == 2
+    scheduler.on_response(node(3), page(0), peers=PEERS, now=0.7)
+    assert request(scheduler, 0.7, learned_end=1) is None
+
+
+def test_pages_grow_while_each_one_arrives_quickly() -> None:
+    scheduler = lagging_scheduler(source=3)
+    for number in range(4):
+        size_bytes = scheduler.window.bytes
+        assert request(scheduler, now=number, learned_end=number) == 3
+        entry = DecidedEntry(slot(number), ballot(1, by=2), Payload(bytes(size_bytes)))
+        scheduler.on_response(node(3), (entry,), peers=PEERS, now=number + 0.01)
+        assert scheduler.window.bytes > size_bytes
+
+
 def test_no_request_when_up_to_date() -> None:
     scheduler = lagging_scheduler(peers_decided_end=10)
     assert request(scheduler, 0.0, learned_end=10) is None
@@ -195,6 +239,15 @@ def test_one_request_at_a_time() -> None:
 def test_timeout_rotates_source() -> None:
     scheduler = lagging_scheduler(source=3)
     assert [request(scheduler, now) for now in (0.0, 0.5, 1.0, 1.5)] == [3, 4, 2, 3]
+
+
+def test_announcements_do_not_restart_the_rotation_of_sources() -> None:
+    scheduler = lagging_scheduler(peers_decided_end=10, source=3)
+    asked = []
+    for number in range(3):
+        scheduler.record_peer_progress(node(3), slot(11 + number))
+        asked.append(request(scheduler, now=number))
+    assert asked == [3, 4, 2]
 
 
 def test_progress_allows_next_request_immediately() -> None:
@@ -248,3 +301,123 @@ def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> 
     cluster.propose(3, b"next")
     cluster.run(0.5)
     assert cluster.applied_values(3) == [Payload(b"decided"), Payload(b"next")]
+
+
+def test_rejected_accept_decides_nothing() -> None:
+    """Its sender may have learned of a choice in a third ballot, to which this node's vote has lost."""
+    follower = SingleNode()
+    follower.receive(3, make_accept(ballot(2, by=3), slot(0), payload("lost")))
+    assert not follower.receive(2, make_accept(ballot(1, by=2), slot(1), payload("a"), decided_end=1)).decided
+
+
+@pytest.mark.parametrize(("has_promised_higher", "decided_end"), [(False, 2), (True, 1)])
+def test_announcement_behind_a_gap_counts_only_while_its_ballot_is_current(
+    has_promised_higher: bool, decided_end: int
+) -> None:
+    follower, old = SingleNode(), ballot(1, by=2)
+    follower.receive(2, make_accept(old, slot(1), payload("b"), decided_end=2))
+    if has_promised_higher:
+        follower.receive(3, Prepare(ballot(2, by=3), slot(0)))
+    follower.receive(2, decided_reply("a", in_ballot=old))
+    assert follower.paxos.decided_end == decided_end
+
+
+def test_announced_slots_wait_behind_an_overwrite_that_is_not_durable() -> None:
+    old, current = ballot(1, by=3), ballot(2, by=2)
+    follower = SingleNode(promised=old, accepted={0: AcceptedValue(old, payload("lost"))})
+    follower.receive(2, make_accept(current, slot(0), payload("a")))
+    assert not follower.receive(2, make_accept(current, slot(1), payload("b"), decided_end=2)).decided
+    assert [each.value for each in follower.complete_log_writes().decided] == [payload("a"), payload("b")]
+
+
+def test_page_that_overlaps_a_snapshot_writes_only_the_later_slots() -> None:
+    follower = SingleNode()
+    follower.install_snapshot(decided_end=2)
+    effects = follower.receive(2, decided_reply("a", "b", "c", in_ballot=ballot(1, by=2)))
+    assert [record.slot for record in effects.log_write.records] == [2]
+
+
+def test_page_and_cache_are_limited_in_bytes() -> None:
+    source = SingleNode(page_bytes_max=2500, cached_bytes_max=3500)
+    source.receive(2, decided_reply(*(letter * 1000 for letter in "abcd"), in_ballot=ballot(1, by=2)))
+    (page,) = messages_of(source.receive(3, CatchUp(slot(1), entries_max=9, bytes_max=9000)), Decided)
+    assert [entry.slot for entry in page.entries] == [1, 2]
+    assert source.receive(3, CatchUp(slot(0))).log_reads
+
+
+def test_snapshot_loses_only_the_proposals_that_it_covers() -> None:
+    leader = SingleNode()
+    leader.become_leader()
+    covered = leader.paxos.propose(b"a", leader.now)
+    leader.propose("b")
+    assert leader.install_snapshot(decided_end=1).proposals_lost == (covered,)
+
+
+def test_snapshot_with_no_new_slot_leaves_the_decisions_to_be_applied() -> None:
+    follower = SingleNode()
+    follower.paxos.receive(node(2), decided_reply("a", in_ballot=ballot(1, by=2)), follower.now)
+    assert follower.install_snapshot(decided_end=1).decided
+
+
+def test_snapshot_replaces_decisions_that_were_not_handed_out() -> None:
+    follower = SingleNode()
+    follower.paxos.receive(node(2), decided_reply("a", in_ballot=ballot(1, by=2)), follower.now)
+    effects = follower.install_snapshot(decided_end=2)
+    assert not effects.decided
+    assert not effects.proposals_lost
+
+
+def test_snapshot_frees_the_votes_that_it_covers() -> None:
+    """A vote that stayed in memory would pass for the decided value, and be cast again."""
+    follower, accept = SingleNode(), make_accept(ballot(1, by=2), slot(0), payload("lost"))
+    follower.receive(2, accept)
+    follower.complete_log_writes()
+    follower.install_snapshot(decided_end=1)
+    assert not follower.receive(2, accept).messages
+
+
+@pytest.mark.parametrize("is_arriving", [False, True])
+def test_page_is_requested_again_unless_it_is_arriving(is_arriving: bool) -> None:
+    follower = SingleNode()
+    follower.paxos.heard_from(node(2), follower.now, may_be_decided=True)  # before any request
+    assert messages_of(follower.receive(2, make_heartbeat(ballot(1, by=2), decided_end=1)), CatchUp)
+    requests = []
+    for _ in range(10):
+        follower.paxos.heard_from(node(2), follower.now, may_be_decided=is_arriving)
+        requests += [sent.to for sent in follower.tick(0.1).messages if isinstance(sent.message, CatchUp)]
+    assert requests[:1] == ([] if is_arriving else [3])
+
+
+def test_catch_up_ends_if_accepts_fill_the_gap() -> None:
+    follower, current = SingleNode(), ballot(1, by=2)
+    follower.receive(2, make_heartbeat(current, decided_end=1))
+    assert not follower.tick(0.01).messages
+    assert len(follower.receive(2, make_heartbeat(current, decided_end=1)).messages) == 1, "only the reply"
+    follower.receive(2, make_accept(current, slot(0), payload("a"), decided_end=1))
+    assert not follower.paxos.status().is_catching_up
+
+
+def test_restarted_node_decides_its_learned_values_without_a_leader() -> None:
+    restarted = SingleNode(accepted={0: AcceptedValue(ballot(1, by=2), payload("a"), learned=True)})
+    assert restarted.take_effects().decided
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        make_promise(ballot(1, by=1), decided_end=5),
+        PreVoteReply(1, False, ballot(1, by=2), slot(5)),
+        Decided((), slot(5)),
+    ],
+    ids=lambda message: type(message).__name__,
+)
+def test_node_without_a_leader_fetches_what_any_reply_reports_as_decided(
+    message: Promise | PreVoteReply | Decided,
+) -> None:
+    assert messages_of(SingleNode().receive(2, message), CatchUp)
+
+
+def test_slots_beyond_the_cache_leave_the_memory() -> None:
+    follower = SingleNode(cached_slots_max=1)
+    follower.receive(2, decided_reply("a", "b", in_ballot=ballot(1, by=2)))
+    assert list(follower.paxos._acceptor.accepted) == [1]

@@ -23,8 +23,9 @@ from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
 from kvstore.callers.write_window import WriteWindow
 from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 from tests.api.fake_replica import FakeReplica, header
-from tests.api.helpers import stream_of
+from tests.api.helpers import api_error, stream_of
 from tests.api.session.client import SessionClient, open_session, session_client
+from tests.state.accounts import enable_auth
 from tests.state.helpers import delete, get, put, txn
 from tests.waiting import until
 
@@ -152,6 +153,17 @@ async def test_write_reports_expired_session(replica):
         assert response.error.code == Code.FAILED_PRECONDITION
 
 
+async def test_stream_goes_on_after_a_dry_run_refuses_its_only_write(replica):
+    replica.apply(Entry(put=put(b"a", bytes(1 << 20))))
+    too_large = txn(success=[put(b"c"), *[get(b"a", b"b")] * 100])
+    async with open_session(replica) as client:
+        client.send(client.entry(1, txn=too_large), first_new_sequence=1)
+        assert (await client.receive_write()).error.code
+        assert not replica.proposed
+        client.send(client.entry(2, put=put(b"c")))
+        assert list((await client.receive()).put_sequences) == [2]
+
+
 async def test_leader_change_is_pushed_to_client(replica):
     async with open_session(replica) as client:
         replica.leader_urls = ["http://127.0.0.1:2389"]
@@ -231,6 +243,36 @@ async def test_new_stream_on_leaderless_node_rejects_writes_immediately(replica)
         pass
     assert list(batch.put_sequences) == [1]
     await second.close()
+
+
+async def test_leaderless_node_rejects_a_write_without_waiting_for_room(replica, monkeypatch):
+    sessions = SessionService.create(replica)
+    client = SessionClient(sessions.stream)
+    await client.open()
+    replica.change_leadership(has_leader=False)
+    await until(lambda: sessions.leader_monitor.is_leaderless)
+    monkeypatch.setattr(WritePath, "enter_window", lambda *_: asyncio.Event().wait())
+    client.send(client.entry(1, put=put(b"a")))
+    assert (await client.receive_write()).error.message == "etcdserver: no leader"
+    await client.close()
+
+
+async def test_write_is_rejected_if_the_leader_is_lost_while_it_waits_for_room(replica, monkeypatch):
+    sessions, enter_window = SessionService.create(replica), WritePath.enter_window
+
+    async def lose_leader_and_enter(*arguments):
+        replica.change_leadership(has_leader=False)
+        await until(lambda: sessions.leader_monitor.is_leaderless)
+        return await enter_window(*arguments)
+
+    client = SessionClient(sessions.stream)
+    await client.open()
+    monkeypatch.setattr(WritePath, "enter_window", lose_leader_and_enter)
+    monkeypatch.setattr(replica, "withdraw_write", lambda *_: False)  # the replica does not have the write yet
+    client.send(client.entry(1, put=put(b"a")))
+    assert (await client.receive_write()).error.message == "etcdserver: no leader"
+    assert not replica.proposed
+    await client.close()
 
 
 async def test_open_fails_without_leader(replica):
@@ -463,3 +505,67 @@ async def test_late_result_of_an_earlier_stream_does_not_leak_the_retrys_place_i
         client.send(write)
         assert (await client.receive()).put_revisions == [2]
     assert not tickets
+
+
+async def test_acknowledgement_lets_the_store_drop_the_results_that_the_client_has(replica):
+    async with open_session(replica) as client:
+        first = client.entry(1, put=put(b"a"))
+        client.send(first)
+        await client.receive()
+        assert replica.apply(first).header.revision == 2
+        client.send(client.entry(2, put=put(b"b")), acknowledged_below=2)
+        await client.receive()
+        assert replica.apply(first).code is Code.FAILED_PRECONDITION
+
+
+async def test_copy_of_a_pending_write_is_not_proposed(replica):
+    async with open_session(replica) as client:
+        client.send(*[client.entry(1, put=put(b"a"))] * 2)
+        await client.receive()
+        assert len(replica.proposed) == 1
+
+
+async def test_long_batch_is_proposed_in_parts(replica):
+    async with open_session(replica) as client:
+        replica.lose_quorum()
+        client.send(*(client.entry(n, put=put(b"a")) for n in range(1, 501)))
+        await replica.has_blocked_calls.wait()
+        assert len(replica.proposed) < 500
+
+
+async def test_write_beyond_the_bytes_in_flight_ends_stream(replica, monkeypatch):
+    monkeypatch.setattr("kvstore.api.session.stream.IN_FLIGHT_BYTES_MAX", 100)
+    async with open_session(replica) as client:
+        client.send(client.entry(1, put=put(b"a", bytes(200))))
+        assert (await api_error(client.receive()))[0] is Code.RESOURCE_EXHAUSTED
+
+
+@pytest.mark.parametrize(("first_new_sequence", "may_be_retry"), [(0, True), (1, False), (2, True)])
+async def test_denied_write_asks_the_log_for_its_result_unless_it_is_new(replica, first_new_sequence, may_be_retry):
+    async with open_session(replica) as client:
+        replica.apply_all(enable_auth())
+        client.send(client.entry(1, put=put(b"a")), first_new_sequence=first_new_sequence)
+        assert (await client.receive_write()).HasField("error")
+        assert bool(replica.proposed) == may_be_retry
+
+
+async def test_stream_without_any_message_ends_quietly(replica):
+    batches = stream_of(ClientBatch())
+    await anext(batches)
+    assert await anext(SessionService.create(replica).stream(batches, Context()), None) is None
+
+
+async def test_write_is_not_proposed_if_the_leader_is_lost_while_it_waits_for_room(replica, monkeypatch):
+    enter_window = WritePath.enter_window
+
+    async def enter_without_leader(*arguments):
+        replica.change_leadership(has_leader=False)
+        await asyncio.sleep(5)
+        return await enter_window(*arguments)
+
+    async with open_session(replica) as client:
+        monkeypatch.setattr(WritePath, "enter_window", enter_without_leader)
+        client.send(client.entry(1, put=put(b"a")))
+        assert (await client.receive_write()).error.code == Code.UNAVAILABLE
+        await asyncio.sleep(10)
+        assert not replica.proposed

@@ -1,5 +1,6 @@
 """The data directory: permissions and the process lock."""
 
+import errno
 import os
 import re
 import signal
@@ -72,6 +73,20 @@ def test_second_open_in_same_process_is_rejected(tmp_path: Path) -> None:
         open_sqlite_acceptor_log(tmp_path / "data")
     log.close()
     open_sqlite_acceptor_log(tmp_path / "data").close()
+
+
+def test_lock_is_refused_before_its_holder_has_written_its_pid(tmp_path: Path) -> None:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        log.directory._lock_file.write_bytes(b"")
+        with pytest.raises(DirectoryLocked):
+            open_sqlite_acceptor_log(tmp_path)
+
+
+def test_unreachable_file_is_not_reported_as_missing(tmp_path: Path) -> None:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "stat", Mock(side_effect=OSError(errno.ETIMEDOUT, "timed out", log.directory.acceptor_db)))
+        missing = log.directory.find_missing()
+    assert missing is None
 
 
 def test_sigkill_releases_lock_and_keeps_acknowledged_records(tmp_path: Path) -> None:

@@ -120,6 +120,13 @@ def test_background_thread_syncs(path: Path) -> None:
     file.close()
 
 
+def test_requests_for_a_sync_do_not_pile_up(path: Path) -> None:
+    with closing(HighWaterFile(path)) as file:
+        for sequence in range(1, 4):
+            file.write(mark(sequence))
+        assert file._wakeups.qsize() == 1
+
+
 def test_failed_sync_fails_next_write_without_retry(path: Path) -> None:
     calls: list[int] = []
 

@@ -33,6 +33,12 @@ for line in sys.stdin:
     print(json.dumps(connection.execute(line).fetchall()), flush=True)
 connection.close()
 """
+LOCK_HOLDER = """
+import fcntl, os, sys
+fcntl.lockf(os.open(sys.argv[1], os.O_RDWR), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, int(sys.argv[2]))
+print("locked", flush=True)
+sys.stdin.read()
+"""
 COUNT = "SELECT count(*), total(length(value)) FROM records"
 
 
@@ -159,6 +165,19 @@ def test_log_stays_in_its_file_if_a_reader_blocks_checkpoints_only_briefly(tmp_p
         for _ in range(schema.BLOCKED_WAL_BYTES_MAX // VALUE_BYTES):
             fill(log, 1)
             assert log.directory.acceptor_db.stat().st_ino == inode
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("open_reader")  # for its small limits
+def test_endless_checkpoint_of_another_program_is_left_behind(tmp_path: Path) -> None:
+    offset = schema._CHECKPOINT_LOCK_OFFSET
+    command = [sys.executable, "-I", "-S", "-c", LOCK_HOLDER, str(tmp_path / "acceptor.db-shm"), str(offset)]
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        log._connection.execute("PRAGMA wal_checkpoint").fetchall()  # frees the lock, as each checkpoint briefly does
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
+            assert holder.stdout.readline()
+            fill(log, 60)
+            assert log.directory.acceptor_db_wal.stat().st_size < 2 << 20
 
 
 def test_node_restarts_and_resets_under_a_reader(tmp_path: Path, open_reader) -> None:

@@ -511,6 +511,11 @@ def test_missing_or_mistyped_data_counts_as_corruption(directory: Path, damage: 
     assert caught.value.is_corruption
 
 
+def test_log_that_is_only_unreachable_is_not_described_as_corrupt(tmp_path: Path) -> None:
+    corrupt = UnreadableLog(tmp_path, reason="failed", is_corruption=True)
+    assert str(UnreadableLog(tmp_path, reason="failed", is_corruption=False)) != str(corrupt)
+
+
 def test_corrupt_freelist_is_detected_before_any_write(directory: Path) -> None:
     flip_bit(directory / "acceptor.db", 39)  # the number of free pages, in SQLite's header
     with closing(sqlite3.connect(directory / "acceptor.db")) as connection, pytest.raises(UnreadableLog):

@@ -56,6 +56,13 @@ def test_leader_steps_down_when_transfer_times_out() -> None:
     cluster.run_until(lambda: any(cluster.paxos(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
 
 
+def test_leader_that_hands_over_at_once_does_not_campaign_against_its_successor() -> None:
+    cluster = start_cluster()
+    cluster.run(3 * ELECTION_TIMEOUT_S)  # longer than the timer of its own campaign
+    cluster.paxos(1).transfer_leadership(node(2), cluster.now, at_once=True)
+    assert cluster.paxos(1).next_deadline() >= cluster.now + ELECTION_TIMEOUT_S
+
+
 def test_transfer_from_deposed_leader_is_ignored() -> None:
     follower = SingleNode(2, promised=ballot(5, by=3))
     assert follower.receive(1, Transfer(ballot(4, by=1))).log_write is None

@@ -254,6 +254,16 @@ def test_reconfiguration_leaves_no_expired_timer_on_follower() -> None:
     assert follower.paxos.next_deadline() > follower.now
 
 
+def test_new_disk_is_not_asked_to_vote_in_a_slot_of_the_old_one() -> None:
+    new_disk = make_acceptor_id(3, generation=1)
+    replacement = EffectiveConfiguration(slot(20), configuration_of(1, 2, new_disk, epoch=2))
+    leader = SingleNode(1, voters=(1, 2, 3, new_disk), configurations=(TWO_CONFIGURATIONS[0], replacement))
+    leader.become_leader()
+    leader.propose("v")
+    _, heartbeat = start_read(leader)
+    assert not messages_of(leader.ack_heartbeat(new_disk, heartbeat), Accept)
+
+
 def test_leader_waits_one_timeout_for_new_voters() -> None:
     """A leader steps down after an election timeout (1 s) without replies from a quorum."""
     leader = SingleNode(1)

@@ -100,6 +100,8 @@ def test_timing_of_unanswered_pre_vote_expires() -> None:
 def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ValueError, match="heartbeat"):
         PaxosConfig(acceptor_id=node(1), heartbeat_s=1.0, election_timeout_s=1.0)
+    with pytest.raises(ValueError, match="heartbeat"):
+        PaxosConfig(acceptor_id=node(1), heartbeat_s=0.0)
     # A membership change takes effect `reconfig_delay_slots` slots later, so at most that many may be in flight.
     with pytest.raises(ValueError, match="reconfig_delay_slots"):
         PaxosConfig(acceptor_id=node(1), reconfig_delay_slots=4, inflight_slots_max=5)

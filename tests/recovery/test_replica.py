@@ -21,6 +21,7 @@ from kvstore.paxos.types import NodeId, PaxosConfig, Slot
 from kvstore.recovery.replica import (
     HistoryDiverged,
     SnapshotNeeded,
+    advise_without_peers,
     check_not_diverged,
     is_state_marked_corrupt,
     knows_peers,
@@ -297,6 +298,21 @@ def test_state_shows_the_peers_if_the_log_cannot(log: SqliteAcceptorLog) -> None
         run_in_one_slot(store, PublishMember(node_id=1), PublishMember(node_id=2))
     assert knows_peers(directory)
     open_log(directory, node_id=NodeId(1), has_peers=False).close()
+
+
+@pytest.mark.slow
+def test_advice_protects_the_last_copy_unless_the_log_can_rebuild_it(tmp_path: Path) -> None:
+    guide = "docs/guides/last-copy.md"
+    assert guide in advise_without_peers(tmp_path)
+    open_sqlite_acceptor_log(tmp_path).close()
+    assert guide in advise_without_peers(tmp_path)
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        store_initial_members(log, cluster_size=1)
+        log.append(write(accept(0, 1, BATCH), accept(1, 1, BATCH)))
+    assert guide not in advise_without_peers(tmp_path)
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        log.truncate(first_slot=Slot(1))
+    assert guide in advise_without_peers(tmp_path)
 
 
 def test_interrupted_reset_is_finished_even_without_peers(log: SqliteAcceptorLog) -> None:

@@ -82,6 +82,12 @@ async def test_only_the_right_password_gets_a_token(node, monkeypatch, name, is_
     assert node.audited() == [(name.replace("unknown", ""), "Authenticate", "ok" if is_correct else LOGIN_FAILED)]
 
 
+async def test_protected_method_is_either_unary_or_streaming(node):
+    """A unary call that arrives in pieces goes to the stream handler, if its method has one."""
+    for method in node.methods.values():
+        assert (method.handler is None) != (method.stream_handler is None), method.path
+
+
 async def test_remembered_password_is_not_hashed_again(node, monkeypatch):
     monkeypatch.setattr(PasswordChecker, "is_remembered", Mock(return_value=True))
     monkeypatch.setattr(PasswordChecker, "verify", AsyncMock(side_effect=AssertionError))

@@ -320,6 +320,17 @@ def test_deposed_leader_does_not_renew(cluster: Cluster) -> None:
     assert follower.value(str(LEASE_ID)) == ""
 
 
+def test_renewal_queued_in_an_earlier_term_does_not_extend_the_lease(cluster: Cluster) -> None:
+    old, new, _ = cluster.elect_and_put_via_each_member()
+    grant(cluster, old, LEASE_ID, ttl_s=3)
+    old.replica.transfer_leadership(cluster.now, to=new.node_id)  # so that it can only queue the renewal
+    keep_alive(cluster, old, LEASE_ID)
+    cluster.run(2.5)
+    new.replica.transfer_leadership(cluster.now, to=old.node_id)
+    cluster.run_until(is_removed(cluster, LEASE_ID), within_s=2.5)
+    assert cluster.leader() is old
+
+
 def test_renewal_is_answered_only_once_it_is_decided(cluster: Cluster) -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
     grant(cluster, leader, LEASE_ID)

@@ -10,6 +10,7 @@ runs check the lifetime of each lease against the simulator's true time, rather 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import permutations
 from random import Random
 from typing import Final, NamedTuple
 
@@ -39,11 +40,12 @@ _MEMBERSHIP_CHANGES_CHANCE: Final = 0.3
 _CORRUPTION_CHANCE: Final = 0.4
 _IMPAIRMENT_CHANCE: Final = 0.25
 _TIGHT_LIMITS_CHANCE: Final = 0.25
+_LATE_REPLIES_CHANCE: Final = 0.25
 _CLOCK_DRIFT: Final = 0.1
 """Relative drift between two clocks in runs with bounded drift: the most that client leases allow for."""
 
 _LEASE_HOLDERS: Final = 2
-_TIGHT_LIMITS_FIRST_SEED: Final = 100  # the seeds that tests have saved are lower
+_FIRST_UNSAVED_SEED: Final = 100  # the seeds that tests have saved are lower
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +160,7 @@ class _AllowedFaults(NamedTuple):
 def _add_rare_faults(
     seed: int, config: SimulationConfig, allowed: _AllowedFaults, *, changes_members: bool, membership_profile: bool
 ) -> SimulationConfig:
-    """Return `config` with any membership changes, log corruptions and impairments appended to its plan."""
+    """Return `config` with any membership changes, log corruptions, impairments and late replies added."""
     rng = seeded_rng(seed, "changes")
     draw = partial(
         draw_fixed_count,
@@ -180,6 +182,26 @@ def _add_rare_faults(
 
     if allowed.impairment and (not allowed.common or rng.random() < _IMPAIRMENT_CHANCE):
         plan += draw(kinds=allowed.impairment, count=rng.randint(2, 6), first_id=len(plan) + 1)
+
+    if seed >= _FIRST_UNSAVED_SEED and rng.random() < _LATE_REPLIES_CHANCE:
+        links = tuple(permutations(range(1, config.world.nodes + 1), 2))
+        overtaking = {FaultKind.REORDERING, FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER}
+        if membership_profile and overtaking <= {*allowed.common, *allowed.membership}:
+            # The leader hands over just as it answers, so its successor's messages can overtake a refusal.
+            (reordering,) = draw(kinds=(FaultKind.REORDERING,), count=1, first_id=len(plan) + 1)
+            plan += (replace(reordering, at=0.0, until=config.safety_phase_s, links=links, amount=0.3),)
+            changes = draw(kinds=(FaultKind.MEMBERSHIP,), count=60, first_id=len(plan) + 1)
+            plan += changes
+            for change in changes:
+                plan += (replace(change, id=len(plan) + 1, kind=FaultKind.LEADERSHIP_TRANSFER, targets_leader=True),)
+        elif not membership_profile and FaultKind.LINK_STALL in allowed.common:
+            # A node hears from only one peer, so it may be asked to renew a lease again before the first reply arrives.
+            config = replace(config, clients=config.clients + 8, lease_holders=config.lease_holders + 8)
+            for stall in draw(kinds=(FaultKind.LINK_STALL,), count=8, first_id=len(plan) + 1):
+                inbound = [link for link in links if link[1] == stall.node]
+                rng.shuffle(inbound)
+                until = min(stall.at + rng.uniform(1.0, 3.0) * config.world.election_timeout_s, config.safety_phase_s)
+                plan += (replace(stall, until=until, links=tuple(sorted(inbound[1:]))),)
     return replace(config, plan=plan, heal_majority_only=heal_majority_only)
 
 
@@ -196,7 +218,7 @@ def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> W
     if priority_rng.random() < _LEADER_PRIORITIES_CHANCE:
         world = replace(world, leader_priorities=tuple(priority_rng.choices(range(4), k=world.nodes)))
     limits_rng = seeded_rng(seed, "limits")
-    if seed >= _TIGHT_LIMITS_FIRST_SEED and limits_rng.random() < _TIGHT_LIMITS_CHANCE:
+    if seed >= _FIRST_UNSAVED_SEED and limits_rng.random() < _TIGHT_LIMITS_CHANCE:
         # Applying then pauses within slots, and a node that falls behind stops taking new ones.
         world = replace(
             world, apply_work_max=limits_rng.choice((1, 4)), backlog_bytes_max=limits_rng.choice((4 << 10, 32 << 10))

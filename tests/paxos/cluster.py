@@ -209,7 +209,10 @@ class Cluster(ScriptedCluster):
             return
         end = self.nodes[source].applied_end
         node = self.nodes[target]
-        if end <= node.applied_end:
+        if end <= node.applied_end:  # The state machine stays as it is, and so must the core.
+            outdated = self._stored_configurations(self.nodes[source])
+            node.paxos.on_snapshot_installed(decided_end=end, configurations=outdated, now=self.now)
+            self.perform_effects(target)
             return
         node.synced_end = end
         node.log.truncate(first_slot=end)

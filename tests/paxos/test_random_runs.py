@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from kvstore.paxos.messages import Transfer
+from kvstore.paxos.messages import Accept, CatchUp, Decided, Transfer
 from kvstore.paxos.types import AcceptorId
 from tests.paxos.cluster import Cluster
 from tests.paxos.harness import configuration_of
@@ -29,18 +29,33 @@ WEIGHTS = {
     "truncate": 0.5,
     "restart": 0.5,
 }
+# Leaders change often and few of their Accepts arrive, so that nodes hold different values for one slot.
+CONTENDED_WEIGHTS = WEIGHTS | {"campaign": 4, "reconfigure": 0, "lose accepts": 25, "sync": 3, "sync followers": 25}
+# A leader hears nothing of its successor but the values that were decided.
+DEPOSED_WEIGHTS = WEIGHTS | {"reconfigure": 1, "delay": 0, "cut off leader": 0.5, "fetch": 5}
 
 
-def take_step(cluster: Cluster, rng: Random) -> None:
+def take_step(cluster: Cluster, rng: Random, weights: dict[str, float]) -> None:  # noqa: C901
     node_id = AcceptorId(rng.choice(NODES))
     leaders = [each for each in NODES if cluster.paxos(each).proposal_capacity]
-    match rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]:
+    match rng.choices(list(weights), list(weights.values()))[0]:
         case "deliver" if cluster.in_flight:
             cluster.deliver(rng.randrange(len(cluster.in_flight)))
         case "repeat" if cluster.sent:
             cluster.in_flight.append(rng.choice(cluster.sent))
         case "sync":
             cluster.complete_one_log_write_per_node(among=rng.sample(NODES, 2))
+        case "sync followers":
+            cluster.complete_one_log_write_per_node(among=set(cluster.up) - set(cluster.leaders()))
+        case "lose accepts":
+            cluster.in_flight = [packet for packet in cluster.in_flight if not isinstance(packet.message, Accept)]
+        case "cut off leader" if cluster.leaders():
+            cut_off = cluster.leader()
+            cluster.release_held_messages()
+            cluster.hold_if = lambda packet: packet.to == cut_off and not isinstance(packet.message, Decided)
+        case "fetch":
+            peer = rng.choice([each for each in NODES if each != node_id])
+            cluster.send(node_id, peer, CatchUp(cluster.paxos(node_id).decided_end))
         case "propose" if leaders:
             leader = rng.choice(leaders)
             awaited_by = () if node_id == leader else (node_id,)
@@ -72,7 +87,7 @@ def take_step(cluster: Cluster, rng: Random) -> None:
             cluster.restart(node_id)
 
 
-def run(seed: int) -> Cluster:
+def run(seed: int, weights: dict[str, float]) -> Cluster:
     rng = Random(seed)
     delay_slots = rng.randint(1, 4)
     cluster = Cluster(
@@ -85,12 +100,13 @@ def run(seed: int) -> Cluster:
         cached_slots_max=rng.choice((1, 64)),
     )
     for _ in range(2000):
-        take_step(cluster, rng)
+        take_step(cluster, rng, weights)
     return cluster
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("weights", [WEIGHTS, CONTENDED_WEIGHTS, DEPOSED_WEIGHTS], ids=["base", "contended", "deposed"])
 @pytest.mark.parametrize("seed", seeds([0], "simulator"))
-def test_invariants_hold_under_any_change_of_leader_and_voters(seed: int) -> None:
-    decided_slots = sum(len(run(seed + offset).checker.decided) for offset in range(30))
+def test_invariants_hold_under_any_change_of_leader_and_voters(seed: int, weights: dict[str, float]) -> None:
+    decided_slots = sum(len(run(seed + offset, weights).checker.decided) for offset in range(30))
     assert decided_slots > 30

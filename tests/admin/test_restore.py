@@ -109,6 +109,7 @@ def test_restore_refuses_tables_against_which_no_row_was_verified(frames: list[F
         restore_altered([summary, tables, history, tables, end], {}, tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forged_id", ["NULL", "CAST(id AS TEXT)", "id + 0.0", "x'01'"])
 @pytest.mark.parametrize("row", [1, 2, 3])
 def test_restore_refuses_a_row_id_that_is_no_integer(frames: list[Frame], tmp_path: Path, row: int, forged_id: str):

@@ -98,6 +98,7 @@ def test_shutdown_is_not_clean_without_a_database_or_with_a_wal(tmp_path: Path) 
     assert not consume_shutdown_marker(state_db)
 
 
+@pytest.mark.slow
 async def test_scrub_reads_every_decided_slot_of_the_log_and_every_row(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,7 +22,8 @@ from kvproto.etcd.election_pb2 import CampaignRequest
 from kvproto.etcd.rpc_pb2 import Compare
 
 from benchmarks.isolation.inputs import GZIP
-from kvstore.callers.accounts import TURN_S
+from kvstore.callers.accounts import TURN_S, Account
+from kvstore.callers.thresholds import OVERCOMMIT
 from kvstore.net.listener import CONNECTION_BYTES
 from kvstore.server.memory import process_memory
 from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
@@ -219,6 +220,30 @@ async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCl
         await node.fill(LARGE_BYTES)
         growth[case.name] = await peak_growth(node, case, connections=CONNECTIONS) - last_call_bytes
     assert {name: size // MB for name, size in growth.items() if size > GROWTH_MAX} == {}
+
+
+@measures_process
+async def test_responses_that_wait_for_their_turn_leave_room_for_their_copies(
+    virtual_cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch
+):
+    """Sending copies a response. A busy node applies further writes before it sends, and must not admit too many."""
+    node, held = Node(virtual_cluster), [0]
+    case = next(case for case in CASES if case.name == "session-KV/Txn-request_range-prefix-repeated")
+    hold = Account.hold
+
+    def hold_and_record(account: Account, size: int) -> None:
+        hold(account, size)
+        held.append(node.scheduler.held_bytes)
+
+    monkeypatch.setattr(Account, "hold", hold_and_record)
+    await node.fill(LARGE_BYTES)
+    await peak_growth(node, case, connections=1, calls=1)
+    one_call_bytes = max(held)
+    for step_s in (0.0001, 0.0003, 0.001, 0.003):  # machines of any speed
+        await node.fill(LARGE_BYTES)
+        node.clock_step_s = step_s
+        await peak_growth(node, case, connections=CONNECTIONS)
+    assert max(held) <= OVERCOMMIT * LIMIT + one_call_bytes
 
 
 async def uncharged_bytes(node: Node, case: Case, *, streams: int) -> int | None:

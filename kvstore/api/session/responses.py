@@ -42,8 +42,9 @@ class ResponseBuffer:
 
     def wake_sender(self) -> None:
         """Wake the task that sends the responses, and count them against the account."""
-        copies_bytes = 2 * min(self.read_response_bytes, UNSENT_READ_BYTES_MAX)  # sending copies the responses
-        self._reservation.set(self.read_response_bytes + self.write_response_bytes + copies_bytes)
+        response_bytes = self.read_response_bytes + self.write_response_bytes
+        copies_bytes = 2 * min(response_bytes, UNSENT_READ_BYTES_MAX)  # sending copies the responses
+        self._reservation.set(response_bytes + copies_bytes)
         self._wakeup.set()
 
     async def wait_for_wakeup(self) -> None:

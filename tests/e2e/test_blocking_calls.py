@@ -26,12 +26,13 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs("strace")]
 # The loop syncs only to join a cluster, to install a snapshot and to stop. `syncs_before_the_kill` checks that.
 SYNC_CALLS = "fsync fdatasync"
 
-# These involve nothing but the process itself and the kernel's memory.
+# These involve nothing but the process itself and the kernel's memory. grpcio asks for a thread's scheduling priority
+# when the thread first finds one of its mutexes taken, which happens only in some runs.
 LOCAL_CALLS = """
     epoll_pwait epoll_wait epoll_ctl epoll_create1 eventfd2 pipe2 io_uring_enter io_uring_setup futex sched_yield
     brk mmap munmap mremap mprotect madvise clone clone3 exit_group restart_syscall rseq
     rt_sigaction rt_sigprocmask rt_sigreturn getpid gettid getuid geteuid getegid getgroups getcwd getrandom getrusage
-    clock_gettime prlimit64 sched_getaffinity sysinfo uname umask prctl
+    clock_gettime prlimit64 sched_getaffinity sched_getparam sched_getscheduler sysinfo uname umask prctl
     socket socketpair bind listen shutdown getsockname getpeername getsockopt setsockopt
 """
 # These do not wait on a socket, pipe or event counter, even if it is a blocking one.

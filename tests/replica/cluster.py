@@ -22,12 +22,14 @@ from kvstore.paxos.effects import LeadershipChanged, Role
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Payload
 from kvstore.replica.config import ReplicaConfig
+from kvstore.replica.membership.changes import ChangeOutcome
 from kvstore.replica.messages import Forward
 from kvstore.replica.requests.write_queue import Write
 from kvstore.replica.steps import (
     ClientResponse,
     LeasesRenewed,
     MembershipChanged,
+    MembershipResult,
     ReadAllowed,
     ReportLeadership,
     Respond,
@@ -125,6 +127,8 @@ class Member(Machine):
         """Sessions opened through this node, by request number."""
         self.session_results: dict[tuple[int, int], list[Result]] = {}
         """Results of the sessions attached to (served by) this node, by (session, sequence)."""
+        self.change_outcomes: dict[int, ChangeOutcome] = {}
+        """Outcomes of membership changes, by request id."""
         self.quarantine_reports: list[StateQuarantined] = []
         super().start()
 
@@ -186,6 +190,9 @@ class Member(Machine):
             case SessionResults(session, results):
                 for sequence, result in results:
                     self.session_results.setdefault((session, sequence), []).append(result)
+            case MembershipResult(request_id, outcome):
+                assert request_id not in self.change_outcomes, "duplicate response"
+                self.change_outcomes[request_id] = outcome
             case _:
                 assert_never(response)
 

@@ -10,6 +10,7 @@ result configures the simulated cluster.
 import statistics
 from dataclasses import replace
 from itertools import cycle
+from random import Random
 
 import pytest
 
@@ -133,6 +134,16 @@ def test_invariants_hold_with_a_tiny_apply_budget_and_backlog(seed: int) -> None
     """Nodes pause in the middle of applying a slot, and can queue only a few decided slots."""
     config = SimulationConfig.from_seed(seed, nodes=(3,))
     world = replace(config.world, apply_work_max=1 + seed % 3, backlog_bytes_max=4096)
+    assert Simulation(seed, replace(config, world=world)).run().completed_operations > 0
+
+
+@pytest.mark.slow
+@each_seed
+def test_invariants_hold_with_wrong_wall_clocks(seed: int) -> None:
+    """Every node has a wall clock, which is off by up to three years. No lease may end early or late for that."""
+    config, rng = SimulationConfig.from_seed(seed, nodes=(3,)), Random(seed)
+    errors_s = tuple(rng.choice((0, 0, 2, 60, 1e8)) * rng.uniform(-1, 1) for _ in range(3))
+    world = replace(config.world, wall_clock_errors_s=errors_s)
     assert Simulation(seed, replace(config, world=world)).run().completed_operations > 0
 
 

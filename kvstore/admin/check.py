@@ -221,16 +221,36 @@ def check_state(
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
 
 
+def can_log_rebuild_state(data_dir: Path) -> bool:
+    """Return whether the acceptor log is intact and has every slot since the cluster was founded.
+
+    After a restore or `force-new-cluster`, the log has no slot 0, even before it is first truncated.
+    """
+    with suppress(AdminError, StorageError), open_verified_log(data_dir) as (log, meta):
+        has_slot_0 = bool(log.execute("SELECT 1 FROM records WHERE slot = 0 LIMIT 1").fetchall())
+        return has_slot_0 and meta.truncated_prefix.first_slot == 0
+    return False
+
+
 def _advise_on_damage(data_dir: Path) -> str:
-    if not knows_peers(data_dir):
-        return advise_without_peers(data_dir)
-    return "if the other nodes are ready, run kv-admin rebuild to fetch a copy; if not, see docs/guides/last-copy.md"
+    if knows_peers(data_dir):
+        return (
+            "if the other nodes are ready, run kv-admin rebuild to fetch a copy; if not, see docs/guides/last-copy.md"
+        )
+    if can_log_rebuild_state(data_dir):
+        return "the log still has every write, so run kv-admin rebuild before the node starts again"
+    return advise_without_peers(data_dir)
 
 
 def _advise_on_loss(data_dir: Path) -> str:
     if not holds_store(data_dir):
         return "is this a node's data directory?"
-    advice = "run the node with its peers to fetch a copy" if knows_peers(data_dir) else advise_without_peers(data_dir)
+    if knows_peers(data_dir):
+        advice = "run the node with its peers to fetch a copy"
+    elif can_log_rebuild_state(data_dir):
+        advice = "the next start rebuilds it from the log"
+    else:
+        advice = advise_without_peers(data_dir)
     return advice + describe_kept_states(data_dir)
 
 

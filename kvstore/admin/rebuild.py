@@ -4,6 +4,7 @@ from pathlib import Path
 
 from kvstore.acceptor_log.directory import DataDirectory, sync_directory
 from kvstore.acceptor_log.opening import reset_log, try_read_meta
+from kvstore.admin.check import can_log_rebuild_state
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.paxos.types import node_id_of
 from kvstore.recovery.replica import advise_without_peers, knows_peers, set_state_aside
@@ -16,11 +17,11 @@ def prepare_rebuild(data_dir: Path, *, resets_log: bool) -> Path | None:
         The database's new path, or None if there was no database.
 
     Raises:
-        AdminError: If the node has no peer or no acceptor log, if its history has diverged and `resets_log` is false,
-            or if the log cannot be reset.
+        AdminError: If neither a peer nor the log could rebuild the state, if there is no acceptor log, if the node's
+            history has diverged and `resets_log` is false, or if the log cannot be reset.
         StorageError: If the node is running or the directory is unusable.
     """
-    if (data_dir / "state.db").exists() and not knows_peers(data_dir):
+    if (data_dir / "state.db").exists() and not knows_peers(data_dir) and not can_log_rebuild_state(data_dir):
         raise AdminError(f"refusing to rebuild what may be the only copy, {data_dir}: {advise_without_peers(data_dir)}")
     if resets_log:
         _reset_acceptor_log(data_dir)

@@ -600,7 +600,7 @@ def rebuild(*, directory: Path, log: bool) -> None:
     """Set aside a stopped node's state database in DIR.
 
     At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot. The old one is
-    kept as state.db.damaged until you delete it. A node without peers is refused.
+    kept as state.db.damaged until you delete it. A node without peers is refused unless its log has every write.
 
     Use --log if DIR was restored from an old copy, or if its history has diverged. The node then joins again under the
     same id, which needs a quorum of the other nodes. Never reset the logs of two nodes at once.
@@ -610,8 +610,8 @@ def rebuild(*, directory: Path, log: bool) -> None:
     if old_file is None:
         click.echo(f"{directory} has no state database")
     else:
-        click.echo(f"moved the state database to {old_file}; delete it only if the other nodes have the data")
-    click.echo("start the node while its peers are running to rebuild it")
+        click.echo(f"moved the state database to {old_file}; delete it only when a running node has the data")
+    click.echo("to rebuild it, start the node while any peers that it has are running")
 
 
 @cli.command("reset-root-password", epilog="\b\nExample:\n  kv-admin reset-root-password kv-data/1")

@@ -172,12 +172,10 @@ def knows_peers(directory: Path) -> bool:
 
 
 def advise_without_peers(directory: Path) -> str:
-    """Return the remedy for a damaged or missing state, if `knows_peers` is false."""
+    """Return the remedy for a damaged or missing state, if neither a known peer nor the log can rebuild it."""
     meta = try_read_log_metadata(directory)
     if meta is None or meta.cluster_info is None:
         return f"if the node has peers, start it while they run, and it repairs itself; otherwise {_ONLY_COPY_ADVICE}"
-    if meta.truncated_prefix.first_slot == 0:
-        return "the node has no peer, but its log begins at slot 0, so start it, and it repairs any damage by itself"
     return _ONLY_COPY_ADVICE
 
 

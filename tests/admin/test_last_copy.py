@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from kvclient import Client
 
+import kvstore
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin.check import check_backup
 from kvstore.recovery.replica import mark_state_corrupt, open_log, open_store
@@ -153,6 +154,45 @@ def test_rebuild_of_a_sole_node_is_neither_advised_nor_done(sole_node: Path, is_
     assert admin("rebuild", sole_node).exit_code == admin("rebuild", "--log", sole_node).exit_code == 3
     assert not list(sole_node.glob("*.damaged*"))
     assert read_keys(sole_node / "state.db") == KEYS
+
+
+@pytest.fixture
+def young_store(tmp_path: Path) -> Path:
+    """The directory of an embedded store whose log has never been truncated."""
+    with kvstore.open(tmp_path / "young", timeout=WAIT_S) as client:
+        client.put("key/0", OLD_VALUE)
+        client.put_many(KEYS)
+    return tmp_path / "young"
+
+
+def test_sole_node_is_rebuilt_from_a_log_that_has_every_write(young_store: Path) -> None:
+    """A start would not notice the damage, and its writes could truncate the log before the scrub does."""
+    damage_old_value(young_store)
+    assert "kv-admin rebuild" in admin("check", young_store, "-o", "plain").output
+    assert admin("rebuild", "--log", young_store).exit_code == 3
+    assert admin("rebuild", young_store).exit_code == 0
+    assert "last-copy.md" not in admin("check", young_store, "-o", "plain").output.partition("earlier data")[0]
+    with kvstore.open(young_store, timeout=WAIT_S) as client:
+        assert {key: client.get(key).value for key in KEYS} == KEYS
+    assert admin("check", young_store).exit_code == 0
+
+
+@pytest.mark.parametrize("reason", ["damaged log", "new cluster", "started new cluster"])
+def test_sole_node_is_not_rebuilt_from_an_untruncated_log_that_lacks_writes(young_store: Path, reason: str) -> None:
+    if reason == "damaged log":
+        with closing(sqlite3.connect(young_store / "acceptor.db")) as connection, connection:
+            connection.execute("DELETE FROM records WHERE slot = (SELECT max(slot) - 1 FROM records)")
+    else:
+        assert admin("force-new-cluster", young_store, "--accept-data-loss").exit_code == 0
+    if reason == "started new cluster":
+        with kvstore.open(young_store, timeout=WAIT_S) as client:
+            client.put("key/0", OLD_VALUE)
+            client.put_many(KEYS)
+    damage_old_value(young_store)
+    advice = admin("check", young_store, "-o", "plain").output
+    assert ("last-copy.md" in advice, "kv-admin rebuild" in advice) == (True, False)
+    assert admin("rebuild", young_store).exit_code == 3
+    assert not list(young_store.glob("*.damaged*"))
 
 
 def test_rebuild_is_advised_to_a_node_with_peers(survivor: Path) -> None:

@@ -87,16 +87,16 @@ def test_check_detects_log_bit_flip(directory: Path) -> None:
     assert "is corrupt" in " ".join(result.output.split())
 
 
-def test_check_suggests_a_remedy_only_for_corruption(directory: Path) -> None:
+def test_check_suggests_rebuild_only_for_corruption(directory: Path) -> None:
     state = directory / "state.db"
     state.write_bytes(b"this is no database" * 100)
     # The first result is about the log, and the second about state.db.
-    assert "start it" in json.loads(admin("check", directory, "-o", "json").output)[1]["detail"]
+    assert "kv-admin rebuild" in json.loads(admin("check", directory, "-o", "json").output)[1]["detail"]
     state.unlink()
     state.mkdir()
     state_check = json.loads(admin("check", directory, "-o", "json").output)[1]
     assert not state_check["ok"]
-    assert "start it" not in state_check["detail"]
+    assert "rebuild" not in state_check["detail"]
 
 
 def test_dump_log_decodes_commands(directory: Path) -> None:
@@ -170,7 +170,7 @@ def test_salvage_does_not_touch_snapshot_in_progress(directory: Path, tmp_path: 
 def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
     before = {file.name: file.read_bytes() for file in directory.iterdir()}
     result = admin("rebuild", "--log", directory)
-    assert (result.exit_code, "no peer" in " ".join(result.output.split())) == (3, True)
+    assert (result.exit_code, "no quorum" in " ".join(result.output.split())) == (3, True)
     after = {file.name: file.read_bytes() for file in directory.iterdir()}
     assert {name: after.get(name) for name in before} == before
 

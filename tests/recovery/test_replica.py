@@ -301,18 +301,15 @@ def test_state_shows_the_peers_if_the_log_cannot(log: SqliteAcceptorLog) -> None
 
 
 @pytest.mark.slow
-def test_advice_protects_the_last_copy_unless_the_log_can_rebuild_it(tmp_path: Path) -> None:
-    guide = "docs/guides/last-copy.md"
-    assert guide in advise_without_peers(tmp_path)
+def test_advice_protects_the_last_copy_and_mentions_peers_only_if_there_may_be_some(tmp_path: Path) -> None:
+    advice = [advise_without_peers(tmp_path)]
     open_sqlite_acceptor_log(tmp_path).close()
-    assert guide in advise_without_peers(tmp_path)
+    advice.append(advise_without_peers(tmp_path))
     with closing(open_sqlite_acceptor_log(tmp_path)) as log:
         store_initial_members(log, cluster_size=1)
-        log.append(write(accept(0, 1, BATCH), accept(1, 1, BATCH)))
-    assert guide not in advise_without_peers(tmp_path)
-    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
-        log.truncate(first_slot=Slot(1))
-    assert guide in advise_without_peers(tmp_path)
+    advice.append(advise_without_peers(tmp_path))
+    assert all("docs/guides/last-copy.md" in text for text in advice)
+    assert ["has peers" in text for text in advice] == [True, True, False]
 
 
 def test_interrupted_reset_is_finished_even_without_peers(log: SqliteAcceptorLog) -> None:

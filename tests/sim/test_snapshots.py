@@ -246,6 +246,7 @@ def test_node_without_room_says_so_and_waits_for_room(has_state: bool, fills_up_
     leave_available(machine, MARGIN_BYTES)
     world.run_for(20)
     assert "no room for a snapshot of" in machine.snapshot_problem
+    assert has_state or ".damaged" in machine.snapshot_problem, "a repair may have kept the old database"
     assert (installs(world), transfers(world)) == (0, 1)
     machine.disk.volume.clear()
     wait(world, lambda: installs(world) == 1)

@@ -343,7 +343,9 @@ class SnapshotFetcher:
             f"no room for a snapshot of {self._summary.size_bytes} bytes: "
             f"free another {needed_bytes - room_bytes} bytes on the data volume, or enlarge it"
         )
-        if self._is_serving and needed_bytes <= room_bytes + self._store.size_bytes():
+        if not self._is_serving:
+            reason += "; if all other nodes are ready, you can delete any *.damaged* files in this node's directory"
+        elif needed_bytes <= room_bytes + self._store.size_bytes():
             reason += (
                 "; or, if all other nodes are ready, stop this one, run kv-admin rebuild, and delete state.db.damaged*"
             )

@@ -45,7 +45,8 @@ class Lock(LeaseHolder):
             blocking: If False, give up at once if the lock is taken.
             timeout: How long to wait, also in an outage, though each request gets about 2 s or more. None or -1
                 waits for other holders without limit, and 0 not at all; the requests then have the client's timeout.
-                So have those of a client's first call. The default is the `timeout` that the lock was created with.
+                A client that has yet to reach the cluster gets up to 5 s to do so. The default is the `timeout` that
+                the lock was created with.
 
         Returns:
             True if the lock is now held, and False if it was still taken when last seen.

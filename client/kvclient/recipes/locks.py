@@ -208,7 +208,8 @@ class AsyncLock(AsyncLeaseHolder):
             blocking: If False, give up at once if the lock is taken.
             timeout: How long to wait, also in an outage, though each request gets about 2 s or more. None or -1
                 waits for other holders without limit, and 0 not at all; the requests then have the client's timeout.
-                So have those of a client's first call. The default is the `timeout` that the lock was created with.
+                A client that has yet to reach the cluster gets up to 5 s to do so. The default is the `timeout` that
+                the lock was created with.
 
         Returns:
             True if the lock is now held, and False if it was still taken when last seen.
@@ -273,12 +274,13 @@ class AsyncLock(AsyncLeaseHolder):
 
         self._owner = use
         deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
-        # A new client may need all that time to look up a name, connect and log in.
-        has_reached_cluster = self._connections.context.cluster.id != 0
+        requests_until = wait_until
+        if not self._connections.context.cluster.id:  # a new client must also look up a name, connect and log in
+            requests_until = max(wait_until, clock() + DEFAULT_TIMEOUT_S)
 
         def answer_by(at_least_s: float) -> float:
             """Bring `deadline` forward to the end of the wait. A wait of 0 concerns only other holders."""
-            return min(deadline, max(wait_until, clock() + at_least_s)) if wait_s and has_reached_cluster else deadline
+            return min(deadline, max(requests_until, clock() + at_least_s)) if wait_s else deadline
 
         failover_s = self._connections.context.one_failover_s
         keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)

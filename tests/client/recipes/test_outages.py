@@ -95,6 +95,20 @@ async def test_short_wait_for_a_free_lock_outlasts_a_slow_name_lookup(virtual_cl
         assert await (holder.acquire() if kind in ("lease", "member") else holder.acquire(timeout=1))
 
 
+@pytest.mark.parametrize("timeout_s", [5, 60])
+async def test_short_wait_of_a_client_that_never_reached_the_cluster_ends(tmp_path, timeout_s):
+    async with FaultyCluster(tmp_path) as cluster:
+        leader = cluster.leader
+        for node in cluster.followers:
+            await cluster.kill(node)
+        await asyncio.sleep(5)
+        client = cluster.client(leader, timeout=timeout_s)
+        for _ in range(2):
+            with pytest.raises(KvError):
+                async with asyncio.timeout(6):
+                    await client.lock("door").acquire(timeout=1)
+
+
 @pytest.mark.parametrize(("kind", "is_first_call"), [("lock", False), ("leader", True)])
 @pytest.mark.parametrize("outage_at_s", [0, 4, 5.5])
 async def test_script_that_gives_up_in_a_short_outage_leaves_no_key(tmp_path, outage_at_s, is_first_call, kind):

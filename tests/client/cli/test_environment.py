@@ -47,12 +47,14 @@ def test_empty_folder_beside_another_runs_nothing_unless_allowed(cli, variables,
     result = cli("exec", *arguments)
     assert (result.code, variables) == (ExitCode.NEGATIVE_RESULT, {})
     assert (empty in result.err, full in result.err, "--allow-empty" in result.err) == (True, False, True)
-    cli.ok("exec", "--allow-empty", *arguments)
-    assert variables == {"PORT": "1"}
+    result = cli("exec", "--allow-empty", *arguments)
+    assert (result.code, variables) == (0, {"PORT": "1"})
+    assert (empty in result.err, full in result.err) == (True, False)
 
 
 def test_all_folders_may_be_allowed_to_be_empty_but_not_their_names(cli, variables):
-    cli.ok("exec", "--allow-empty", "--prefix", "a/", "--", "true")
+    result = cli("exec", "--allow-empty", "--prefix", "a/", "--", "true")
+    assert (result.code, "a/" in result.err) == (0, True)
     assert cli("exec", "--allow-empty", "--prefix", "", "--", "true").code == ExitCode.USAGE
 
 

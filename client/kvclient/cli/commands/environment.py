@@ -26,7 +26,7 @@ _VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2  # of a name and its value; Linux's 
 )
 @click.option("--separator", default="_", show_default=True, help='What replaces "/" in a name.')
 @click.option("--keep-names", is_flag=True, help="Keep the case and punctuation of names, as for a .env file.")
-@click.option("--allow-empty", is_flag=True, help="Run COMMAND even if a FOLDER has no usable key.")
+@click.option("--allow-empty", is_flag=True, help="Only warn if any or every FOLDER has no usable key.")
 @click.argument("command", type=BYTES, nargs=-1, required=True, metavar="-- COMMAND...")
 @click.pass_obj
 def exec_(
@@ -105,12 +105,12 @@ def _read_variables(
             empty_folders.append(preview(folder))
         kv_by_name |= folder_kvs
 
-    if empty_folders and not allow_empty:  # after a typo, the command would run with another folder's settings
-        fail(
-            ExitCode.NEGATIVE_RESULT,
-            f"no usable key begins with {' or '.join(empty_folders)}, so the command was not run; "
-            "check the name, or pass --allow-empty",
-        )
+    if empty_folders:
+        problem = f"no usable key begins with {' or '.join(empty_folders)}"
+        if not allow_empty:  # after a typo, the command would run with another folder's settings
+            advice = "check the name, or pass --allow-empty"
+            fail(ExitCode.NEGATIVE_RESULT, f"{problem}, so the command was not run; {advice}")
+        print_error(f"warning: {problem}")
     return {name: _decode(kv.value) for name, kv in kv_by_name.items()}
 
 

@@ -4,6 +4,7 @@
 which the API reports as the Raft term.
 """
 
+import importlib
 import inspect
 import re
 import threading
@@ -99,16 +100,21 @@ def test_every_returned_class_is_exported():
             function = getattr(member, "fget", member)
             if inspect.isfunction(function) and (not name.startswith("_") or name in {"__enter__", "__aenter__"}):
                 returned = inspect.signature(function, eval_str=True).return_annotation
-                missing |= set(re.findall(r"kvclient(?:\.[a-z_]+)+\.(_?[A-Z]\w*)", str(returned))) - {*kvclient.__all__}
+                missing |= set(re.findall(r"kvclient(?:\.[a-z_]+)+\.(_?[A-Z]\w*)", str(returned))) - {*EXPORTS}
     # Only the parts of a transaction have these: half a comparison, and the range that an operation sends.
     assert missing <= {"_Field", "_HasLeaseId", "KeyRange"}
 
 
 def test_every_exported_name_is_in_the_package_and_in_the_reference():
-    assert set(types.__all__) < set(kvclient.__all__)
+    assert {name: getattr(kvclient, name) for name in EXPORTS} == EXPORTS
     reference = "".join(page.read_text() for page in (ROOT / "docs/reference/python").glob("*.md"))
-    names = [name for name in kvclient.__all__ if not hasattr(kvclient.errors, name)]
+    names = [name for name in EXPORTS if not hasattr(kvclient.errors, name)]
     assert [name for name in names if not re.search(rf"\b{name}\b", reference)] == []
+
+
+@pytest.mark.parametrize("module", ["argparse", "asyncio", "threading"])
+def test_import_of_everything_hides_no_standard_name(module):
+    assert not set(kvclient.__all__) & set(importlib.import_module(module).__all__)
 
 
 def test_namespace_stands_in_for_a_client(client):

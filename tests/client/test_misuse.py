@@ -273,7 +273,7 @@ def test_generic_classes_that_applications_create_take_a_type():
     assert (codec.decode(b"7"), Put[int]("k", 7)) == (7, Put("k", 7))
     assert Client[int]("127.0.0.1:1", values=codec).prefix == AsyncClient[int]("127.0.0.1:1", values=codec).prefix
     generic = {name for name in kvclient.__all__ if getattr(CLASSES.get(name), "__parameters__", ())}
-    assert generic - set(types.__all__) == {"Codec", "Put", "Client", "AsyncClient"}
+    assert generic == {"Codec", "Put", "Client", "AsyncClient"}
 
 
 def test_key_value_is_not_mistaken_for_its_value(client):

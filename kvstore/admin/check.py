@@ -227,9 +227,20 @@ def can_log_rebuild_state(data_dir: Path) -> bool:
     After a restore or `force-new-cluster`, the log has no slot 0, even before it is first truncated.
     """
     with suppress(AdminError, StorageError), open_verified_log(data_dir) as (log, meta):
-        has_slot_0 = bool(log.execute("SELECT 1 FROM records WHERE slot = 0 LIMIT 1").fetchall())
-        return has_slot_0 and meta.truncated_prefix.first_slot == 0
+        lowest_slot, highest_slot = log.execute("SELECT min(slot), max(slot) FROM records").fetchone()
+        if lowest_slot == meta.truncated_prefix.first_slot == 0:
+            return bool(highest_slot + 1 >= _try_read_applied_end(data_dir))  # the log may be from an older copy
     return False
+
+
+def _try_read_applied_end(data_dir: Path) -> int:
+    """Return how many slots the state has applied, or 0 if that is unreadable."""
+    with (
+        suppress(*SQLITE_READ_ERRORS, StateUnusable),
+        closing(open_state_read_only(data_dir / "state.db")) as connection,
+    ):
+        return read_progress(connection).applied_end
+    return 0
 
 
 def _advise_on_damage(data_dir: Path) -> str:

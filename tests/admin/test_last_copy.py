@@ -177,11 +177,17 @@ def test_sole_node_is_rebuilt_from_a_log_that_has_every_write(young_store: Path)
     assert admin("check", young_store).exit_code == 0
 
 
-@pytest.mark.parametrize("reason", ["damaged log", "new cluster", "started new cluster"])
+@pytest.mark.parametrize("reason", ["damaged log", "older log", "new cluster", "started new cluster"])
 def test_sole_node_is_not_rebuilt_from_an_untruncated_log_that_lacks_writes(young_store: Path, reason: str) -> None:
     if reason == "damaged log":
         with closing(sqlite3.connect(young_store / "acceptor.db")) as connection, connection:
             connection.execute("DELETE FROM records WHERE slot = (SELECT max(slot) - 1 FROM records)")
+    elif reason == "older log":
+        files = {path: path.read_bytes() for path in (young_store / "acceptor.db", young_store / "high-water")}
+        with kvstore.open(young_store, timeout=WAIT_S) as client:
+            client.put("later", "")
+        for path, content in files.items():
+            path.write_bytes(content)
     else:
         assert admin("force-new-cluster", young_store, "--accept-data-loss").exit_code == 0
     if reason == "started new cluster":

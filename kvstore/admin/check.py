@@ -235,11 +235,11 @@ def can_log_rebuild_state(data_dir: Path) -> bool:
 
 def _try_read_applied_end(data_dir: Path) -> int:
     """Return how many slots the state has applied, or 0 if that is unreadable."""
-    with (
-        suppress(*SQLITE_READ_ERRORS, StateUnusable),
-        closing(open_state_read_only(data_dir / "state.db")) as connection,
-    ):
-        return read_progress(connection).applied_end
+    state_db = data_dir / "state.db"
+    with suppress(OSError, *SQLITE_READ_ERRORS, StateUnusable):
+        if state_db.stat().st_size:  # even a reader deletes the WAL of an empty file
+            with closing(open_state_read_only(state_db)) as connection:
+                return read_progress(connection).applied_end
     return 0
 
 

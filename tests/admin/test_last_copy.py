@@ -177,6 +177,13 @@ def test_sole_node_is_rebuilt_from_a_log_that_has_every_write(young_store: Path)
     assert admin("check", young_store).exit_code == 0
 
 
+def test_rebuild_keeps_the_wal_of_an_empty_state(young_store: Path) -> None:
+    (young_store / "state.db").write_bytes(b"")
+    (young_store / "state.db-wal").write_bytes(b"the last writes")
+    assert admin("rebuild", young_store).exit_code == 0
+    assert (young_store / "state.db.damaged-wal").read_bytes() == b"the last writes"
+
+
 @pytest.mark.parametrize("reason", ["damaged log", "older log", "new cluster", "started new cluster"])
 def test_sole_node_is_not_rebuilt_from_an_untruncated_log_that_lacks_writes(young_store: Path, reason: str) -> None:
     if reason == "damaged log":

@@ -237,7 +237,7 @@ def _try_read_applied_end(data_dir: Path) -> int:
     """Return how many slots the state has applied, or 0 if that is unreadable."""
     state_db = data_dir / "state.db"
     with suppress(OSError, *SQLITE_READ_ERRORS, StateUnusable):
-        if state_db.stat().st_size:  # even a reader deletes the WAL of an empty file
+        if state_db.stat().st_size > 1:  # SQLite takes a shorter file for a new one, and deletes its WAL
             with closing(open_state_read_only(state_db)) as connection:
                 return read_progress(connection).applied_end
     return 0

@@ -177,9 +177,11 @@ def test_sole_node_is_rebuilt_from_a_log_that_has_every_write(young_store: Path)
     assert admin("check", young_store).exit_code == 0
 
 
-def test_rebuild_keeps_the_wal_of_an_empty_state(young_store: Path) -> None:
-    (young_store / "state.db").write_bytes(b"")
+@pytest.mark.parametrize("size_bytes", [0, 1, 2, 100])
+def test_rebuild_keeps_the_wal_of_a_truncated_state(young_store: Path, size_bytes: int) -> None:
+    os.truncate(young_store / "state.db", size_bytes)
     (young_store / "state.db-wal").write_bytes(b"the last writes")
+    assert admin("rebuild", "--log", young_store).exit_code == 3
     assert admin("rebuild", young_store).exit_code == 0
     assert (young_store / "state.db.damaged-wal").read_bytes() == b"the last writes"
 

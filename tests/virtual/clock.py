@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Coroutine
 from functools import partial
 from selectors import DefaultSelector, SelectorKey
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from kvstore.system.platform import monotonic_clock
@@ -29,6 +30,7 @@ _THREAD_POLL_S = 0.001
 _FIXED_WALL_OFFSET_S = 1.8e9
 
 _real_monotonic, _real_time, _real_clock_gettime = time.monotonic, time.time, time.clock_gettime
+_pausing_threads: set[int] = set()
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:
@@ -68,6 +70,7 @@ class VirtualLoop(_LoopWithClock):
 
     The clock stands still while another thread computes, waits for a core or waits for the disk. While a job of
     `asyncio.to_thread` sleeps, as one that calls a blocking client or a command does, the clock runs at real speed.
+    So it does while a node's thread pauses after a wrong password.
     The loop does not wait for other processes or for other threads' timers: such tests are marked `real_clock`.
 
     Args:
@@ -102,8 +105,9 @@ class VirtualLoop(_LoopWithClock):
         while _is_another_thread_working():
             if ready := select(_THREAD_POLL_S):
                 return ready
-        step_s = min(timeout_s, _THREAD_POLL_S if self._jobs else _JUMP_MAX_S)
-        if not (ready := select(step_s if self._jobs else 0)):  # a thread may have written before it went to sleep
+        has_job = bool(self._jobs or _pausing_threads)
+        step_s = min(timeout_s, _THREAD_POLL_S if has_job else _JUMP_MAX_S)
+        if not (ready := select(step_s if has_job else 0)):  # a thread may have written before it went to sleep
             self._now += step_s
         return ready
 
@@ -169,12 +173,22 @@ def _clock_gettime(clock_id: int) -> float:
     return _real_clock_gettime(clock_id)
 
 
+def _pause(seconds: float) -> None:
+    _pausing_threads.add(threading.get_ident())
+    try:
+        time.sleep(seconds)
+    finally:
+        _pausing_threads.discard(threading.get_ident())
+
+
 def _replace_clocks() -> None:
     """Install clocks that ask the running loop. They stay installed, since they change nothing for other code."""
     time.monotonic, time.time, time.clock_gettime = _monotonic, _time, _clock_gettime  # type: ignore[assignment]
     # The server's clock is bound to the original, and is changed in place because many modules refer to it.
     bound: Any = monotonic_clock
     bound.__setstate__((_clock_gettime, bound.args, {}, None))
+    if passwords := sys.modules.get("kvstore.api.auth.passwords"):
+        vars(passwords)["time"] = SimpleNamespace(thread_time=time.thread_time, sleep=_pause)
     # The client binds its clocks when it is imported, so that an application's tests cannot freeze them.
     for module in [module for name, module in sys.modules.copy().items() if name.startswith("kvclient.")]:
         for name, value in vars(module).copy().items():

@@ -57,6 +57,15 @@ async def test_login_is_audited_and_leaves_no_secret_behind(tmp_path):
         assert secret not in f"{records}{node.proposed}{database_bytes}"
 
 
+@pytest.mark.slow
+async def test_pause_after_a_wrong_password_does_not_let_the_virtual_clock_jump(monkeypatch):
+    """On a slow machine, the clock would otherwise reach the deadline of the login."""
+    monkeypatch.setattr(passwords.time, "thread_time", iter([0, 0.5]).__next__)
+    monkeypatch.setattr(passwords, "hash_password", lambda _password: "")
+    async with asyncio.timeout(5):
+        assert not await passwords.PasswordChecker().verify(None, "wrong")
+
+
 async def test_login_fails_if_the_password_changes_while_it_is_verified(monkeypatch):
     async with secured_node() as node:
 

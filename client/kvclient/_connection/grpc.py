@@ -372,7 +372,7 @@ class Connection(asyncio.BufferedProtocol):
         self._marks_sent = _PREFACE_MARKS
         self._marks_acknowledged = 0
         self._last_upload_mark = 0  # the number of the latest mark that was not a probe
-        self._bytes_since_mark = 0
+        self._bytes_since_mark = 0  # since that mark: a probe shows no progress, so it cannot replace the next one
 
         # The next three fields are reset whenever anything is received.
         self._silent_s = 0.0
@@ -526,7 +526,6 @@ class Connection(asyncio.BufferedProtocol):
         # Marks and their acknowledgements bypass h2, as they are most of the traffic of an idle watch.
         self._write(self._h2.data_to_send() + _FRAME_HEADER.pack(0, 0, _SETTINGS, 0, 0))
         self._marks_sent += 1
-        self._bytes_since_mark = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the HTTP/2 preface."""
@@ -578,6 +577,7 @@ class Connection(asyncio.BufferedProtocol):
                     stream.advanced_at = self.loop.time()
                 self._send_mark()
                 self._last_upload_mark = self._marks_sent
+                self._bytes_since_mark = 0
 
             chunk = unsent.popleft()
             if len(chunk) > size:

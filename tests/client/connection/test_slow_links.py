@@ -12,6 +12,7 @@ from kvclient._connection import grpc
 
 from benchmarks.tcp_proxy import TcpProxy
 from tests.virtual.cluster import VirtualCluster
+from tests.virtual.faulty import FaultyCluster
 
 MB = 1_000_000
 VALUE = bytes(MB)
@@ -100,6 +101,28 @@ async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster,
         chatting.cancel()
         await asyncio.wait([chatting])
     assert 1 < megabytes_carried(proxies) < 1.3
+
+
+@pytest.mark.slow
+@each_transport
+async def test_upload_is_sent_once_wherever_its_last_probe_falls(tmp_path, monkeypatch, exactly_once):
+    """Only the marks of an upload count as progress, so a probe between two of them must not move them apart."""
+    sent, send = [], grpc.Stream.send
+
+    def record(stream, message, **options):
+        sent.append(len(message))
+        send(stream, message, **options)
+
+    monkeypatch.setattr(grpc.Stream, "send", record)
+    sizes = range(400_000, MB, 20_000)
+    async with FaultyCluster(tmp_path) as cluster:
+        client = cluster.client(cluster.leader, *cluster.followers, timeout=60, exactly_once=exactly_once)
+        await client.put("key", "")
+        links = [(cluster.network.outside, cluster.machine(node_id)) for node_id in cluster.node_ids]
+        with cluster.network.slowed(links, bytes_per_s=grpc.SLOW_LINK_BYTES_PER_S):
+            for size in sizes:
+                await client.txn().when(Compare.value("key") == bytes(size)).then(Get("key")).commit()
+    assert [size // sizes.step for size in sent if size > sizes.start] == [size // sizes.step for size in sizes]
 
 
 @pytest.mark.slow

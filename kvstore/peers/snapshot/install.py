@@ -344,10 +344,11 @@ class SnapshotFetcher:
             f"free another {needed_bytes - room_bytes} bytes on the data volume, or enlarge it"
         )
         if not self._is_serving:
-            reason += "; if all other nodes are ready, you can delete any *.damaged* files in this node's directory"
+            reason += "; any *.damaged* files in this node's directory can be moved to another volume"
         elif needed_bytes <= room_bytes + self._store.size_bytes():
             reason += (
-                "; or, if all other nodes are ready, stop this one, run kv-admin rebuild, and delete state.db.damaged*"
+                "; or, if all other nodes are ready, stop this one, run kv-admin rebuild, "
+                "and delete the file that it names, with any -wal file of that name"
             )
         if not self._lacks_room:
             logger.error("cannot fetch a snapshot", extra={"reason": reason})

@@ -224,6 +224,13 @@ def test_repeated_change_counts_once_and_a_revocation_keeps_the_other_roles(secu
     assert (secured.auth.revision, secured.auth.users["bob"].roles) == (before + 3, ["alice"])
 
 
+@pytest.mark.parametrize(("last_key", "is_permitted"), [(b"a/k", True), (b"forbidden", False)])
+def test_transaction_as_long_as_etcd_allows_gets_an_answer_at_once(secured, last_key, is_permitted):
+    """Without an answer, a transaction that will be denied counts against the estimate of the quota."""
+    auth, request = secured.auth, txn(success=[*[get(b"a/k")] * 127, put(last_key)])
+    assert auth.permits(auth.users["alice"].id, request) is is_permitted
+
+
 def test_caches_and_quick_checks_are_bounded(secured, monkeypatch):
     monkeypatch.setattr("kvstore.state.auth.access_control._CACHE_MAX", 1)
     monkeypatch.setattr("kvstore.state.auth.access_control._QUICK_CHECK_STEPS", 0)

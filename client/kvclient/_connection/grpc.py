@@ -371,8 +371,8 @@ class Connection(asyncio.BufferedProtocol):
         self._is_socket_full = False
         self._marks_sent = _PREFACE_MARKS
         self._marks_acknowledged = 0
-        self._last_upload_mark = 0  # the number of the latest mark that was not a probe
-        self._bytes_since_mark = 0  # since that mark: a probe shows no progress, so it cannot replace the next one
+        self._last_upload_mark = 0  # the number of the latest mark that was sent within an upload
+        self._bytes_since_mark = 0
 
         # The next three fields are reset whenever anything is received.
         self._silent_s = 0.0
@@ -520,12 +520,16 @@ class Connection(asyncio.BufferedProtocol):
         extra_ticks = (latency_s + upload_s) // LIVENESS_TICK_S
         self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + extra_ticks * LIVENESS_TICK_S
         self._send_mark()
+        # Within an upload, the probe takes the place of the next mark, so it must count as one.
+        if self._marks_acknowledged < self._last_upload_mark or any(stream.unsent for stream in self._streams.values()):
+            self._last_upload_mark = self._marks_sent
 
     def _send_mark(self) -> None:
         # This is an empty SETTINGS frame, because etcd would disconnect a client that sent PINGs so often.
         # Marks and their acknowledgements bypass h2, as they are most of the traffic of an idle watch.
         self._write(self._h2.data_to_send() + _FRAME_HEADER.pack(0, 0, _SETTINGS, 0, 0))
         self._marks_sent += 1
+        self._bytes_since_mark = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the HTTP/2 preface."""
@@ -577,7 +581,6 @@ class Connection(asyncio.BufferedProtocol):
                     stream.advanced_at = self.loop.time()
                 self._send_mark()
                 self._last_upload_mark = self._marks_sent
-                self._bytes_since_mark = 0
 
             chunk = unsent.popleft()
             if len(chunk) > size:

@@ -156,6 +156,24 @@ async def test_steady_calls_go_on_behind_a_distant_balancer(tmp_path, balancer, 
         assert not any(isinstance(outcome, KvError) for outcome in outcomes[240:])
 
 
+async def test_steady_puts_do_not_add_up_to_an_upload(tmp_path, monkeypatch):
+    """The node takes the requests and acknowledges the marks, as a balancer does, but no answer arrives."""
+    receive, silent = Stream.on_data, []
+    monkeypatch.setattr(Stream, "on_data", lambda stream, *data: stream in silent or receive(stream, *data))
+    async with FaultyCluster(tmp_path, nodes=1) as cluster:
+        client = cluster.client(timeout=5)
+        await client.put("k", "")
+        silent.append(client._connections.session_driver()._stream._rpc)
+        silent[0].awaits_data = True  # or the answers that are dropped here would prevent the probes
+        calls = []
+        for _ in range(20):
+            calls.append(asyncio.create_task(client.put("k", bytes(30_000))))
+            await asyncio.sleep(1.2)
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    assert isinstance(outcomes[0], KvError)
+    assert not any(isinstance(outcome, KvError) for outcome in outcomes[15:])
+
+
 async def test_watch_is_left_alone_while_its_probe_follows_a_slow_upload(tmp_path, balancer):
     async with FaultyCluster(tmp_path, nodes=1) as cluster:
         client = cluster.client()

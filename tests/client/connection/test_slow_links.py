@@ -106,7 +106,7 @@ async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster,
 @pytest.mark.slow
 @each_transport
 async def test_upload_is_sent_once_wherever_its_last_probe_falls(tmp_path, monkeypatch, exactly_once):
-    """Only the marks of an upload count as progress, so a probe between two of them must not move them apart."""
+    """A probe restarts the count of bytes to the next mark, so within an upload it must count as progress too."""
     sent, send = [], grpc.Stream.send
 
     def record(stream, message, **options):

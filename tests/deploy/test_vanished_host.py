@@ -60,4 +60,4 @@ def test_unplugged_leader_is_reported(tmp_path: Path) -> None:
         unplugged.unplug()
         others = [host for host in hosts if host is not unplugged]
         find_leader(others)
-        assert any(VERDICT in host.output for host in others)
+        block_until(lambda: any(VERDICT in host.output for host in others))

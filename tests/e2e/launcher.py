@@ -43,6 +43,10 @@ class Launcher:
 
         block_until(has_texts)
 
+    def wait_output(self, text: str, *, count: int = 1) -> None:
+        """Wait until the process has printed `text`. A thread writes the log, so a response can overtake its line."""
+        block_until(lambda: self.output.count(text) >= count)
+
     def wait_voting(self) -> Self:
         """Wait until `/readyz` succeeds, which means that the node has caught up and votes."""
         self.wait_health_response("200 ok")

@@ -80,7 +80,7 @@ def test_node_steps_aside_as_its_disk_fills_and_comes_back(cluster: LocalCluster
         fill(cluster, victim)
         block_until(lambda: "stepped aside: low disk space" in probe(cluster, victim))
         assert cluster.leader() != victim
-        assert "stepped aside" in read_output(cluster, victim)
+        wait_for_output(cluster, victim, "stepped aside")
         assert scrape(cluster.endpoint(victim))("kvstore_impaired", reason="low_disk_space") == 1
         members = f"http://{cluster.endpoint(cluster.leader())}/v3/cluster/member/list"
         block_until(lambda: "low disk space" in fetch_status_and_body(members, '{"with_details": true}'))
@@ -92,7 +92,7 @@ def test_node_steps_aside_as_its_disk_fills_and_comes_back(cluster: LocalCluster
             return "stepped aside: the disk is full" in probe(cluster, victim)
 
         block_until(write_until_full)
-        assert "a write found the disk full" in read_output(cluster, victim)
+        wait_for_output(cluster, victim, "a write found the disk full")
         assert probe(cluster, victim, "livez") == "200 ok\n"
         assert scrape(cluster.endpoint(victim))("kvstore_node_state", state="stepped_aside") == 1
         with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):

@@ -159,7 +159,12 @@ async def test_steady_calls_go_on_behind_a_distant_balancer(tmp_path, balancer, 
 async def test_steady_puts_do_not_add_up_to_an_upload(tmp_path, monkeypatch):
     """The node takes the requests and acknowledges the marks, as a balancer does, but no answer arrives."""
     receive, silent = Stream.on_data, []
-    monkeypatch.setattr(Stream, "on_data", lambda stream, *data: stream in silent or receive(stream, *data))
+
+    def receive_unless_silent(stream, *data):
+        if stream not in silent:
+            receive(stream, *data)
+
+    monkeypatch.setattr(Stream, "on_data", receive_unless_silent)
     async with FaultyCluster(tmp_path, nodes=1) as cluster:
         client = cluster.client(timeout=5)
         await client.put("k", "")

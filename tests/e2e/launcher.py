@@ -43,7 +43,7 @@ class Launcher:
 
         block_until(has_texts)
 
-    def wait_output(self, text: str, *, count: int = 1) -> None:
+    def wait_for_output(self, text: str, *, count: int = 1) -> None:
         """Wait until the process has printed `text`. A thread writes the log, so a response can overtake its line."""
         block_until(lambda: self.output.count(text) >= count)
 

@@ -175,7 +175,7 @@ def test_restart_from_the_wrong_folder(
     start_cluster(terminals, f"--peers {WITHOUT_IDS}")
     kv_client.ok("put", "k", "v")
     data_dir = wait_for(terminals[1], r"starting .*data_dir=(\S+)")[1]
-    terminals[1].wait_output(f"founded a new cluster in {tmp_path}/kv-data/1")
+    terminals[1].wait_for_output(f"founded a new cluster in {tmp_path}/kv-data/1")
     terminals[1].kill()
     terminals[2].kill()
 

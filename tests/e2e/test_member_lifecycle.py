@@ -52,7 +52,7 @@ def test_joined_node_outlives_the_initial_member(nodes: Nodes) -> None:
     one, two = nodes[1], nodes[2]
     bootstrap(one)
     two.join(node_id=2, via=one).wait_voting()
-    two.wait_output("receiving snapshot percent=100")
+    two.wait_for_output("receiving snapshot percent=100")
 
     assert [member.ID for member in one.member_rpc("Remove", ID=1).members] == [2]
     assert "node 1 was removed" in one.wait_exit(status=0).splitlines()[-1]
@@ -147,7 +147,7 @@ def test_initial_member_with_a_corrupt_log_replaces_itself_after_the_cluster_gre
     one.stop()
     (one.directory / "acceptor.db").write_bytes(b"garbage" * 1000)
 
-    one.restart("--listen-peer", nodes[4].peer_address).wait_voting().wait_output("joined the cluster")
+    one.restart("--listen-peer", nodes[4].peer_address).wait_voting().wait_for_output("joined the cluster")
     two.kill()
     assert one.wait_voting().get_test_key() == "second"
 
@@ -265,7 +265,7 @@ def test_bootstrap_names_exactly_the_missing_members(nodes: Nodes) -> None:
     only_three = f"waiting for initial members 3={three.peer_address}"
     for node in (one.start("--id=1", "--peers", peers), two.start("--id=2", "--peers", peers)):
         node.wait_health_response(only_three)
-        node.wait_output(only_three)
+        node.wait_for_output(only_three)
         node.wait_health_response(f"{three.peer_address}: connection refused")
     assert one.http("/livez") == "200 ok\n"
     assert one.http("/v3/kv/put", '{"key": "YQ=="}').startswith("503")

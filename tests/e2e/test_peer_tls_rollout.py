@@ -55,7 +55,7 @@ def test_no_write_fails_while_peer_tls_is_turned_on(nodes: dict[int, Node], tmp_
                     *("--peer-key-file", key, "--peer-trusted-ca-file", authority.directory.ca.cert),
                 ).wait_voting()
                 block_until(lambda target=len(written) + 5: len(written) >= target or writer.done())  # noqa: B008
-                node.wait_output("accepting client requests")  # which is logged after the warning
+                node.wait_for_output("accepting client requests")  # which is logged after the warning
                 assert ("peers are not authenticated" in node.output) == (mode != "require")
                 expected = "requires TLS" if mode == "require" else "answered"
                 block_until(lambda node=node, expected=expected: expected in ask_in_plaintext(node))

@@ -116,8 +116,8 @@ def test_joiner_without_room_says_so_and_finishes_once_there_is(nodes: dict[int,
     one.put_test_key("written meanwhile")
     (small_disk / "filler").unlink()
     assert two.wait_voting().get_test_key() == "written meanwhile"
-    one.wait_output("sending snapshot", count=2)
-    two.wait_output("cannot fetch a snapshot")
+    one.wait_for_output("sending snapshot", count=2)
+    two.wait_for_output("cannot fetch a snapshot")
     two.kill()
     assert (one.output.count("sending snapshot"), two.output.count("cannot fetch a snapshot")) == (2, 1)
 

@@ -200,7 +200,7 @@ class LeaderState:
         """Return the withheld and the lost Accepts to send to a member that has answered a heartbeat.
 
         A timer alone would repeat Accepts that still wait on a slow link. An Accept therefore counts as lost only if a
-        later heartbeat has reached the member, and the member is not waiting for its disk.
+        later heartbeat has reached the member, and the vote is not waiting for the member's disk.
         """
         due = []
         for slot, proposal in self.in_flight.items():
@@ -209,7 +209,7 @@ class LeaderState:
             if member in proposal.sent_after:
                 if reply.heartbeat_number <= proposal.sent_after[member]:
                     continue  # the Accept may still be on its way
-                if reply.is_syncing:
+                if reply.is_syncing and not self._has_voted_for_later_accept(member, slot):
                     continue  # the vote may still be waiting for the member's disk
                 proposal.resend_at.setdefault(member, now + _VOTE_WAIT_HEARTBEATS * self._config.heartbeat_s)
                 if now < proposal.resend_at[member]:
@@ -218,6 +218,18 @@ class LeaderState:
                 proposal.resend_at.pop(member, None)
                 due.append((slot, proposal.value))
         return due
+
+    def _has_voted_for_later_accept(self, member: AcceptorId, slot: Slot) -> bool:
+        """Return whether `member` has voted in a higher slot whose Accept was sent after the latest one of `slot`.
+
+        Votes leave in the order in which the Accepts arrived, so the vote in `slot` is then not waiting for the disk.
+        `is_syncing` cannot show that, because later Accepts can keep a slow disk busy.
+        """
+        sent_after = self.in_flight[slot].sent_after[member]
+        return any(
+            other_slot > slot and member in other.accepted_by and other.sent_after.get(member, 0) > sent_after
+            for other_slot, other in self.in_flight.items()
+        )
 
     # Heartbeats
 

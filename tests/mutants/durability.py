@@ -208,8 +208,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "repeats an Accept whose vote waits for the disk",
-        Edit(LeaderState.take_accepts_due, "if reply.is_syncing:", "if False:"),
+        Edit(LeaderState.take_accepts_due, "reply.is_syncing", "False"),
         test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
+    ),
+    Mutant(
+        "repeats no lost Accept while the member syncs later ones",
+        Edit(LeaderState.take_accepts_due, "self._has_voted_for_later_accept(member, slot)", "False"),
+        test="tests/sim/test_slow_disks.py::test_lost_message_is_repeated_although_later_writes_keep_a_disk_busy",
     ),
     Mutant(
         "commits the state without the records that are being synced",

@@ -190,6 +190,38 @@ def test_accept_is_repeated_unless_the_vote_waits_for_a_disk(is_syncing: bool) -
     assert repeated == ([] if is_syncing else [(0, payload("a"))])
 
 
+@pytest.mark.parametrize(
+    ("sent", "voted", "expected"),
+    [
+        pytest.param([[0], [1]], [1], [0], id="overtaken"),
+        pytest.param([[0], [1]], [], [], id="no vote yet"),
+        pytest.param([[0], [1]], [0], [], id="votes in order"),
+        pytest.param([[1, 0]], [1], [], id="withheld at first"),
+        pytest.param([[0], [1], [0]], [0], [], id="late vote for a repeated accept"),
+        pytest.param([[0]], [1], [], id="vote that nobody asked for"),
+    ],
+)
+def test_syncing_member_is_asked_once_more_if_it_has_voted_for_a_later_accept(
+    sent: list[list[int]], voted: list[int], expected: list[int]
+) -> None:
+    """`sent` has the slots of the Accepts that follow each heartbeat."""
+    leader = make_leader()
+    for text in "ab":
+        leader.propose(payload(text), now=0.0)
+    for numbers in sent:
+        leader.start_heartbeat(0.0)
+        for number in numbers:
+            assert leader.try_send(slot(number), node(2))
+    for number in voted:
+        leader.record_votes(node(2), start=slot(number), end=slot(number + 1))
+    repeated = []
+    for now in range(1, 10):
+        leader.start_heartbeat(now)
+        reply = HeartbeatReply(BALLOT, leader.heartbeat_number, now, decided_end=slot(0), is_syncing=True)
+        repeated += [number for number, _ in leader.take_accepts_due(node(2), reply, now)]
+    assert repeated == expected
+
+
 def test_late_reply_does_not_replace_a_newer_one() -> None:
     leader = make_leader()
     for number, context in ((2, b"newer"), (1, b"older")):

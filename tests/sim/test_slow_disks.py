@@ -3,7 +3,7 @@
 import pytest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, PutResponse
 
-from kvstore.paxos.messages import Accept
+from kvstore.paxos.messages import Accept, Accepted
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.steps import CheckpointState
 from kvstore.sim import World
@@ -21,6 +21,7 @@ from tests.sim.helpers import (
     wait_until_caught_up,
     write,
 )
+from tests.sim.membership import drop_if
 
 STALL_S = 9.0
 FAULT_ID = 1
@@ -105,6 +106,35 @@ def test_writes_during_a_stall_of_all_disks_cost_no_lease(write_interval_s: floa
     world.run_for(0.1)
     assert LEASE_ID in world.machines[leader].store.leases
     assert world.run_until(lambda: LEASE_ID not in world.machines[leader].store.leases, within_s=2.3)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("sync_s", [0.2, 0.4])
+@pytest.mark.parametrize("lost", [Accept, Accepted])
+def test_lost_message_is_repeated_although_later_writes_keep_a_disk_busy(lost: type, sync_s: float, nodes: int) -> None:
+    """The quorum needs the slow node, which is syncing whenever it answers a heartbeat."""
+    world, leader = settled_world(nodes=nodes)
+    slow, *others = (node for node in world.machine_ids if node != leader)
+    for node in others[: nodes // 2]:
+        world.crash(node)
+    world.machines[slow].disk.slowdowns[FAULT_ID] = sync_s / world.config.log_write_s
+    dropped = []
+
+    def drop_first(sender: int, to: int, message: object) -> bool:
+        link = (leader, slow) if lost is Accept else (slow, leader)
+        if dropped or (sender, to) != link or not isinstance(message, lost):
+            return False
+        dropped.append(message)
+        return True
+
+    drop_if(world, drop_first)
+    first = send(world, leader, Put(b"k", b"first"))
+    for _ in range(world.config.inflight_slots_max):  # after these, the leader must wait, and the disk comes to rest
+        world.run_for(sync_s / 2)
+        send(world, leader, Put(b"k", b"later"))
+    assert dropped
+    assert first.replies
 
 
 def test_stall_of_a_majority_causes_no_election() -> None:

@@ -66,7 +66,7 @@ class Machine(Host):
         self.node_id = node_id
         self.is_alive = False
         self.disk = Disk(self, directory, rng)
-        self.server: Server | None = None
+        self.server: _Server | None = None
         self.has_started = False
         self.supervisor: asyncio.Task[None] | None = None
         self.expected_errors: tuple[type[BaseException], ...] = ()
@@ -147,7 +147,12 @@ class _Processes(Servers):
             machine.is_powered &= not loses_power
             if (serving := self._processes.get(machine.node_id)) is not None and machine.is_alive:
                 machine.die(loses_unsynced=loses_power)
-                serving.cancel()
+                if machine.server is not None and machine.server.is_releasing:
+                    # Cancelling it now would leave a port or a file open, which the kernel does not.
+                    machine.server._supervisor.crash()
+                    machine.on_sigterm()
+                else:
+                    serving.cancel()
         if supervisors:
             await asyncio.wait(supervisors)
 
@@ -160,11 +165,14 @@ class _Processes(Servers):
 
 
 class _Server(Server):
+    is_releasing = False  # whether `stop` has begun to close the ports and files
+
     async def start(self) -> None:
         await super().start()
         _machine().has_started = True
 
     async def stop(self) -> None:
+        self._resources.callback(setattr, self, "is_releasing", True)  # the last callback runs first
         await (super().stop() if _machine().is_alive else self.crash())
 
 

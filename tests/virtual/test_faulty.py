@@ -1,6 +1,7 @@
 """The faults of `FaultyCluster` have the effects that the outage search relies on."""
 
 import asyncio
+import itertools
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,30 @@ async def test_call_waits_for_the_end_of_a_fault(fault: str, tmp_path: Path) -> 
             await asyncio.sleep(0.5)
             assert not put.done()
         await put
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_leader", [False, True])
+@pytest.mark.parametrize("fault", ["cut", "slow disk"])
+async def test_node_that_is_killed_during_its_stop_can_start_again(fault: str, is_leader: bool, tmp_path: Path) -> None:
+    """The kernel releases the ports and locks of a killed process, however far its own clean-up has come."""
+    async with FaultyCluster(tmp_path) as cluster:
+        for steps in itertools.count(1):
+            victim = cluster.leader if is_leader else cluster.followers[0]
+            faults = {
+                "cut": cluster.network.cut(cluster.links(victim)),
+                "slow disk": cluster.machine(victim).disk.slow(0.4),
+            }
+            with faults[fault]:
+                stopping = asyncio.create_task(cluster.terminate(victim))
+                await asyncio.sleep(0.2 * steps)
+                if stopping.done():
+                    break
+                await cluster.kill(victim)
+                await stopping
+            await cluster.restart(victim)
+            await cluster.settled()
+        assert steps > 1
 
 
 @pytest.mark.slow

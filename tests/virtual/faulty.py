@@ -165,7 +165,7 @@ class _Processes(Servers):
 
 
 class _Server(Server):
-    is_releasing = False  # whether `stop` has begun to close the ports and files
+    is_releasing = False  # whether `stop` or `crash` has begun to close the ports and files
 
     async def start(self) -> None:
         await super().start()
@@ -174,6 +174,10 @@ class _Server(Server):
     async def stop(self) -> None:
         self._resources.callback(setattr, self, "is_releasing", True)  # the last callback runs first
         await (super().stop() if _machine().is_alive else self.crash())
+
+    async def crash(self) -> None:
+        self.is_releasing = True
+        await super().crash()
 
 
 class FaultyCluster(VirtualCluster):

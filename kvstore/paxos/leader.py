@@ -224,6 +224,9 @@ class LeaderState:
 
         Votes leave in the order in which the Accepts arrived, so the vote in `slot` is then not waiting for the disk.
         `is_syncing` cannot show that, because later Accepts can keep a slow disk busy.
+
+        Sends are dated by heartbeat number, so an Accept is later only if a heartbeat lies between the two. On a link
+        that reorders messages, the worst result is a needless repeat.
         """
         sent_after = self.in_flight[slot].sent_after[member]
         return any(

@@ -134,7 +134,7 @@ def test_lost_message_is_repeated_although_later_writes_keep_a_disk_busy(lost: t
         world.run_for(sync_s / 2)
         send(world, leader, Put(b"k", b"later"))
     assert dropped
-    assert first.replies
+    assert isinstance(first.reply, PutResponse)
 
 
 def test_stall_of_a_majority_causes_no_election() -> None:

@@ -12,8 +12,8 @@ from random import Random
 
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.replica.membership.changes import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
-from kvstore.sim.engine.addresses import address_of
-from kvstore.sim.engine.machine import Machine
+from kvstore.sim.engine.addresses import address_of, machines_of_peers
+from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.events import MachineId
 from kvstore.sim.world import World
 
@@ -75,6 +75,23 @@ class Administrator:
         self._replacing.add(machine.acceptor_id)
         self._world.join(rng.choice(spares), node_id=node_id_of(machine.acceptor_id), replace=True)
         return True
+
+    def update_join_flags(self) -> None:
+        """Name the members in `--join` of each node that was removed while starting, and knows no member's address.
+
+        No member dials a removed node, so nothing else can tell it of its removal. It must then exit by itself.
+        """
+        world = self._world
+        for machine in world.machines.values():
+            if machine.state is not ProcessState.STARTING:
+                continue
+            log = machine.disk.log
+            if log.cluster_info is None or log.acceptor_id in world.consensus_checker.newest_configuration.members:
+                continue
+            members = world.members()
+            known = {*machine.join_flag, *machines_of_peers(log).values()}
+            if known.isdisjoint(members):
+                machine.set_join_flag(*members)
 
     def quorum_survives_log_loss(self, machine: Machine) -> bool:
         """Return whether a quorum survives the loss of a running node's log, whichever pending changes are made."""

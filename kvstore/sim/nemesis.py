@@ -63,7 +63,7 @@ class Nemesis:
     def __init__(self, world: World, plan: tuple[Fault, ...]) -> None:
         self._world = world
         self._plan = plan
-        self._administrator = Administrator(world)
+        self.administrator = Administrator(world)
         # The faults in effect, by fault id, each with the function that reverts it.
         self._active: dict[int, tuple[Fault, _Undo]] = {}
         self._stopped = False
@@ -243,7 +243,7 @@ class Nemesis:
 
     def _corrupt_log(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Corrupt a log, unless the remaining nodes could not form the quorum needed to replace the node."""
-        if machine.acceptor_id is None or not self._administrator.quorum_survives_log_loss(machine):
+        if machine.acceptor_id is None or not self.administrator.quorum_survives_log_loss(machine):
             return None
 
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
@@ -330,12 +330,12 @@ class Nemesis:
         return volume.clear
 
     def _change_membership(self, fault: Fault, machine: Machine) -> _Undo | None:
-        is_requested = self._administrator.change_membership(machine, self._rng(fault))
+        is_requested = self.administrator.change_membership(machine, self._rng(fault))
         return _no_undo if is_requested else None
 
     def _lose_disk(self, _fault: Fault, machine: Machine) -> _Undo | None:
         """Erase a node's disk, and later start it with `--replace`."""
-        if machine.acceptor_id is None or not self._administrator.quorum_survives_log_loss(machine):
+        if machine.acceptor_id is None or not self.administrator.quorum_survives_log_loss(machine):
             return None
         machine.erase_and_prepare_join(node_id_of(machine.acceptor_id), JoinOptions(replace=True))
         return machine.start_if_down
@@ -343,7 +343,7 @@ class Nemesis:
     def _replace_node(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Replace a node that only seems dead, and that returns with its old disk when the fault ends."""
         rng = self._rng(fault)
-        if not self._administrator.replace_on_spare_machine(machine, rng):
+        if not self.administrator.replace_on_spare_machine(machine, rng):
             return self._lose_disk(fault, machine)  # Without a spare machine, the replacement runs on the same one.
         kind = rng.choice((FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATION))
         return self._inject(replace(fault, kind=kind), machine.id) or _no_undo

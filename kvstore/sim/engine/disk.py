@@ -131,6 +131,12 @@ class SimulatedDisk:
         self._log = log
         return log
 
+    @property
+    def log(self) -> MemoryAcceptorLog:
+        """The log, which must be open."""
+        assert self._log is not None, "the log is closed"
+        return self._log
+
     def on_acceptor_started(self, acceptor_id: AcceptorId) -> None:
         """Record the id under which the node votes with this log. A node gets a new acceptor id if it loses its log."""
         self.acceptor_id = acceptor_id

@@ -199,6 +199,11 @@ class Machine:
         self.state_checker.on_disk_destroyed(self.id)
         self._has_lost_state = True
 
+    @property
+    def join_flag(self) -> tuple[MachineId, ...]:
+        """The machines that `--join` names."""
+        return self._join_options.seeds
+
     def set_join_flag(self, *seeds: MachineId) -> None:
         """Change the machines that `--join` names."""
         self._join_options = replace(self._join_options, seeds=seeds)

@@ -1,0 +1,69 @@
+"""The help that a node gets from the administrator once the faults have ended, and the nodes that get none."""
+
+import pytest
+
+from kvstore.peers.bootstrap.join import ClusterContact
+from kvstore.replica.membership.changes import RemoveMember
+from kvstore.sim import InvariantViolation, Simulation, SimulationConfig, WorldConfig
+from kvstore.sim.engine.machine import ProcessState
+from kvstore.sim.events import ProcessExited
+from tests.sim.helpers import collect_events, wait, wait_for_election, write
+from tests.sim.membership import admit, empty_node, request_change, voter_ids
+
+
+def start_joiner_after_removal_of(*removed: int) -> Simulation:
+    """Admit node 2 through node 1, add node 3, and remove some nodes. Then start node 2, which knows only node 1."""
+    settings = WorldConfig(nodes=3, initial_members=1, reconfig_delay_slots=4, inflight_slots_max=2)
+    config = SimulationConfig(
+        world=settings, plan=(), safety_phase_s=10.0, clients=0, lease_holders=0, keys=1, think_time_s=1.0
+    )
+    simulation = Simulation(1, config)
+    simulation.step()
+    world = simulation.world
+    write(world, wait_for_election(world), b"k", b"v")
+    joiner = empty_node(world, 2)
+    joiner.set_join_flag(1)
+    admit(world, joiner, is_learner=True)
+    world.join(3)
+    wait(world, lambda: voter_ids(world) == [1, 3])
+    for node_id in removed:
+        assert request_change(world, RemoveMember(node_id), via=3).refusal is None
+    wait(world, lambda: 1 not in removed or 1 not in world.up_nodes)
+    joiner.start()
+    return simulation
+
+
+def test_removed_joiner_that_knows_no_member_exits_once_its_join_flag_names_one() -> None:
+    simulation = start_joiner_after_removal_of(2, 1)
+    exits = collect_events(simulation.world, ProcessExited)
+    simulation.world.run_for(3.0)
+    assert simulation.world.machines[2].state is ProcessState.STARTING
+    simulation.run()
+    assert "node 2 was removed" in str(exits)
+
+
+def test_removed_joiner_that_ignores_its_join_flag_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def ask_nobody(contact: ClusterContact, _addresses: object) -> object:
+        return contact._log.cluster_info.configuration
+
+    simulation = start_joiner_after_removal_of(2, 1)
+    monkeypatch.setattr(ClusterContact, "refresh_membership", ask_nobody)
+    with pytest.raises(InvariantViolation, match="node 2 is starting"):
+        simulation.run()
+
+
+@pytest.mark.parametrize(
+    ("removed", "seeds"),
+    [
+        pytest.param((1,), (1,), id="it is a member"),
+        pytest.param((2,), (), id="a peer is a member"),
+        pytest.param((2, 1), (1, 3), id="a seed is a member"),
+    ],
+)
+def test_joiner_that_can_find_out_by_itself_gets_no_help(removed: tuple[int, ...], seeds: tuple[int, ...]) -> None:
+    simulation = start_joiner_after_removal_of(*removed)
+    joiner = simulation.world.machines[2]
+    joiner.set_join_flag(*seeds)
+    assert joiner.state is ProcessState.STARTING
+    simulation.nemesis.administrator.update_join_flags()
+    assert joiner.join_flag == seeds

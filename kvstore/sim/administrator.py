@@ -10,9 +10,10 @@ acknowledged. Only the loss of members' disks is limited, because no protocol su
 from itertools import count
 from random import Random
 
+from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.replica.membership.changes import AddMember, Change, ChangeOutcome, PromoteMember, RemoveMember
-from kvstore.sim.engine.addresses import address_of, machines_of_peers
+from kvstore.sim.engine.addresses import address_of, machine_of
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.events import MachineId
 from kvstore.sim.world import World
@@ -88,10 +89,19 @@ class Administrator:
             log = machine.disk.log
             if log.cluster_info is None or log.acceptor_id in world.consensus_checker.newest_configuration.members:
                 continue
+            # Judge by what the node was told. Its own list of peers would hide a bug that makes it forget one.
+            epoch = max(log.cluster_info.configuration.epoch, machine.reported_epoch)
+            known = {*machine.join_flag, *self._started_machines(epoch)}
             members = world.members()
-            known = {*machine.join_flag, *machines_of_peers(log).values()}
             if known.isdisjoint(members):
                 machine.set_join_flag(*members)
+
+    def _started_machines(self, epoch: int) -> list[MachineId]:
+        """Return the machines of the members of a chosen configuration, omitting those that had never started."""
+        entries = self._world.consensus_checker.configurations
+        entry = next(entry for entry in entries if entry.configuration.epoch == epoch)
+        chosen = ClusterConfiguration.of(entry.configuration)
+        return [machine_of(chosen.addresses[member]) for member in chosen.members if member in chosen.storage_ids]
 
     def quorum_survives_log_loss(self, machine: Machine) -> bool:
         """Return whether a quorum survives the loss of a running node's log, whichever pending changes are made."""

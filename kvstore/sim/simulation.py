@@ -5,8 +5,8 @@ In the safety phase, clients run while the nemesis injects the planned faults. I
 The liveness phase *heals* nodes, which means that it ends their faults. It heals either all nodes or only a random
 majority, leaving the rest crashed, paused or partitioned. Within `WorldConfig.recovery_timeout_s`, each healed member
 must apply every slot that a quorum has accepted, complete a new write and resolve all earlier requests. Every join,
-replacement and removal that has begun must finish without an operator. Some runs then wait for the clients' leases to
-expire. Finally the client histories are checked.
+replacement and removal that has begun must finish without an operator, except as in `Administrator.update_join_flags`.
+Some runs then wait for the clients' leases to expire. Finally the client histories are checked.
 """
 
 from collections.abc import Callable, Iterator

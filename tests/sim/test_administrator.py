@@ -2,13 +2,13 @@
 
 import pytest
 
-from kvstore.peers.bootstrap.join import ClusterContact
+from kvstore.peers.bootstrap import join
 from kvstore.replica.membership.changes import RemoveMember
 from kvstore.sim import InvariantViolation, Simulation, SimulationConfig, WorldConfig
-from kvstore.sim.engine.machine import ProcessState
+from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.events import ProcessExited
 from tests.sim.helpers import collect_events, wait, wait_for_election, write
-from tests.sim.membership import admit, empty_node, request_change, voter_ids
+from tests.sim.membership import admit, empty_node, request_change, voter_ids, wait_for_exit
 
 
 def start_joiner_after_removal_of(*removed: int) -> Simulation:
@@ -43,13 +43,39 @@ def test_removed_joiner_that_knows_no_member_exits_once_its_join_flag_names_one(
 
 
 def test_removed_joiner_that_ignores_its_join_flag_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def ask_nobody(contact: ClusterContact, _addresses: object) -> object:
+    async def ask_nobody(contact: join.ClusterContact, _addresses: object) -> object:
         return contact._log.cluster_info.configuration
 
     simulation = start_joiner_after_removal_of(2, 1)
-    monkeypatch.setattr(ClusterContact, "refresh_membership", ask_nobody)
+    monkeypatch.setattr(join.ClusterContact, "refresh_membership", ask_nobody)
     with pytest.raises(InvariantViolation, match="node 2 is starting"):
         simulation.run()
+
+
+def test_removed_joiner_that_forgets_a_member_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = start_joiner_after_removal_of()
+    world = simulation.world
+    world.crash(2)
+    with monkeypatch.context() as patch:
+        patch.setattr(Machine, "serve_snapshot", lambda _self, _hello, _request, connection: connection.close("busy"))
+        patch.setattr(join, "store_reported_membership", lambda _log, _reply: None)
+        world.restart(2)
+        world.run_for(1.0)
+        world.crash(2)
+    for node_id in (2, 1):
+        assert request_change(world, RemoveMember(node_id), via=3).refusal is None
+    wait_for_exit(world, 1)
+    world.restart(2)
+    with pytest.raises(InvariantViolation, match="node 2 is starting"):
+        simulation.run()
+
+
+def test_node_that_has_not_been_admitted_gets_no_help() -> None:
+    simulation = start_joiner_after_removal_of(2, 1)
+    joiner = empty_node(simulation.world, 2)
+    joiner.start()
+    simulation.nemesis.administrator.update_join_flags()
+    assert joiner.join_flag == ()
 
 
 @pytest.mark.parametrize(

@@ -91,6 +91,7 @@ class Machine:
 
     Attributes:
         is_in_service: Whether the machine has a node that should be running, even if it is down now.
+        reported_epoch: The newest epoch that the node was told while starting, and has had the time to store.
         snapshots_sent: The number of snapshot transfers that the machine has begun.
         snapshot_problem: Why the node has no room for a snapshot that it needs, or None.
         wall_clock_start_s: As in `NodeSettings`. Changing it sets the wall clock.
@@ -121,6 +122,8 @@ class Machine:
         self.settings = settings
         self._machines = machines
         self._join_options = JoinOptions()
+        self._received_epoch = 0  # the newest in any join reply to this process
+        self.reported_epoch = 0
         self._tasks: BackgroundTasks | None = None  # None while the node is down
         self.is_in_service = False
         self.scheduler = scheduler
@@ -265,6 +268,7 @@ class Machine:
             callers = [m.id for m in self._machines.values() if m.is_up and log.acceptor_id in m.process.peer_machines]
             addresses = [address_of(machine_id) for machine_id in (*machines_of_peers(log).values(), *callers)]
             configuration = await self._contact(log).refresh_membership(addresses)
+            self.reported_epoch = max(self.reported_epoch, self._received_epoch)
             if reason := reason_node_must_exit(configuration, log.acceptor_id):
                 raise JoinFailed(RefusalReason.NOT_FOUND, reason)
 
@@ -291,6 +295,8 @@ class Machine:
             self.network.send_rpc_message(self.id, peer.id, deliver=serve, fail=finish)
 
         reply: pb.JoinReply | None = await wait_for_callback(send, timeout_s=self._rpc_timeout_s)
+        if reply is not None:
+            self._received_epoch = max(self._received_epoch, reply.configuration.epoch)
         return reply
 
     @property
@@ -402,6 +408,7 @@ class Machine:
         process = self._process
         self._process = None
         self._tasks = None
+        self._received_epoch = 0
         self.snapshot_problem = None
         if process is not None:
             process.end()

@@ -78,13 +78,14 @@ class Administrator:
         return True
 
     def update_join_flags(self) -> None:
-        """Name the members in `--join` of each node that was removed while starting, and knows no member's address.
+        """Name the members in `--join` of each node that was removed before it ever ran, and was told of none of them.
 
         No member dials a removed node, so nothing else can tell it of its removal. It must then exit by itself.
         """
         world = self._world
         for machine in world.machines.values():
-            if machine.state is not ProcessState.STARTING:
+            has_run = machine.acceptor_id is not None
+            if has_run or machine.state is not ProcessState.STARTING:
                 continue
             log = machine.disk.log
             if log.cluster_info is None or log.acceptor_id in world.consensus_checker.newest_configuration.members:
@@ -99,7 +100,8 @@ class Administrator:
     def _started_machines(self, epoch: int) -> list[MachineId]:
         """Return the machines of the members of a chosen configuration, omitting those that had never started."""
         entries = self._world.consensus_checker.configurations
-        entry = next(entry for entry in entries if entry.configuration.epoch == epoch)
+        entry = next((entry for entry in entries if entry.configuration.epoch == epoch), None)
+        assert entry is not None, f"a node knows of configuration {epoch}, which was never chosen"
         chosen = ClusterConfiguration.of(entry.configuration)
         return [machine_of(chosen.addresses[member]) for member in chosen.members if member in chosen.storage_ids]
 

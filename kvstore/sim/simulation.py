@@ -126,8 +126,8 @@ class Simulation:
     def _require_eventually(self, condition: Callable[[], bool]) -> Iterator[bool]:
         """Run until `condition` holds, yielding after each step. Fail if a deadline passes first."""
         while not condition():
-            self.nemesis.administrator.update_join_flags()  # at every step, as a removal may still be under way
             with self.world.errors_as_invariant_violations():
+                self.nemesis.administrator.update_join_flags()  # at every step, as a removal may still be under way
                 self._check_deadlines()
             self.world.step()
             yield True

@@ -13,7 +13,7 @@ from tests.sim.membership import admit, empty_node, request_change, voter_ids, w
 
 def start_joiner_after_removal_of(*removed: int) -> Simulation:
     """Admit node 2 through node 1, add node 3, and remove some nodes. Then start node 2, which knows only node 1."""
-    settings = WorldConfig(nodes=3, initial_members=1, reconfig_delay_slots=4, inflight_slots_max=2)
+    settings = WorldConfig(nodes=4, initial_members=1, reconfig_delay_slots=4, inflight_slots_max=2)
     config = SimulationConfig(
         world=settings, plan=(), safety_phase_s=10.0, clients=0, lease_holders=0, keys=1, think_time_s=1.0
     )
@@ -68,6 +68,23 @@ def test_removed_joiner_that_forgets_a_member_fails_the_run(monkeypatch: pytest.
     world.restart(2)
     with pytest.raises(InvariantViolation, match="node 2 is starting"):
         simulation.run()
+
+
+def test_removed_node_that_has_run_gets_no_help() -> None:
+    """It had other ways to learn of members than join replies, so help could hide a bug in one of them."""
+    simulation = start_joiner_after_removal_of()
+    world, joiner = simulation.world, simulation.world.machines[2]
+    wait(world, lambda: joiner.is_up)
+    world.crash(2)
+    joiner.lose_state()
+    world.join(4)
+    wait(world, lambda: voter_ids(world) == [1, 3, 4])
+    for node_id in (2, 1, 3):
+        assert request_change(world, RemoveMember(node_id), via=4).refusal is None
+    world.restart(2)
+    assert joiner.state is ProcessState.STARTING
+    simulation.nemesis.administrator.update_join_flags()
+    assert joiner.join_flag == (1,)
 
 
 def test_node_that_has_not_been_admitted_gets_no_help() -> None:

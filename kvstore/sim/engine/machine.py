@@ -189,6 +189,7 @@ class Machine:
         self.state_file.erase()
         self.state_checker.on_disk_destroyed(self.id)
         self._join_options = options
+        self.reported_epoch = 0
         self.is_in_service = True
 
     def destroy(self) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.peers.bootstrap import join
 from kvstore.replica.membership.changes import RemoveMember
-from kvstore.sim import InvariantViolation, Simulation, SimulationConfig, WorldConfig
+from kvstore.sim import InvariantViolation, Simulation, SimulationConfig, World, WorldConfig
 from kvstore.sim.engine.machine import Machine, ProcessState
 from kvstore.sim.events import ProcessExited
 from tests.sim.helpers import collect_events, wait, wait_for_election, write
@@ -52,20 +52,35 @@ def test_removed_joiner_that_ignores_its_join_flag_fails_the_run(monkeypatch: py
         simulation.run()
 
 
-def test_removed_joiner_that_forgets_a_member_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    simulation = start_joiner_after_removal_of()
-    world = simulation.world
+def let_joiner_ask_before_its_removal(world: World) -> None:
+    """Run node 2 for a second without a snapshot, in which it can hear of node 3. Then remove nodes 2 and 1."""
     world.crash(2)
-    with monkeypatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Machine, "serve_snapshot", lambda _self, _hello, _request, connection: connection.close("busy"))
-        patch.setattr(join, "store_reported_membership", lambda _log, _reply: None)
         world.restart(2)
         world.run_for(1.0)
         world.crash(2)
     for node_id in (2, 1):
         assert request_change(world, RemoveMember(node_id), via=3).refusal is None
     wait_for_exit(world, 1)
+
+
+@pytest.mark.parametrize("seeds", [(1,), ()], ids=["with --join", "without"])
+def test_removed_joiner_that_could_ask_for_the_members_exits_without_help(seeds: tuple[int, ...]) -> None:
+    """In a random run, the help would hide that a node does not ask, or that it gets an outdated answer."""
+    world = start_joiner_after_removal_of().world
+    world.machines[2].set_join_flag(*seeds)
+    let_joiner_ask_before_its_removal(world)
     world.restart(2)
+    wait_for_exit(world, 2)
+
+
+def test_removed_joiner_that_forgets_a_member_fails_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    simulation = start_joiner_after_removal_of()
+    with monkeypatch.context() as patch:
+        patch.setattr(join, "store_reported_membership", lambda _log, _reply: None)
+        let_joiner_ask_before_its_removal(simulation.world)
+    simulation.world.restart(2)
     with pytest.raises(InvariantViolation, match="node 2 is starting"):
         simulation.run()
 

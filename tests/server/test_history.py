@@ -195,13 +195,20 @@ async def test_garbage_collection_yields_to_writes_on_slow_volumes(virtual_clust
     ballots, revision = [node.replica.promised for node in nodes], nodes[0].store.revision
     for node_id in cluster.node_ids:
         SlowVolume(cluster, node_id)
+
+    async def probe() -> None:
+        started_at = loop.time()
+        await client.put("probe", "value")
+        assert loop.time() - started_at < 1.0
+        assert [node.health.reason for node in nodes] == [""] * 3
+        await asyncio.sleep(0.2)
+
     compaction = asyncio.create_task(client.maintenance.compact(revision, physical=physical, timeout=120))
     async with asyncio.timeout(120):
         while not compaction.done() or any(node.store.has_garbage for node in nodes):
-            started_at = loop.time()
-            await client.put("probe", "value")
-            assert loop.time() - started_at < 1.0
-            assert [node.health.reason for node in nodes] == [""] * 3
-            await asyncio.sleep(0.2)
+            await probe()
     await compaction
+    # The last deletions reach the disk only in the next checkpoint, which must not stall writes either.
+    for _ in range(10):
+        await probe()
     assert [node.replica.promised for node in nodes] == ballots

@@ -49,13 +49,19 @@ _OWN_PREFIXES = (
     "reset-root-password",
     "settings.toml",
     "state.db",
-    "state-",  # marker files that record whether state.db is corrupt or was closed cleanly
+    "state-",  # marker files that record whether state.db is corrupt, was closed cleanly or comes from a backup
 )
 # Keeps new readers from opening state.db while it is being replaced. See `block_new_state_readers`.
 _STATE_SWAP_LOCK = threading.Lock()
 
 DATA_FILES = ("acceptor.db", "high-water", "state.db")
 """A directory without any of these holds no store."""
+
+RESTORE_MARKER = "state-from-backup"
+"""The first file that a restore creates. It stays, so that a lost `state.db` is not taken for that of a new store."""
+
+RESTORE_SCRATCH_PREFIX = "state.db.restoring-"
+"""Begins the name of the subdirectory in which a restore builds `state.db`."""
 
 INNER_DIRECTORY = "kvstore-member"
 """Where `kvstore-etcd` keeps the files if it is given a directory of mode 1777."""
@@ -110,6 +116,8 @@ class DataDirectory:
             fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if not os.fstat(fd).st_nlink:  # its holder has just removed it, so another process can lock a new one
+                raise BlockingIOError
             os.ftruncate(fd, 0)
             os.pwrite(fd, b"%d\n" % os.getpid(), 0)
         except BlockingIOError:
@@ -158,6 +166,11 @@ class DataDirectory:
             os.close(self._lock_fd)
             self._lock_fd = None
 
+    def remove_lock(self) -> None:
+        """Delete the lock file, and release the lock, which must be held."""
+        self._lock_file.unlink(missing_ok=True)
+        self.unlock()
+
     def acceptor_log_bytes(self) -> int:
         """Return the total size of the acceptor log's files."""
         files = (self.acceptor_db, self.acceptor_db_wal, self.high_water)
@@ -167,6 +180,17 @@ class DataDirectory:
 def holds_store(directory: Path) -> bool:
     """Return whether any of `DATA_FILES` is in `directory`, which need not exist."""
     return any(os.path.lexists(directory / name) for name in DATA_FILES)
+
+
+def holds_log(directory: Path) -> bool:
+    """Return whether `directory` has any part of an acceptor log, which a node creates before its other files."""
+    return any((directory / name).exists() for name in ("acceptor.db", "acceptor.db.reset", "high-water"))
+
+
+def is_state_lost(directory: Path) -> bool:
+    """Return whether `state.db` is missing, or so short that SQLite would take it for a new one and delete its WAL."""
+    state_db = directory / "state.db"
+    return not state_db.exists() or state_db.stat().st_size <= 1
 
 
 def _refuse_data_in_subdirectory(path: Path) -> None:

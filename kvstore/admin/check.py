@@ -30,7 +30,7 @@ from kvstore.acceptor_log.opening import (
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, UnusableBackup, describe_kept_states, require_file
 from kvstore.admin.restore import restore
-from kvstore.recovery.replica import advise_without_peers, knows_peers, try_read_log_metadata
+from kvstore.recovery.replica import advise_without_peers, describe_missing_data, knows_peers, try_read_log_metadata
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
@@ -211,7 +211,7 @@ def check_state(
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
 
     # The state is also empty before a new node's first commit, but then its log has everything.
-    if counters.applied_end == 0 and _has_log_lost_slots(data_dir):
+    if counters.applied_end == 0 and (_has_log_lost_slots(data_dir) or _describe_refusal_to_found(data_dir)):
         detail = f"the state is empty; {_advise_on_loss(data_dir)}"
         return [integrity, CheckResult(name="state", ok=False, detail=detail)]
     summary = (
@@ -253,7 +253,17 @@ def _advise_on_damage(data_dir: Path) -> str:
     return advise_without_peers(data_dir)
 
 
+def _describe_refusal_to_found(data_dir: Path) -> str | None:
+    """Return why a node would refuse to found a cluster on an empty state here, unless it already has a cluster."""
+    meta = try_read_log_metadata(data_dir)
+    if meta is not None and (meta.cluster_info or meta.replaced_log):
+        return None
+    return describe_missing_data(data_dir)
+
+
 def _advise_on_loss(data_dir: Path) -> str:
+    if refusal := _describe_refusal_to_found(data_dir):
+        return refusal
     if not holds_store(data_dir):
         return "is this a node's data directory?"
     if knows_peers(data_dir):

@@ -29,7 +29,7 @@ from kvstore.admin.check import open_verified_log
 from kvstore.admin.errors import AdminError, describe_kept_states, require_file
 from kvstore.admin.restore import RestoreSummary, restore, write_backup
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
-from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, NodeId, Payload
+from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, NodeId, Payload, Slot
 from kvstore.recovery.replica import is_state_marked_corrupt, load_configurations
 from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
@@ -197,6 +197,7 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[ClusterC
             reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
         )
         log.store_cluster_info(cluster)
+        log.truncate(first_slot=Slot(1))  # the state was restored, so the log must not claim that it could rebuild it
 
 
 def _swap_files(staged: Path, data_dir: Path) -> None:

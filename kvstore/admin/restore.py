@@ -14,15 +14,22 @@ import secrets
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, sync_directory
+from kvstore.acceptor_log.directory import (
+    RESTORE_MARKER,
+    RESTORE_SCRATCH_PREFIX,
+    DataDirectory,
+    open_state_read_only,
+    sync_directory,
+)
 from kvstore.acceptor_log.errors import PrereleaseData
 from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.admin.ownership import keeping_owner
 from kvstore.api.maintenance import BackupTrailer
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.peers.snapshot.stream import (
@@ -48,10 +55,9 @@ from kvstore.state.store import Store
 from kvstore.state.transactions.intervals import Interval
 from kvstore.system import platform
 from kvstore.system.prerelease import is_prerelease_state, lacks_application_id
-from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error
+from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error, is_database
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
-_SCRATCH_PREFIX: Final = "state.db.restoring-"
 _DIGEST_BYTES: Final = 32
 _BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's database format
 _BBOLT_MAGIC_OFFSET: Final = 16
@@ -102,6 +108,65 @@ def verify_backup(backup: Path) -> BackupIdentity:
     return identity
 
 
+@contextmanager
+def hold_for_restore(data_dir: Path) -> Iterator[None]:
+    """Lock and mark a directory, so that no node starts on it until `restore` has succeeded (*Never empty*).
+
+    Enter this before fetching the backup. The mark is removed only if the block is refused before `restore` writes.
+
+    Args:
+        data_dir: A missing or empty directory, the root of an empty volume, or what an unfinished restore has left.
+
+    Raises:
+        AdminError: If the directory has other files.
+        StorageError: If it is unusable or locked.
+    """
+    marker = data_dir / RESTORE_MARKER
+    did_directory_exist = data_dir.exists()
+    _require_empty(data_dir)  # before a lock file is put among someone's files
+    with ExitStack() as cleanup:
+        if not did_directory_exist:
+            cleanup.callback(_remove_if_empty, data_dir)
+        with keeping_owner(data_dir):  # at once, because a restore that is killed hands nothing over
+            directory = DataDirectory(data_dir)
+            directory.lock()
+            cleanup.callback(directory.remove_lock)
+            _require_empty(data_dir)
+            is_first_attempt = not marker.exists() and not _find_scratch(data_dir)
+            os.close(os.open(marker, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600))
+            sync_directory(data_dir)
+            _remove_scratch(data_dir)
+
+        cleanup.enter_context(keeping_owner(data_dir))
+        cleanup.callback(_remove_scratch, data_dir)
+        try:
+            yield
+        except Exception:  # but not an interruption, after which a supervisor may start the node
+            if is_first_attempt and not _find_scratch(data_dir) and not directory.state.exists():
+                marker.unlink()
+            raise
+
+
+def _require_empty(data_dir: Path) -> None:
+    for name in os.listdir(data_dir) if data_dir.exists() else ():
+        if name not in ("lost+found", "lock", RESTORE_MARKER) and not name.startswith(RESTORE_SCRATCH_PREFIX):
+            raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
+
+
+def _remove_if_empty(directory: Path) -> None:
+    with suppress(OSError):
+        directory.rmdir()
+
+
+def _find_scratch(data_dir: Path) -> list[Path]:
+    return list(data_dir.glob(f"{RESTORE_SCRATCH_PREFIX}*"))
+
+
+def _remove_scratch(data_dir: Path) -> None:
+    for scratch in _find_scratch(data_dir):
+        shutil.rmtree(scratch, ignore_errors=True)
+
+
 def restore(
     backup: Path,
     data_dir: Path,
@@ -113,7 +178,7 @@ def restore(
     """Create the data directory of one node of a new cluster, atomically.
 
     Args:
-        data_dir: A missing or empty directory, or the root of an empty volume.
+        data_dir: A directory under `hold_for_restore`, or a temporary one. A failure leaves its scratch files there.
         bump_revision: Amount to add to the revision. If None, the new cluster derives its revision from the time of its
             first start. With a correct clock, that revision exceeds all revisions of the old cluster.
             Unless `bump_revision` is 0, all history is marked compacted.
@@ -126,18 +191,14 @@ def restore(
     """
     if lacks_application_id(backup):
         raise PrereleaseData(backup)
-    for leftover in data_dir.glob(f"{_SCRATCH_PREFIX}*"):  # from a run that was killed
-        shutil.rmtree(leftover, ignore_errors=True)
-    if data_dir.exists() and any(path.name != "lost+found" for path in data_dir.iterdir()):
-        raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
-
-    did_directory_exist = data_dir.exists()
     directory = DataDirectory(data_dir)
-    scratch = data_dir / f"{_SCRATCH_PREFIX}{secrets.token_hex(8)}"
+    scratch = data_dir / f"{RESTORE_SCRATCH_PREFIX}{secrets.token_hex(8)}"
     new_state_db = scratch / "state.db"
     try:
-        scratch.mkdir(mode=0o700)
         with backup.open("rb") as source:
+            _refuse_wrong_file(source, backup)
+            _remove_scratch(data_dir)  # of an attempt with another base of an archive
+            scratch.mkdir(mode=0o700)
             sha256_prefix, index = _extract_database(source, new_state_db, backup, progress)
 
         with closing(open_state(new_state_db)) as connection:
@@ -163,17 +224,13 @@ def restore(
             platform.fsync(file.fileno())
         new_state_db.rename(directory.state)
         sync_directory(data_dir)
+        _remove_scratch(data_dir)
     except OSError as error:
         raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
     except _DAMAGE as error:
         if _is_disk_failure(error):  # another backup would fare no better
             raise AdminError(f"cannot restore into {data_dir}: {error}") from error
         raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
-    finally:
-        shutil.rmtree(scratch, ignore_errors=True)
-        if not did_directory_exist:
-            with suppress(OSError):
-                data_dir.rmdir()  # fails unless it is empty
     return summary
 
 
@@ -184,6 +241,20 @@ def _is_disk_failure(error: Exception) -> bool:
     cause = error if isinstance(error, sqlite3.Error) else error.__cause__
     primary_code = getattr(cause, "sqlite_errorcode", 0) & 0xFF
     return primary_code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR)
+
+
+def _refuse_wrong_file(source: BinaryIO, backup: Path) -> None:
+    """Refuse what its first bytes show to be neither a backup nor the database of a stopped node."""
+    if os.pread(source.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_OFFSET) == _BBOLT_MAGIC:
+        raise UnusableBackup(
+            f"{backup} is an etcd snapshot, which kvstore cannot read; restore it with etcdutl, start etcd on the "
+            "result, and copy that with `kv-admin import-etcd`"
+        )
+    first_bytes = os.pread(source.fileno(), len(SNAPSHOT_MAGIC), 0)
+    if is_database(backup):
+        _refuse_unclosed_database(backup)
+    elif first_bytes != SNAPSHOT_MAGIC:
+        raise InvalidSnapshot("the file is not a database or a backup" if first_bytes else "it is empty")
 
 
 def _refuse_unclosed_database(backup: Path) -> None:
@@ -265,11 +336,6 @@ def _extract_database(
         A prefix of the backup's SHA-256, and the key index of the verified history. The index is None for a copy of
         a `state.db`, whose history has yet to be verified.
     """
-    if os.pread(source.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_OFFSET) == _BBOLT_MAGIC:
-        raise UnusableBackup(
-            f"{backup} is an etcd snapshot, which kvstore cannot read; restore it with etcdutl, start etcd on the "
-            "result, and copy that with `kv-admin import-etcd`"
-        )
     digest = hashlib.sha256()
     if os.pread(source.fileno(), len(SNAPSHOT_MAGIC), 0) == SNAPSHOT_MAGIC:
         with closing(create_scratch_state(target)) as connection:
@@ -283,7 +349,6 @@ def _extract_database(
                 writer.write(frame)
         index = writer.index
     else:
-        _refuse_unclosed_database(backup)
         with target.open("xb") as file:
             file.writelines(_read_chunks(source, digest, progress, trailer_bytes=0))
         with closing(sqlite3.connect(target)) as connection:

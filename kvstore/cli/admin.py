@@ -49,7 +49,7 @@ from kvstore.admin.object_store import Location, fetched, hide_secrets, is_local
 from kvstore.admin.ownership import keeping_owner
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import prepare_rebuild
-from kvstore.admin.restore import RestoreSummary, restore
+from kvstore.admin.restore import RestoreSummary, hold_for_restore, restore
 from kvstore.admin.retention import prepare_backup_path, prune_backups
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
@@ -532,19 +532,19 @@ def restore_command(
     SOURCE is a path, a URL such as s3://bucket/name, or - for a backup on standard input.
 
     Run this once per node with the same SOURCE and options, then start them with --peers. They form a new cluster.
+    If a restore is interrupted or fails midway, run it again; until then, no node starts on DIR.
 
     By default the revision jumps to a number that grows with the time of the first start, and history is marked
     compacted. Watchers then read their keys afresh, and revisions that clients use as fencing tokens keep rising, even
     if the same backup is restored again.
     """
-    click.get_current_context().with_resource(keeping_owner(data_dir))
     if skip_existing and any((data_dir / name).exists() for name in ("state.db", "acceptor.db")):
         click.echo(f"{data_dir} already has a database; nothing was restored")
         return
 
     require_suitable_sqlite()
     last_file = None  # set only when restoring from an archive
-    with _activities() as progress:
+    with hold_for_restore(data_dir), _activities() as progress:
         location = None if source == "-" else Location(source, _warn, progress)
         if location is not None and location.is_directory():
             on_replayed = partial(progress, "replaying segments")

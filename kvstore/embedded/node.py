@@ -33,6 +33,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
 
+from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.embedded.settings import (
     OWN_SETTINGS,
     OpenError,
@@ -271,7 +272,7 @@ class EmbeddedNode:
     def _may_precede_store(self, path: Path) -> bool:
         """Return whether a directory without an acceptor log can hold this file, and still become a store."""
         if path.name == "state.db":  # from a restore
-            return _is_state_database(path)
+            return _is_state_database(path) or path.with_name(RESTORE_MARKER).exists()
         if _OWN_FILE.fullmatch(path.name) or _EXPECTED_FILE.fullmatch(path.name):
             return True
         if path.name == _KEPT_SETTINGS and self._config.exists():

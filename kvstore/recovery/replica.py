@@ -23,7 +23,11 @@ from typing import Final
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.directory import (
+    RESTORE_MARKER,
+    RESTORE_SCRATCH_PREFIX,
     DataDirectory,
+    holds_log,
+    is_state_lost,
     open_state_read_only,
     set_aside,
     sync_directory,
@@ -81,6 +85,7 @@ _ONLY_COPY_ADVICE: Final = (
     "no peer has a copy, so keep this directory, and restore a backup into a new one with kv-admin restore, "
     "or see docs/guides/last-copy.md"
 )
+_UNFINISHED_SWAP: Final = "kv-admin force-new-cluster has not finished; run it again"
 
 
 class HistoryDiverged(Exception):
@@ -113,7 +118,7 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
     with translate_os_errors(directory):
         # `kv-admin force-new-cluster` prepares its result at this path before moving it into place.
         if DataDirectory(directory).staged_new_cluster.exists():
-            raise DirectoryUnusable(directory, reason="kv-admin force-new-cluster has not finished; run it again")
+            raise DirectoryUnusable(directory, reason=_UNFINISHED_SWAP)
 
     marker = directory / _LOG_ROLLBACK_MARKER
     try:
@@ -137,6 +142,35 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
             extra={"reason": error, "old_file": "acceptor.db.damaged*"},
         )
     return SqliteAcceptorLog.open(directory, node_id=node_id)
+
+
+def describe_missing_data(directory: Path) -> str | None:
+    """Return why a directory with an empty or missing state is no new store, and what to do. Return None if it is one.
+
+    A node must not found a cluster on such a directory (*Never empty*). It would have no keys, and no passwords.
+    """
+
+    def find(*patterns: str) -> str | None:
+        return min((path.name for pattern in patterns for path in directory.glob(pattern)), default=None)
+
+    if find("new-cluster"):
+        return _UNFINISHED_SWAP
+    restore_trace = find(RESTORE_MARKER, f"{RESTORE_SCRATCH_PREFIX}*")
+    if restore_trace and not find("state.db", "acceptor.db"):
+        return (
+            "kv-admin restore has not finished, or its state.db is lost; wait for the restore, or run it again. "
+            "To do without the backup, use an empty directory"
+        )
+    trace = restore_trace or find("state.db.damaged*", "old-cluster-*")
+    if not holds_log(directory):
+        trace = trace or find("state.db*", "state-*", "acceptor.db*")
+    if trace is None:
+        return None
+    return (
+        f"its data is missing or damaged, and {trace} shows that it is no new store; keep this directory, and restore "
+        "a backup into a new one with kv-admin restore, or see docs/guides/last-copy.md. "
+        "To do without the data, use an empty directory"
+    )
 
 
 def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
@@ -262,7 +296,7 @@ def open_store(
         after_crash: Check the file's pages in a second thread while the key index loads.
 
     Raises:
-        StateFailed: If the database is corrupt, the log is truncated and there is no peer to rebuild from.
+        StateFailed: If the database is corrupt or lost, and neither the log nor a peer can rebuild it.
         StateFormatError: If the file is a backup.
         DirectoryUnusable: If the corrupt file cannot be moved aside.
     """
@@ -270,7 +304,11 @@ def open_store(
     marker = state_db.with_name(_CORRUPT_STATE_MARKER)
     first_slot, _ = log.slot_range
     has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
-    is_only_copy = first_slot > 0 and not has_peers
+    # Until its first start, an earlier build's `force-new-cluster` left a log that claims to have every slot.
+    lacks_slots = first_slot > 0 or any(log.directory.path.glob("old-cluster-*"))
+    is_only_copy = lacks_slots and not has_peers
+    if is_only_copy and is_state_lost(log.directory.path):
+        raise StateFailed(f"{state_db} is missing or empty; {_ONLY_COPY_ADVICE}")
     try:
         if is_only_copy and marker.exists():
             # The state cannot be rebuilt, so check it again: the fault may have been in memory, and not on the disk.
@@ -280,7 +318,8 @@ def open_store(
             with translate_os_errors(marker):
                 marker.unlink()
         if not marker.exists():
-            return _load_store(state_db, timers, after_crash=after_crash)
+            min_applied_end = first_slot if is_only_copy else 0
+            return _load_store(state_db, timers, after_crash=after_crash, min_applied_end=min_applied_end)
         corruption = StateCorrupt("it was quarantined before this start")  # that is, `mark_state_corrupt` was called
     except StateCorrupt as error:
         with translate_os_errors(state_db), state_db.open("rb") as file:
@@ -305,9 +344,13 @@ def set_state_aside(directory: DataDirectory) -> Path | None:
 
 
 def _load_store(
-    state_db: Path, timers: StageTimers | None, *, after_crash: bool = False
+    state_db: Path, timers: StageTimers | None, *, after_crash: bool = False, min_applied_end: int = 0
 ) -> tuple[sqlite3.Connection, Store]:
-    """Open the state database and load its store, or raise `StateCorrupt`. See `open_store` for the arguments."""
+    """Open the state database and load its store. See `open_store` for the first arguments.
+
+    Raises:
+        StateCorrupt: If the database is corrupt, or lacks a slot below `min_applied_end`.
+    """
     with ExitStack() as on_failure:
         connection = open_state(state_db)
         on_failure.callback(connection.close)
@@ -321,6 +364,8 @@ def _load_store(
         # Recovery needs these rows. Find corruption in them while the state can still be replaced.
         store.configurations()
         store.unlogged_records()
+        if store.applied_end < min_applied_end:
+            raise StateCorrupt(f"its applied index is {store.applied_end}, but the log begins at {min_applied_end}")
         on_failure.pop_all()
     return connection, store
 

@@ -208,11 +208,13 @@ class Startup:
             if outcome.needs_replacement:
                 raise ReplacementNeeded(outcome.reason)
             raise ClusterMismatch(outcome.reason)
-        if self._store.members.all():  # a new store lists no members, and neither does one restored from a backup
+        if self._store.members.all() or self._store.configurations():  # neither a new nor a restored store has any
             raise ClusterMismatch(
                 f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
                 "kv-admin force-new-cluster --to-backup FILE on this directory, and kv-admin restore FILE"
             )
+        if self._store.applied_end:  # the state was restored, so the log must not claim that it could rebuild it
+            self._log.truncate(first_slot=Slot(self._store.applied_end))
 
         cluster = ClusterInfo(
             cluster_id=outcome.cluster_id,

@@ -12,12 +12,20 @@ from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 
 from kvstore.acceptor_log import SqliteAcceptorLog
-from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory
+from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory, holds_log, is_state_lost, translate_os_errors
+from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.acceptor_log.opening import reassign_unused_log
 from kvstore.acceptor_log.space import DiskSpace
+from kvstore.peers.bootstrap.join import must_rejoin
 from kvstore.peers.snapshot.files import DiskSnapshotFiles
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
-from kvstore.recovery.replica import check_not_diverged, open_log, open_store, reset_log_if_removed
+from kvstore.recovery.replica import (
+    check_not_diverged,
+    describe_missing_data,
+    open_log,
+    open_store,
+    reset_log_if_removed,
+)
 from kvstore.server.background.disk_space import wait_for_space
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.startup.bootstrap_or_join import refusal_to_start_empty
@@ -72,9 +80,13 @@ async def open_storage(
     Raises:
         ClusterMismatch: If the directory is empty, but should not be.
         HistoryDiverged: If an earlier run found that the node's timeline is not the cluster's.
-        StorageError: If the directory or the acceptor log cannot be opened.
+        StorageError: If the directory or the acceptor log cannot be opened, or the directory has lost its data.
         StateUnusable: If the state database cannot be opened.
     """
+    # Refuse before creating any file, so that an interrupted restore can be run again.
+    with translate_os_errors(config.data_dir):
+        if not holds_log(config.data_dir) and is_state_lost(config.data_dir):
+            _check_is_new_store(config)
     if config.needs_data and not any((config.data_dir / name).exists() for name in DATA_FILES):
         raise refusal_to_start_empty(config)
     await wait_for_space(disk_space, config, tls)
@@ -91,9 +103,18 @@ async def open_storage(
     storage = Storage(log, store, connection, files, disk_space, is_verified, are_pages_checked=not is_verified)
     try:
         with closing(store):
+            # Only this check decides, because it is made under the lock.
+            if log.cluster_info is None and not must_rejoin(log) and not store.applied_end:
+                _check_is_new_store(config)
             yield storage
     finally:
         _close_log(storage, supervisor)
+
+
+def _check_is_new_store(config: ServerConfig) -> None:
+    """Keep a node without a state from founding a cluster if its directory shows that it should have one."""
+    if config.may_bootstrap and (reason := describe_missing_data(config.data_dir)) is not None:
+        raise DirectoryUnusable(config.data_dir, reason=reason)
 
 
 def _open_log(config: ServerConfig) -> SqliteAcceptorLog:

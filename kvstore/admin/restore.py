@@ -112,7 +112,8 @@ def verify_backup(backup: Path) -> BackupIdentity:
 def hold_for_restore(data_dir: Path) -> Iterator[None]:
     """Lock and mark a directory, so that no node starts on it until `restore` has succeeded (*Never empty*).
 
-    Enter this before fetching the backup. The mark is removed only if the block is refused before `restore` writes.
+    Enter this before fetching the backup. The mark is removed again only if the block is refused before `restore`
+    writes, or for pre-release data.
 
     Args:
         data_dir: A missing or empty directory, the root of an empty volume, or what an unfinished restore has left.
@@ -141,8 +142,9 @@ def hold_for_restore(data_dir: Path) -> Iterator[None]:
         cleanup.callback(_remove_scratch, data_dir)
         try:
             yield
-        except Exception:  # but not an interruption, after which a supervisor may start the node
-            if is_first_attempt and not _find_scratch(data_dir) and not directory.state.exists():
+        except Exception as error:  # but not an interruption, after which a supervisor may start the node
+            has_written = _find_scratch(data_dir) or directory.state.exists()
+            if is_first_attempt and (not has_written or isinstance(error, PrereleaseData)):
                 marker.unlink()
             raise
 

@@ -16,6 +16,7 @@ from click.testing import CliRunner, Result
 from kvclient import Client
 from kvclient.cli.parsing.credentials import CredentialOptions
 
+from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.admin import check
 from kvstore.admin.restore import restore
 from kvstore.cli.admin import cli
@@ -221,7 +222,7 @@ def test_restore_rejects_corrupt_backup(directory: Path, tmp_path: Path) -> None
     result = admin("restore", backup, "--data-dir", tmp_path / "new")
     assert result.exit_code == 3
     assert "is not a valid backup: checksum mismatch" in result.output
-    assert not (tmp_path / "new").exists()
+    assert [path.name for path in (tmp_path / "new").iterdir()] == [RESTORE_MARKER]
 
 
 def test_restore_can_be_repeated_after_it_was_killed(directory: Path, tmp_path: Path) -> None:
@@ -230,7 +231,7 @@ def test_restore_can_be_repeated_after_it_was_killed(directory: Path, tmp_path: 
     admin("force-new-cluster", directory, "--to-backup", backup)
     restore(backup, running, progress=lambda _bytes: shutil.copytree(running, killed, dirs_exist_ok=True))
     assert "has 2 keys" in admin("restore", backup, "--data-dir", killed, "--skip-existing").output
-    assert [path.name for path in killed.iterdir()] == ["state.db"]
+    assert {path.name for path in killed.iterdir()} == {"state.db", RESTORE_MARKER}
 
 
 def test_restore_rejects_non_empty_directory(directory: Path, tmp_path: Path) -> None:

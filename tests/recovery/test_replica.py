@@ -353,9 +353,9 @@ def test_sole_node_rebuilds_its_state_from_a_whole_log(log: SqliteAcceptorLog) -
 
 def test_only_copy_of_state_keeps_its_mark_if_a_page_is_damaged(log: SqliteAcceptorLog) -> None:
     store_initial_members(log, cluster_size=1)
-    log.truncate(first_slot=Slot(1))
     with opened_store(log) as store:
         apply_no_ops(store, count=1)
+    log.truncate(first_slot=Slot(1))
     flip_bit(log.directory.state, 2 * PAGE_BYTES + 7)
     mark_state_corrupt(log.directory.path)
     with pytest.raises(StateFailed):

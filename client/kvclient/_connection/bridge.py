@@ -135,7 +135,7 @@ class Bridge:
             return asyncio._get_running_loop() not in (None, self._loop)  # noqa: SLF001
         if self._loop is None:
             return not _is_held_by_this_thread(self._lock)  # otherwise this thread is starting the loop
-        return not _is_held_by_this_thread(self._fork_lock)
+        return not _is_held_by_this_thread(self._fork_lock) or process.is_another_greenlet_forking()
 
     # Step 1, on the caller's thread: hand over the call and block
 

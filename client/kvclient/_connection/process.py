@@ -150,6 +150,7 @@ neither a half-updated watch nor a lock inside OpenSSL that nobody will release.
 
 _pid = os.getpid()  # differs from the current pid in a forked child that has not reset its clients yet
 _sockets: dict[socket.socket, tuple[int, os.stat_result]] = {}  # each socket's descriptor and its `fstat` result
+_forking_greenlets: list[object] = []  # those between `_pause_threads` and `_resume_threads`
 _inherited: list[object] = []  # keeps the results of `reset_after_fork` alive
 
 
@@ -174,6 +175,7 @@ def reset_clients_if_forked() -> None:
         return
     _pid = os.getpid()
     fork_locks.clear()
+    _forking_greenlets.clear()
     _background_threads.clear()
 
     for descriptor, identity in list(_sockets.values()):
@@ -188,8 +190,23 @@ def reset_clients_if_forked() -> None:
     _inherited.extend(old_states)
 
 
+def is_another_greenlet_forking() -> bool:
+    """Return whether a fork is under way in a greenlet other than the caller's.
+
+    `fork_locks` belong to a thread, and so to all its greenlets. Others run if a later fork hook yields, as loguru's
+    does. They can wait for the fork to end, but the greenlet that forks cannot.
+    """
+    return bool(_forking_greenlets) and _current_greenlet() not in _forking_greenlets
+
+
+def _current_greenlet() -> object:
+    return sys.modules["gevent"].getcurrent()
+
+
 def _pause_threads() -> None:
     """Before a fork, wait until each background thread is idle, and keep it idle."""
+    if uses_gevent():
+        _forking_greenlets.append(_current_greenlet())
     for lock in list(fork_locks):
         lock.acquire(timeout=_PAUSE_TIMEOUT_S)
 
@@ -198,6 +215,9 @@ def _resume_threads() -> None:
     for lock in list(fork_locks):
         with suppress(RuntimeError):  # `_pause_threads` did not get this lock
             lock.release()
+    if _forking_greenlets:
+        with suppress(ValueError):  # this is a child of another greenlet's fork
+            _forking_greenlets.remove(_current_greenlet())
 
 
 if hasattr(os, "register_at_fork"):

@@ -207,11 +207,11 @@ def fork_while_other_threads_make_calls():
     assert (client.get("children").version, client.get("threads").version) == (20, len(revisions))
 
 
-def patch_for_gevent() -> None:
+def patch_for_gevent(**patches) -> None:
     from gevent import monkey
 
     warnings.simplefilter("ignore", monkey.MonkeyPatchWarning)  # asyncio has imported ssl
-    monkey.patch_all()
+    monkey.patch_all(**patches)
 
 
 def check_cooperative(client) -> None:
@@ -249,6 +249,52 @@ def gevent_patched_after_first_use():
     client.get("a")
     patch_for_gevent()
     check_cooperative(client)
+
+
+def check_calls_during_a_slow_fork(**patches) -> None:
+    """Check that other greenlets wait for a fork whose hook yields, as loguru's does, but the hook itself does not."""
+    # Registered before the import, the hook runs once the client's thread is paused.
+    os.register_at_fork(before=lambda: hook())  # noqa: PLW0108  # it is defined below
+    patch_for_gevent(**patches)
+    import gevent.event
+    import gevent.subprocess
+
+    client = connect()
+    lock = client.lock("door")
+    lock.acquire()
+    other = connect()
+    other.put("a", "1")
+    calls = [lambda: client.get("a"), lambda: client.incr("n"), client.members, lock.release, other.close]
+    in_hook, refused, may_fork = [], [], gevent.event.Event()
+
+    def hook() -> None:
+        in_hook.append(gevent.getcurrent())
+        may_fork.wait()
+        try:
+            client.put("from a finalizer", "1")
+        except RuntimeError:
+            refused.append(gevent.getcurrent())
+
+    forks = [gevent.spawn(gevent.subprocess.check_call, ["true"]) for _ in range(2)]
+    while not in_hook:  # the second fork may wait in the hook of `logging`
+        gevent.idle()
+    callers = [gevent.spawn(call) for call in calls]
+    gevent.idle()
+    assert not any(caller.ready() for caller in callers)
+    may_fork.set()
+    assert len(gevent.joinall(forks + callers, timeout=WAIT_S, raise_error=True)) == len(forks + callers)
+    assert set(refused) == set(forks)
+    assert [kv.key for kv in client.scan("")] == [b"a", b"n"]
+
+
+@scenario
+def gevent_calls_wait_for_the_fork_of_another_greenlet():
+    check_calls_during_a_slow_fork()
+
+
+@scenario
+def gevent_calls_wait_for_a_fork_with_unpatched_threads():
+    check_calls_during_a_slow_fork(thread=False)
 
 
 @scenario

@@ -24,7 +24,7 @@ def files(kv_cluster, tmp_path, monkeypatch):
     """Work in a directory with the files that the pages name."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
-    for page in ("configuration", "first-service", "recipes"):
+    for page in ("client", "configuration", "first-service", "recipes"):
         for _language, code in Page(ROOT / f"docs/guides/{page}.md").blocks:
             if name := FILE_NAME.match(code):
                 Path(name[1]).write_text(code)
@@ -82,6 +82,41 @@ def test_web_application_accepts_settings_that_need_text(kv_client):
     before, heading, after = Path("web.py").read_text().partition("class Settings(BaseModel):\n")
     Path("web.py").write_text(imports + before + heading + fields + after + "assert settings.get().mode == 'on'\n")
     assert run("python web.py") == 0
+
+
+@pytest.mark.parametrize("full", ["shop/prod/", "secrets/prod/"])
+def test_exec_starts_nothing_with_an_empty_folder_unless_allowed(kv_client, full):
+    kv_client.put(f"{full}db/host", "db")
+    arguments = "--prefix shop/prod/ --prefix secrets/prod/ -- touch started"
+    assert (run(f"kv-client exec {arguments}"), Path("started").exists()) == (1, False)
+    assert (run(f"kv-client exec --allow-empty {arguments}"), Path("started").exists()) == (0, True)
+
+
+LOGGING_APPLICATION = """
+import logging, signal, time
+from store_log import client
+
+signal.signal(signal.SIGTERM, signal.default_int_handler)
+logging.getLogger("kvclient").addHandler(logging.FileHandler("client.log"))
+with client.group("web", ttl=2).join():
+    while True:
+        logging.warning("working")
+        time.sleep(0.2)
+"""
+
+
+def test_logging_to_the_store_survives_an_outage(kv_cluster, kv_client, start, monkeypatch):
+    """In the outage, the client's thread logs the loss of a lease while the handler waits for that thread."""
+    monkeypatch.setenv("KV_TIMEOUT", "5")
+    Path("application.py").write_text(LOGGING_APPLICATION)
+    start("python application.py 2> errors.log")
+    block_until(lambda: read_folder(kv_client, "last-warning/"))
+    kv_cluster.kill(1)
+    block_until(lambda: "rejoining" in Path("client.log").read_text() and "working" in Path("errors.log").read_text())
+    kv_cluster.restart(1)
+    block_until(lambda: "rejoined" in Path("client.log").read_text())
+    kv_client.delete("last-warning/", prefix=True)
+    block_until(lambda: read_folder(kv_client, "last-warning/"))
 
 
 @pytest.mark.needs("curl")

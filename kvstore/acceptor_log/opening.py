@@ -200,7 +200,12 @@ def read_rows(
     if page_error is not None:
         raise UnreadableLog(path, reason=" ".join(page_error.split()), is_corruption=True)
     query = "SELECT * FROM records WHERE sequence > ? ORDER BY sequence"
-    yield from map(LogRow._make, connection.execute(query, (truncated_prefix.sequence,)))
+    with closing(connection.execute(query, (truncated_prefix.sequence,))) as rows:
+        if len(rows.description) != len(LogRow._fields):
+            additions = schema.find_additions(connection)
+            reason = additions or f"its table has {len(rows.description)} columns instead of {len(LogRow._fields)}"
+            raise UnreadableLog(path, reason=reason, is_corruption=additions is None)
+        yield from map(LogRow._make, rows)
 
 
 # Reset

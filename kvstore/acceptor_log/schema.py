@@ -9,7 +9,7 @@ import fcntl
 import os
 import sqlite3
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +20,7 @@ from kvstore.acceptor_log.errors import DiskFull, PragmaRejected, UnknownFormat,
 from kvstore.acceptor_log.records import ACCEPT, PROMISE
 from kvstore.paxos.types import NODE_ID_MAX
 from kvstore.system import platform
-from kvstore.system.sqlite import APPLICATION_ID, is_busy, is_disk_full
+from kvstore.system.sqlite import APPLICATION_ID, describe_additions, is_busy, is_disk_full
 
 FORMAT_VERSION = 3
 # Page size of a new log. Large appends take a third less CPU time than with 4 KiB pages. Small appends are unaffected.
@@ -206,6 +206,17 @@ def create(connection: sqlite3.Connection) -> None:
     database.create_table("ballast", {"bytes": bytes})  # scratch table for preallocate_wal
     database.create_view("promises", _PROMISES)
     database.create_view("accepts", _ACCEPTS)
+
+
+def find_additions(connection: sqlite3.Connection) -> str | None:
+    """Return a message that names what other programs have added to the schema and how to remove it, or None.
+
+    Most additions do the log no harm, so this only serves to explain a failure.
+    """
+    with suppress(*SQLITE_READ_ERRORS), closing(sqlite3.connect(":memory:", isolation_level=None)) as own:
+        create(own)
+        return describe_additions(connection, own, file_name="acceptor.db")
+    return None
 
 
 @contextmanager

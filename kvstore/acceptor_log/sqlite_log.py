@@ -356,6 +356,10 @@ class SqliteAcceptorLog(AcceptorLog):
         if is_disk_full(error):
             return DiskFull(self.directory.acceptor_db, reason=str(error))
         self._failure = str(error)
+        code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the low byte is the primary result code
+        if code in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_ERROR):  # as from a unique index, a trigger or a column
+            additions = schema.find_additions(self._connection)
+            self._failure += f" ({additions})" if additions else ""
         return LogWriteFailed(self.directory.acceptor_db, reason=self._failure)
 
     def _write_high_water_mark(self) -> None:

@@ -44,7 +44,7 @@ from kvstore.peers.snapshot.stream import (
 from kvstore.recovery.integrity import verify_rows
 from kvstore.recovery.replica import load_configurations
 from kvstore.state.database.connection import create_scratch_state, open_state
-from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress
+from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress, refuse_additions
 from kvstore.state.database.tables import RUNS
 from kvstore.state.errors import StateCorrupt, StateFull, StateUnusable
 from kvstore.state.limits.state_limits import StateLimits
@@ -232,7 +232,8 @@ def restore(
     except _DAMAGE as error:
         if _is_disk_failure(error):  # another backup would fare no better
             raise AdminError(f"cannot restore into {data_dir}: {error}") from error
-        raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
+        reason = StateCorrupt(error) if isinstance(error, UnicodeDecodeError) else error
+        raise UnusableBackup(f"{backup} is not a valid backup: {reason}") from error
     return summary
 
 
@@ -355,6 +356,7 @@ def _extract_database(
             file.writelines(_read_chunks(source, digest, progress, trailer_bytes=0))
         with closing(sqlite3.connect(target)) as connection:
             _refuse_acceptor_log(connection, backup)
+            refuse_additions(connection)
             _check_database(connection)
             _refuse_prerelease_state(connection, backup)
         index = None

@@ -252,6 +252,10 @@ class StateFormatError(StateUnusable):
     """The database has an unsupported format or SQLite setting, or its `StateLimits` differ from this node's."""
 
 
+class StateSchemaExtended(StateUnusable):
+    """Another program has added a table, column, index or trigger. The database is usable again without it."""
+
+
 class StateFull(StateUnusable):
     """The disk is full. The same log entries may be applied again after reopening the database, once there is space."""
 
@@ -264,6 +268,8 @@ class StateCorrupt(StateFailed):
     """The database is corrupt and must be rebuilt before further use."""
 
     def __init__(self, reason: object) -> None:
+        if isinstance(reason, UnicodeDecodeError):  # SQLite's message, which quotes corrupt bytes
+            reason = reason.object.decode(errors="replace")
         super().__init__(f"state database is corrupt: {' '.join(str(reason).split())}")
 
 

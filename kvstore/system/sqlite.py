@@ -41,6 +41,48 @@ def is_database(path: Path) -> bool:
     return False
 
 
+def describe_additions(connection: sqlite3.Connection, own: sqlite3.Connection, *, file_name: str) -> str | None:
+    """Return a message that names the tables, columns, indexes and triggers that another program has added, or None.
+
+    It includes the SQL that removes them. The result is None also if any of the original schema is missing, because a
+    damaged name looks like an addition, and dropping that table would destroy its rows.
+
+    Args:
+        own: A new database with the original schema.
+    """
+    # A virtual table has no root page. So it comes first, and is dropped before the tables that hold its data.
+    query = "SELECT type, name FROM sqlite_master ORDER BY rootpage, rowid"
+    objects, own_objects = (database.execute(query).fetchall() for database in (connection, own))
+    if not set(own_objects) <= set(objects):
+        return None
+
+    column_drops = []
+    query = 'SELECT name, type, "notnull" FROM pragma_table_xinfo(?)'
+    for table in (name for kind, name in own_objects if kind == "table"):
+        columns, own_columns = (database.execute(query, (table,)).fetchall() for database in (connection, own))
+        if columns[: len(own_columns)] != own_columns:
+            return None
+        for name, *_ in columns[len(own_columns) :]:
+            column_drops.append(f"ALTER TABLE {table} DROP COLUMN {_quote(name)};")
+
+    statements = []
+    for kind, name in objects:
+        is_foreign = (kind, name) not in own_objects and not str(name).startswith("sqlite_")
+        if is_foreign and (kind != "view" or column_drops):  # a view can keep a column from being dropped
+            statements.append(f"DROP {str(kind).upper()} IF EXISTS {_quote(name)};")
+    statements += column_drops
+    if not statements:
+        return None
+    return (
+        f"another program has added to the schema of {file_name}; stop the node, and undo that by running this in "
+        f"`sqlite3 {file_name}`: {' '.join(statements)}"
+    )
+
+
+def _quote(name: object) -> str:
+    return '"' + str(name).replace('"', '""') + '"'
+
+
 def restart_wal(connection: sqlite3.Connection) -> None:
     """Commit a write that changes nothing, so that the next commit need not wait for the disk.
 

@@ -86,6 +86,7 @@ def test_damaged_backup(tmp_path, seed):
 ROWS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000)"  # an attacker would set no limit
 PROGRAMS = {
     "view": f"DROP TABLE {{table}}; CREATE VIEW {{table}} AS {ROWS} SELECT i, zeroblob(1000) FROM n",
+    "view in capitals": f"DROP TABLE {{table}}; CREATE VIEW ALARMS AS {ROWS} SELECT i, zeroblob(1000) FROM n",
     "trigger": "CREATE TRIGGER t AFTER INSERT ON {table} BEGIN SELECT zeroblob(1000); END",
     "generated column": "ALTER TABLE {table} ADD COLUMN c AS (zeroblob(1000))",
     "index": "CREATE INDEX i ON {table} (zeroblob(1000))",
@@ -116,5 +117,5 @@ def test_backup_whose_schema_computes_is_refused(tmp_path, program, place):
         backup.write_bytes(stream + hashlib.sha256(stream).digest())
         with pytest.raises(UnusableBackup, match="the definition of"):
             verify_backup(backup)
-    with pytest.raises(UnusableBackup, match="the definition of"):
+    with pytest.raises(UnusableBackup, match=r"the definition of|added to the schema"):
         restore(backup, tmp_path / "restored")

@@ -26,7 +26,14 @@ from contextlib import closing, contextmanager
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from kvstore.state.database.schema import create_or_validate, read_progress, write_fingerprint
+from kvstore.state.database.schema import (
+    OWN_NAMES,
+    check_format,
+    check_untrusted_schema,
+    create_or_validate,
+    read_progress,
+    write_fingerprint,
+)
 from kvstore.state.database.verification import Verification, verify_history_from
 from kvstore.state.errors import StateCorrupt, translate_open_error
 from kvstore.state.limits.state_limits import StateLimits
@@ -165,6 +172,7 @@ def _read_frames(
         yield Frame(FrameKind.SUMMARY, summary_json.encode())
         payload = _copy_tables(source)
     with closing(open_frame(payload)) as frame:
+        check_format(frame)
         verification = Verification(with_history=False)
         while not verification.step(frame, rows_max=_VERIFIED_ROWS_PER_STEP):
             pass
@@ -179,6 +187,7 @@ def _read_frames(
             payload, start, rows_that_fit = _copy_history(connection, start, row_id_end, rows_max)
         rows_max = min(rows_that_fit, frame_rows_max)
         with closing(open_frame(payload)) as frame:
+            check_untrusted_schema(frame)  # as a restore does; another program may have altered the table meanwhile
             history_check.add(frame)
         yield Frame(FrameKind.HISTORY, payload)
 
@@ -190,12 +199,15 @@ def _read_frames(
 def _copy_tables(source: sqlite3.Connection) -> bytes:
     """Return the payload of the `tables` frame: the schema and the rows of all tables except the history.
 
-    The records that are local to this node (`kvstore.state.slots.unlogged`) are left out. The newest history row is
-    included, so that the stored counters can be checked against it.
+    The records that are local to this node (`kvstore.state.slots.unlogged`) are left out, and so is whatever
+    other programs have created. The newest history row is included, so that the counters can be checked against it.
     """
     clauses = {_HISTORY: "ORDER BY id DESC LIMIT 1", "meta": f"WHERE name NOT GLOB '{UNLOGGED_ROWS_GLOB}'"}
-    schema = source.execute("SELECT type, name, sql FROM main.sqlite_master WHERE sql NOT NULL ORDER BY rowid")
+    # Triggers have names of their own, so one may be named like a table.
+    schema = source.execute("SELECT type, name, sql FROM main.sqlite_master WHERE type != 'trigger' ORDER BY rowid")
     for kind, name, sql in schema.fetchall():
+        if name not in OWN_NAMES:
+            continue
         _create_in_frame(source, sql)
         if kind == "table":
             source.execute(f"INSERT INTO frame.{name} SELECT * FROM main.{name} {clauses.get(name, '')}")  # noqa: S608

@@ -12,6 +12,7 @@
   roles and the hashes of tokens.
 
 The views `current_keys` and `history` exist for inspection with SQLite tools. The server does not read them.
+Such tools may add views and statistics, which are ignored. Any other addition is refused: it could change a write.
 """
 
 import re
@@ -30,17 +31,27 @@ from kvstore.state.database.tables import (
     read_meta_value,
     table_row_checksum,
 )
-from kvstore.state.errors import StateCorrupt, StateFormatError
+from kvstore.state.errors import StateCorrupt, StateFormatError, StateSchemaExtended
 from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.mvcc.history_table import HISTORY_COLUMNS
 from kvstore.state.mvcc.stamps import CAUSES
 from kvstore.state.slots.state_hash import EMPTY_DIGEST
-from kvstore.system.sqlite import APPLICATION_ID
+from kvstore.system.sqlite import APPLICATION_ID, describe_additions
 
 FORMAT_VERSION: Final = 11
 """Incremented by every incompatible change to the file format."""
 
+OWN_NAMES: Final = frozenset(
+    {"revisions", *(table.name for table in CHECKSUMMED_TABLES), "leases_by_expiry", "current_keys", "history"}
+)
+"""The names of all that `_create_schema` defines."""
 
+# The tables that SQLite creates for ANALYZE and AUTOINCREMENT.
+_SQLITE_TABLES: Final = (
+    "CREATE TABLE sqlite_stat1(tbl,idx,stat)",
+    "CREATE TABLE sqlite_stat4(tbl,idx,neq,nlt,ndlt,sample)",
+    "CREATE TABLE sqlite_sequence(name,seq)",
+)
 _COLUMN_TYPES: Final = {int: "INTEGER", str: "TEXT", bytes: "BLOB"}
 _PROGRESS_ID = 0  # the primary key of the only row of `progress`
 
@@ -93,6 +104,7 @@ def create_or_validate(connection: sqlite3.Connection, limits: StateLimits) -> N
 
     Raises:
         StateFormatError: If the format is unsupported or the stored limits differ from `limits`.
+        StateSchemaExtended: If another program has added to the schema.
         StateCorrupt: If the schema or the `meta` table is corrupt.
     """
     connection.execute("BEGIN IMMEDIATE")
@@ -111,6 +123,7 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
 
     Raises:
         StateFormatError: If the format is unsupported.
+        StateSchemaExtended: If another program has added to the schema.
         StateCorrupt: If the schema or the `meta` table is corrupt.
     """
     tables = [name for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")]
@@ -127,15 +140,24 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
             "with the release that wrote it"
         )
     if "format_version" not in meta or meta.get("schema") != _fingerprint(connection):
+        refuse_additions(connection)
         raise StateCorrupt("the schema does not match its fingerprint")
     return meta
+
+
+def refuse_additions(connection: sqlite3.Connection) -> None:
+    """Raise `StateSchemaExtended` if a state database has a foreign table, column, index or trigger."""
+    with closing(_new_database()) as own:
+        problem = describe_additions(connection, own, file_name="state.db")
+    if problem is not None:
+        raise StateSchemaExtended(problem)
 
 
 def check_untrusted_schema(connection: sqlite3.Connection) -> None:
     """Raise `StateCorrupt` if a database defines anything that a state database does not.
 
-    The fingerprint is no protection, because whoever made the file can also compute a matching fingerprint. A foreign
-    view, trigger or generated column would run as part of our queries, and could produce data without end.
+    The fingerprint is no protection, because whoever made the file can also compute a matching fingerprint. A trigger,
+    a generated column or a view in place of a table would run as part of our queries, and could produce endless data.
     """
     unknown_definitions = _definitions(connection).items() - _own_definitions().items()
     if unknown_definitions:
@@ -145,16 +167,46 @@ def check_untrusted_schema(connection: sqlite3.Connection) -> None:
 
 def _definitions(connection: sqlite3.Connection) -> dict[str, str]:
     """Map the SQL of each table, index and view, without spaces and quotes, to its name."""
-    rows = connection.execute("SELECT sql, name FROM sqlite_master WHERE sql NOT NULL")
-    return {re.sub(r'[\s"\[\]]', "", str(sql)): name for sql, name in rows}
+    rows = _read_schema(connection)
+    return {re.sub(r'[\s"\[\]]', "", str(sql)): name for _, name, _, sql in rows if sql is not None}
+
+
+def _read_schema(connection: sqlite3.Connection) -> list[tuple[str, str, str, str | None]]:
+    """Return the type, name, table and SQL of each object, except foreign views and the tables of SQLite itself."""
+    rows = connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name")
+    return [
+        (kind, name, table, sql)
+        for kind, name, table, sql in rows
+        if sql not in _SQLITE_TABLES and not (kind == "view" and _is_foreign_name(name))
+    ]
+
+
+def _is_foreign_name(name: object) -> bool:
+    """Return whether SQLite, which ignores case and ends a name at a zero byte, takes `name` for none of ours."""
+    return isinstance(name, str) and "\0" not in name and name.lower() not in OWN_NAMES
 
 
 @cache
 def _own_definitions() -> dict[str, str]:
     """Return the `_definitions` of a new database that this release creates."""
-    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
-        create_or_validate(connection, StateLimits())
+    with closing(_new_database()) as connection:
         return _definitions(connection)
+
+
+def _new_database() -> sqlite3.Connection:
+    connection = sqlite3.connect(":memory:", isolation_level=None)
+    _create_schema(connection)
+    return connection
+
+
+def drop_statistics(connection: sqlite3.Connection) -> None:
+    """Drop the tables that another program's ANALYZE has left, in the caller's transaction.
+
+    Nothing would update them, and if a table was nearly empty then, SQLite would scan all of it for every lookup.
+    """
+    for (table,) in connection.execute("SELECT name FROM sqlite_master WHERE name GLOB 'sqlite_stat[14]'").fetchall():
+        connection.execute(f"DROP TABLE {table}")
+        connection.execute("PRAGMA writable_schema = RESET")  # the connection would keep the numbers that it has loaded
 
 
 def write_fingerprint(connection: sqlite3.Connection) -> None:
@@ -164,8 +216,7 @@ def write_fingerprint(connection: sqlite3.Connection) -> None:
 
 def _fingerprint(connection: sqlite3.Connection) -> str:
     """Checksum the definitions of tables and views. Root page numbers are excluded, as they differ in a copy."""
-    definitions = tuple(connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name"))
-    return str(table_row_checksum(definitions))
+    return str(table_row_checksum(tuple(_read_schema(connection))))
 
 
 def _encode_limits(limits: StateLimits) -> dict[str, str]:

@@ -5,6 +5,7 @@ corrupt. A running node may checkpoint while the files are copied, which can mak
 verification fails, so it is retried on a new copy as long as the node is running.
 """
 
+import errno
 import itertools
 import shutil
 import sqlite3
@@ -35,7 +36,7 @@ from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
 from kvstore.state.restore import describe_restored_backup
-from kvstore.system.sqlite import find_page_error
+from kvstore.system.sqlite import find_page_error, is_disk_full
 
 _COPY_ATTEMPTS: Final = 10
 _PID_MAX: Final = 2**31 - 1
@@ -101,13 +102,20 @@ def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, LogMetadata | Ad
 
     Raises:
         AdminError: If `data_dir` has no acceptor log.
+        OSError: If the log cannot be copied, which says nothing about whether it is intact.
     """
     require_file(data_dir, "acceptor.db")
     with tempfile.TemporaryDirectory(prefix="kv-admin-") as scratch:
         for attempt in range(1, _COPY_ATTEMPTS + 1):
             copy = Path(scratch) / str(attempt)
-            _copy_log(data_dir, copy)
-            meta_or_error = _verify_copy(copy, data_dir)
+            try:
+                _copy_log(data_dir, copy)
+                meta_or_error = _verify_copy(copy, data_dir)
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                problem = "no room for a copy of the acceptor log; free some space there, or set TMPDIR"
+                raise OSError(error.errno, problem, tempfile.gettempdir()) from error
             if isinstance(meta_or_error, LogMetadata) or not _is_running(data_dir):
                 break
         yield copy / "acceptor.db", meta_or_error
@@ -300,6 +308,8 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
     except StorageError as error:
         return error
     except SQLITE_READ_ERRORS as error:
+        if is_disk_full(error):  # even a reader creates the WAL's index
+            raise OSError(errno.ENOSPC, str(error)) from error
         return AdminError(f"the acceptor log of {data_dir} cannot be read: {format_sqlite_error(error)}")
 
 

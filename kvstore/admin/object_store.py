@@ -21,12 +21,15 @@ from typing import Final, NamedTuple, TypeAlias, TypeVar
 from urllib.parse import unquote
 
 import fsspec
+from fsspec.implementations.dirfs import DirFileSystem
 from fsspec.implementations.local import LocalFileSystem
+from kvclient._data_files import refuse_node_file
 
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.file_systems import Directory, FsspecDirectory, LocalDirectory
 from kvstore.admin.s3 import Bucket
 from kvstore.system.safe_paths import resolve_directory
+from kvstore.system.sqlite import is_database
 
 T = TypeVar("T")
 
@@ -79,6 +82,7 @@ class Location:
 
     Attributes:
         url: The URL for messages, without its secrets.
+        local_path: The directory on this machine that the URL leads to, if any.
     """
 
     def __init__(
@@ -102,7 +106,8 @@ class Location:
             raise AdminError(f"cannot use {self.url}: {self._explain(error)}{remedy}") from None
         self._is_on_disk = isinstance(self._directory, LocalDirectory)
         self._is_private_directory = is_private and self._is_on_disk
-        if is_private and _wraps_local_files(file_system):
+        self.local_path = _find_local_path(file_system, self._root)
+        if is_private and self.local_path is not None and not self._is_on_disk:
             raise AdminError(f"cannot use {self.url}: give a local directory by its path, not through another protocol")
         self._check_directory()
 
@@ -235,12 +240,14 @@ def _open_directory(url: str, file_system: fsspec.AbstractFileSystem, root: str)
     return FsspecDirectory(file_system, root)
 
 
-def _wraps_local_files(files: fsspec.AbstractFileSystem) -> bool:
-    """Return whether `files` is a layer, such as a cache, on top of the local file system."""
+def _find_local_path(files: fsspec.AbstractFileSystem, path: str) -> Path | None:
+    """Return where `path` is if `files` is the local file system or a layer on top of it, such as a cache."""
+    if isinstance(files, LocalFileSystem):
+        return Path(fsspec.core.strip_protocol(path))
+    if isinstance(files, DirFileSystem):
+        path = f"{files.path}/{path}"
     inner = getattr(files, "fs", None) or getattr(files, "sync_fs", None)
-    if inner is None:
-        return False
-    return isinstance(inner, LocalFileSystem) or _wraps_local_files(inner)
+    return None if inner is None else _find_local_path(inner, path)
 
 
 def hide_secrets(url: str) -> str:
@@ -262,8 +269,14 @@ def temporary_file() -> Iterator[Path]:
 
 @contextmanager
 def saving_to(target: str, warn: Warn, progress: Progress) -> Iterator[Path]:
-    """Yield a path to write to. If `target` is a URL or `-`, send the finished file there."""
+    """Yield a path to write to. If `target` is a URL or `-`, send the finished file there.
+
+    Raises:
+        AdminError: If `target` is a database.
+        PermissionError: If `target` is another file of a node.
+    """
     if is_local(target):
+        _check_replaceable(Path(target))
         yield Path(target)
     elif target == "-":
         with temporary_file() as path:
@@ -273,9 +286,17 @@ def saving_to(target: str, warn: Warn, progress: Progress) -> Iterator[Path]:
             sys.stdout.buffer.flush()
     else:
         location, name = _split(target, warn, progress)
+        if location.local_path is not None:
+            _check_replaceable(location.local_path / name)
         with temporary_file() as path:
             yield path
             location.write(name, path)
+
+
+def _check_replaceable(path: Path) -> None:
+    refuse_node_file(path)
+    if is_database(path):
+        raise AdminError(f"{path} is a database, which a backup would overwrite; choose another file")
 
 
 @contextmanager

@@ -73,8 +73,8 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
         raise AdminError(f"{state_db} was quarantined as corrupt; {_CORRUPT_STATE_ADVICE}")
     with TemporaryDirectory(prefix="kv-admin-", dir=backup.parent) as scratch:
         copy = Path(scratch) / state_db.name
-        _copy_state(state_db, copy)
         try:
+            _copy_state(state_db, copy)
             summary = _update_from_log(copy, data_dir)
             write_backup(copy, backup)
         except StateCorrupt as error:
@@ -89,6 +89,8 @@ def _copy_state(state_db: Path, copy: Path) -> None:
         with closing(open_state_read_only(state_db)) as connection:
             connection.execute("PRAGMA synchronous = OFF")  # the copy need not survive a power loss
             connection.execute("VACUUM INTO ?", (str(copy),))
+    except UnicodeDecodeError as error:  # SQLite's message quotes a corrupt schema
+        raise StateCorrupt(error) from error
     except sqlite3.Error as error:
         raise AdminError(f"cannot copy the state database {state_db}: {error}; nothing in it was changed") from error
 

@@ -26,6 +26,7 @@ import click
 import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
 from kvclient._connection.credentials import Credentials
+from kvclient._data_files import refuse_node_file
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
@@ -37,6 +38,7 @@ from rich.table import Table
 
 from kvstore.acceptor_log.directory import refuse_prerelease_data
 from kvstore.acceptor_log.errors import StorageError
+from kvstore.acceptor_log.schema import format_sqlite_error
 from kvstore.admin import object_store
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
@@ -183,6 +185,8 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
     state hashes, upgrades, differing settings, clocks, sync latency, space, alarms, peer TLS and certificate expiry.
     The exit status is 1 if there is a finding. The bundle has addresses, but no keys, values or secrets.
     """
+    if bundle:
+        refuse_node_file(bundle.name)  # click opens the file only at the first write
     with credentials.connect(Client, endpoints, timeout=timeout) as client:
         tls = None
         if credentials.cacert or credentials.cert or "https://" in endpoints:
@@ -273,6 +277,8 @@ def sql(*, directory: Path, query: str | None, output: str) -> None:
     try:
         with contextlib.closing(sqlite3.connect(f"{state.absolute().as_uri()}?mode=ro", uri=True)) as connection:
             rows = list(sqlite_utils.Database(connection, execute_plugins=False).query(query))
+    except UnicodeDecodeError as error:  # SQLite's message quotes a corrupt schema
+        raise AdminError(f"{state} is corrupt ({format_sqlite_error(error)}); run kv-admin check") from error
     except sqlite3.Error as error:
         raise AdminError(f"{error}; the views are current_keys and history") from error
 
@@ -312,8 +318,6 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
         raise click.UsageError(
             f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
         )
-    if is_local(path) and is_database(Path(path)):
-        raise AdminError(f"{path} is a database, which a backup would overwrite; choose another file")
     target = path
     if keep:
         require_suitable_sqlite()
@@ -477,6 +481,7 @@ def import_etcd_command(
     With authentication enabled, this needs the role root.
     """
     require_suitable_sqlite()
+    refuse_node_file(backup)
     # Exactly-once writes need a session, a kvstore extension that etcd lacks.
     with credentials.connect(Client, endpoints, timeout=timeout, exactly_once=False) as client, _progress() as progress:
         task = progress.add_task("connecting", total=None)
@@ -654,6 +659,7 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_bac
     """
     require_suitable_sqlite()
     if to_backup is not None:
+        refuse_node_file(to_backup)
         salvaged = salvage(directory, to_backup)
         _warn_about_log(salvaged)
         click.echo(

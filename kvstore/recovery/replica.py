@@ -44,6 +44,7 @@ from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.meta import LogMetadata
 from kvstore.acceptor_log.opening import reset_log, try_read_meta
 from kvstore.acceptor_log.records import decode_value, encode_value
+from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS
 from kvstore.acceptor_log.types import RecoveredLog
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
@@ -239,7 +240,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
 
 def _state_has_peers(state_db: Path) -> bool:
     """Return whether the state database lists several members. Return False if the database is unreadable."""
-    with suppress(sqlite3.Error, StateCorrupt), closing(open_state_read_only(state_db)) as connection:
+    with suppress(*SQLITE_READ_ERRORS, StateCorrupt), closing(open_state_read_only(state_db)) as connection:
         return len(list(MEMBERS.read(connection, "ORDER BY node_id"))) > 1
     return False
 

@@ -25,6 +25,7 @@ from kvclient._connection.failover import Request
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import run_in_thread
 from kvclient._connection.retry import Failure, leaves_write_in_doubt, to_error
+from kvclient._data_files import refuse_node_file
 from kvclient.api.history import Moment, to_revision
 from kvclient.errors import Code, Compacted, FutureRevision, NoLeader, UnknownOutcome
 from kvclient.model.arguments import Duration
@@ -321,9 +322,10 @@ class AsyncMaintenance:
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
 
         Raises:
-            OSError: If the file cannot be written.
+            OSError: If the file cannot be written, or is one of those in a node's data directory.
         """
         target = Path(path)
+        await run_in_thread(refuse_node_file, target)
         partial_path = target.with_name(f"{target.name}.part")
         try:
             with await run_in_thread(_create_private, partial_path) as file:

@@ -461,6 +461,6 @@ class Maintenance(Blocking[AsyncMaintenance]):
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
 
         Raises:
-            OSError: If the file cannot be written.
+            OSError: If the file cannot be written, or is one of those in a node's data directory.
         """
         return self._run(self._inner.snapshot(path, progress=progress))

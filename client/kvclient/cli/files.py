@@ -13,6 +13,7 @@ from typing import IO, Final
 
 import click
 
+from kvclient._data_files import refuse_node_file
 from kvclient.cli.common import ExitCode, fail
 from kvclient.cli.processes.runner import postpone_termination
 
@@ -67,6 +68,7 @@ def open_output(path: str) -> Iterator[IO[bytes]]:
         yield click.open_file("-", "wb")
         return
     try:
+        refuse_node_file(path)
         is_descriptor = path.startswith("/dev/fd/")  # the caller has opened it, perhaps as another user
         target, status = (Path(path), None) if is_descriptor else _resolve_unplanted(path)
         is_descriptor = is_descriptor or target.is_relative_to("/proc")

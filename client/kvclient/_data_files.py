@@ -1,0 +1,49 @@
+"""Keeps backups and exports from taking the place of a node's files."""
+
+import errno
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+# How the names of a node's files begin. The client cannot import this list from `kvstore.acceptor_log.directory`.
+_NODE_PREFIXES: Final = (
+    "acceptor.db",
+    "audit.log",
+    "diverged",
+    "embedded.toml",
+    "high-water",
+    "lock",
+    "log-rolled-back",
+    "new-cluster",
+    "node.",
+    "old-cluster",
+    "owners.lock",
+    "reserve",
+    "reset-root-password",
+    "settings.toml",
+    "state.db",
+    "state-",
+)
+
+
+def refuse_node_file(path: str | os.PathLike[str]) -> None:
+    """Raise `PermissionError` if `path` names, or links to, a file that a node keeps in its data directory.
+
+    The file need not exist: a node would take a new one for its own, such as a WAL or a marker of corruption.
+    """
+    for file in (Path(path), Path(os.path.realpath(path))):
+        if file.name.lower().startswith(_NODE_PREFIXES) and _is_data_directory(file.parent):
+            reason = "that name is reserved for a node's files in its data directory; choose another directory"
+            raise PermissionError(errno.EPERM, reason, os.fspath(path))
+
+
+def _is_data_directory(directory: Path) -> bool:
+    if any(os.path.exists(directory / name) for name in ("acceptor.db", "high-water")):
+        return True
+    # A restored directory has only its state, but a backup may have that name too.
+    with suppress(OSError):
+        if (directory / "state.db").is_file():
+            with (directory / "state.db").open("rb") as file:
+                return file.read(16) == b"SQLite format 3\0"
+    return False

@@ -1,5 +1,6 @@
 """The invariant *Last copy*: no sequence of repairs destroys a key, and the guide's recipes get the keys back."""
 
+import base64
 import itertools
 import json
 import os
@@ -8,6 +9,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+import tempfile
 from contextlib import closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,6 +18,7 @@ import pytest
 from kvclient import Client
 
 import kvstore
+from kvstore.acceptor_log.directory import _OWN_PREFIXES
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin.check import check_backup
 from kvstore.recovery.replica import mark_state_corrupt, open_log, open_store
@@ -23,7 +26,7 @@ from kvstore.state.errors import StateUnusable
 from tests.acceptor_log.helpers import flip_bit
 from tests.cli.test_admin import admin
 from tests.docs.pages import ROOT, Page
-from tests.e2e.clusters import SHORT_LOG_RETENTION, connect, run_cluster
+from tests.e2e.clusters import SHORT_LOG_RETENTION, connect, mounted_tmpfs, run_cluster
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
@@ -249,16 +252,97 @@ def test_restore_warns_of_a_state_that_was_copied_alone(sole_node: Path, tmp_pat
     assert "--to-backup" in result.output
 
 
-def test_backup_overwrites_no_database(sole_node: Path, kv_cluster) -> None:
-    for name in ("state.db", "acceptor.db"):
-        assert admin("backup", kv_cluster.endpoint(1), sole_node / name).exit_code == 3
-    assert admin("check", sole_node).exit_code == 0
+def read_files(directory: Path) -> dict[str, bytes]:
+    return {file.name: file.read_bytes() for file in directory.iterdir()}
 
 
-def run_recipe(text: str, directory: Path, **variables: str) -> None:
-    """Run the guide's shell block that contains `text`."""
+def test_no_command_writes_a_file_of_a_node(sole_node: Path, young_store: Path, tmp_path: Path, kv_cluster) -> None:
+    endpoint = kv_cluster.endpoint(1)
+    before = read_files(sole_node)
+    (tmp_path / "link").symlink_to(sole_node)
+    with Client(endpoint, timeout=WAIT_S) as client:
+        client.put("key/0", "value")
+        for number, name in enumerate({*before, *_OWN_PREFIXES, "state-corrupt"}):
+            file = sole_node / name
+            (link := tmp_path / f"link-{number}").symlink_to(file)
+            urls = (file.as_uri(), f"local://{file}", f"simplecache::file://{file}", f"dir::file://{file}")
+            for target in (file, link, tmp_path / "link" / name, sole_node / "../1" / name, *urls):
+                assert admin("backup", endpoint, target).exit_code == 3, target
+            assert admin("force-new-cluster", young_store, "--to-backup", file).exit_code == 3
+            assert "reserved" in admin("import-etcd", endpoint, file).output
+            assert admin("doctor", endpoint, "--bundle", link).exit_code == 3
+            with pytest.raises(PermissionError):
+                client.maintenance.snapshot(file)
+    export = [sys.executable, "-m", "kvclient.cli", "--endpoints", endpoint, "export", "--format", "jsonl", "key"]
+    assert (
+        "reserved"
+        in subprocess.run([*export, sole_node / "high-water"], capture_output=True, text=True, check=False).stderr
+    )
+    assert read_files(sole_node) == before
+
+
+def test_backup_replaces_a_backup_but_no_database(sole_node: Path, tmp_path: Path, kv_cluster) -> None:
+    for file in (sole_node / "backup.db", tmp_path / "state.db"):
+        for target in (file, file, file.as_uri()):
+            assert admin("backup", kv_cluster.endpoint(1), target).exit_code == 0
+    admin("restore", tmp_path / "state.db", "--data-dir", tmp_path / "restored")
+    copy = shutil.copyfile(sole_node / "state.db", tmp_path / "copy")
+    for target in (copy, copy.as_uri(), tmp_path / "restored/high-water"):
+        assert admin("backup", kv_cluster.endpoint(1), target).exit_code == 3
+
+
+@pytest.mark.parametrize("name", ["restored/state.db", "young/state.db", "young/acceptor.db"])
+def test_every_command_reports_a_high_bit_in_the_schema(young_store: Path, tmp_path: Path, name: str) -> None:
+    admin("restore", young_store / "state.db", "--data-dir", tmp_path / "restored")
+    original, copy = tmp_path / name, tmp_path / "copy"
+    commands = [
+        ("check", copy),
+        ("sql", copy, "SELECT * FROM history"),
+        ("dump-log", copy),
+        ("restore", copy / original.name, "--data-dir", copy / "new"),
+        ("force-new-cluster", copy, "--to-backup", copy / "backup.db"),
+        ("force-new-cluster", copy, "--accept-data-loss"),
+        ("rebuild", copy, "--log"),
+        ("rebuild", copy),
+    ]
+    content = original.read_bytes()
+    definition = content.index(b'CREATE TABLE "meta"')
+    # These are in the type, the name, the table's name, a keyword, the name within the SQL, and a column.
+    for offset in (-12, -7, -3, 2, 15, content.index(b"checksum", definition) - definition):
+        for command in (*commands, None):
+            shutil.copytree(original.parent, copy)
+            damaged = bytearray(content)
+            damaged[definition + offset] ^= 0x80
+            (copy / original.name).write_bytes(damaged)
+            if command is None:
+                start(copy)
+            else:
+                result = admin(*command)
+                assert isinstance(result.exception, SystemExit | None), (offset, command)
+                assert "codec" not in result.output
+                assert result.exit_code == 1 or command[0] != "check"
+            shutil.rmtree(copy)
+
+
+def test_full_temporary_directory_is_named(young_store: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    log_bytes = sum((young_store / name).stat().st_size for name in ("acceptor.db", "high-water"))
+    with mounted_tmpfs(tmp_path / "disk", size_mib=4) as disk:
+        monkeypatch.setattr(tempfile, "tempdir", str(disk))
+        for free_bytes in (0, log_bytes // 2, log_bytes + 8192):  # the last leaves no room for SQLite's own files
+            (disk / "filler").write_bytes(bytes((4 << 20) - free_bytes))
+            for command in (["rebuild"], ["check"], ["dump-log"], ["force-new-cluster", "--accept-data-loss"]):
+                result = admin(*command, young_store)
+                assert (result.exit_code, f"{disk}: " in result.output, "TMPDIR" in result.output) == (3, True, True)
+
+
+def find_recipe(text: str) -> str:
+    """Return the guide's shell block that contains `text`."""
     blocks = [code for _, code in Page(ROOT / "docs/guides/last-copy.md").blocks]
     (recipe,) = (code for code in blocks if text in code)
+    return recipe
+
+
+def run_recipe(recipe: str, directory: Path, **variables: str) -> None:
     environment = os.environ | variables | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     subprocess.run(["bash", "-c", recipe], cwd=directory, env=environment, check=True, timeout=2 * WAIT_S)
 
@@ -267,14 +351,52 @@ def run_recipe(text: str, directory: Path, **variables: str) -> None:
 def test_guide_recovers_from_a_rebuild_of_all_nodes(survivor: Path, tmp_path: Path, flags: list[str]) -> None:
     admin("rebuild", survivor, *flags)
     start(survivor)
-    run_recipe("--to-backup", tmp_path)
-    assert check_backup(tmp_path / "rescued.db").keys == len(KEYS)
-    assert admin("check", tmp_path / "rescue").exit_code == 0
+    run_recipe(find_recipe("--to-backup"), tmp_path)
+    (backup,) = tmp_path.glob("rescue*.db")
+    assert check_backup(backup).keys == len(KEYS)
+    assert admin("check", backup.with_suffix("")).exit_code == 0
+
+
+def test_guide_saves_each_node_in_turn(survivor: Path, young_store: Path, tmp_path: Path) -> None:
+    with kvstore.open(young_store, timeout=WAIT_S) as client:
+        client.put("only on the second node", "")
+    for node in (survivor, young_store.rename(survivor.with_name("2"))):
+        admin("rebuild", node)
+        run_recipe(find_recipe("--to-backup").replace("kv-data/1", f"kv-data/{node.name}"), tmp_path)
+    assert {check_backup(backup).keys for backup in tmp_path.glob("rescue*.db")} == {len(KEYS), len(KEYS) + 1}
 
 
 def test_guide_gets_the_keys_out_of_a_damaged_file(survivor: Path, tmp_path: Path) -> None:
     damage_old_value(survivor)
     repair(survivor)
     with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
-        run_recipe("kv-client import", tmp_path, KV_ENDPOINTS=cluster.endpoint(1), KV_TIMEOUT=str(WAIT_S))
+        run_recipe(find_recipe("kv-client import"), tmp_path, KV_ENDPOINTS=cluster.endpoint(1), KV_TIMEOUT=str(WAIT_S))
         assert {key: client.get(key).value for key in KEYS} == KEYS
+
+
+def test_guide_gets_what_is_readable_whichever_page_is_zeroed(tmp_path: Path, monkeypatch, capsys) -> None:
+    keys = {b"key/%d" % number: b"%d" % number * 20 for number in range(500)} | {b"large": b"x" * 40_000}
+    with kvstore.open(tmp_path / "store", timeout=WAIT_S) as client:
+        client.put_many(keys)
+    content = (tmp_path / "store/state.db").read_bytes()
+    with closing(sqlite3.connect(tmp_path / "store/state.db")) as connection:
+        (root,) = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = 'revisions'").fetchone()
+        (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    script = find_recipe("kv-client import").partition("<<'END'\n")[2].partition("\nEND\n")[0]
+    monkeypatch.setattr(sys, "argv", ["-", str(tmp_path / "damaged")])
+
+    for offset in range(0, len(content), 4096):
+        (tmp_path / "damaged").write_bytes(content[:offset] + bytes(4096) + content[offset + 4096 :])
+        exec(script, variables := {})
+        variables["database"].close()
+        output, report = capsys.readouterr()
+        lines = map(json.loads, output.splitlines())
+        found = {base64.b64decode(line["key_base64"]): base64.b64decode(line["value_base64"]) for line in lines}
+        assert found.items() <= keys.items(), offset
+        lost = len(keys) - len(found)
+        if "unknown" in report:  # the counters were hit
+            assert lost == 0 or offset < page_bytes
+        else:
+            assert report.split()[-1] == str(lost), offset
+        if offset // page_bytes + 1 not in (1, root):
+            assert lost <= page_bytes // 150, offset  # no row is smaller

@@ -199,13 +199,13 @@ def read_rows(
     page_error = find_page_error(connection, with_indexes=True)
     if page_error is not None:
         raise UnreadableLog(path, reason=" ".join(page_error.split()), is_corruption=True)
+    column_count = len(connection.execute("SELECT * FROM records LIMIT 0").description)
+    if column_count != len(LogRow._fields):
+        additions = schema.find_additions(connection)
+        reason = additions or f"its table has {column_count} columns instead of {len(LogRow._fields)}"
+        raise UnreadableLog(path, reason=reason, is_corruption=additions is None)
     query = "SELECT * FROM records WHERE sequence > ? ORDER BY sequence"
-    with closing(connection.execute(query, (truncated_prefix.sequence,))) as rows:
-        if len(rows.description) != len(LogRow._fields):
-            additions = schema.find_additions(connection)
-            reason = additions or f"its table has {len(rows.description)} columns instead of {len(LogRow._fields)}"
-            raise UnreadableLog(path, reason=reason, is_corruption=additions is None)
-        yield from map(LogRow._make, rows)
+    yield from map(LogRow._make, connection.execute(query, (truncated_prefix.sequence,)))
 
 
 # Reset

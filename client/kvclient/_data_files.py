@@ -2,28 +2,16 @@
 
 import errno
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-# How the names of a node's files begin. The client cannot import this list from `kvstore.acceptor_log.directory`.
-_NODE_PREFIXES: Final = (
-    "acceptor.db",
-    "audit.log",
-    "diverged",
-    "embedded.toml",
-    "high-water",
-    "lock",
-    "log-rolled-back",
-    "new-cluster",
-    "node.",
-    "old-cluster",
-    "owners.lock",
-    "reserve",
-    "reset-root-password",
-    "settings.toml",
-    "state.db",
-    "state-",
+# The names of a node's files. The client cannot import them from `kvstore.acceptor_log.directory`.
+_NODE_FILE: Final = re.compile(
+    r"(acceptor\.db|high-water|state\.db)([.-].*)?|state-(clean-shutdown|corrupt|from-backup)|diverged|log-rolled-back"
+    r"|(owners\.)?lock|node\.(lock|log|sock)|(embedded|settings)\.toml|audit\.log|reserve|reset-root-password"
+    r"|new-cluster|old-cluster-\d+"
 )
 
 
@@ -33,7 +21,7 @@ def refuse_node_file(path: str | os.PathLike[str]) -> None:
     The file need not exist: a node would take a new one for its own, such as a WAL or a marker of corruption.
     """
     for file in (Path(path), Path(os.path.realpath(path))):
-        if file.name.lower().startswith(_NODE_PREFIXES) and _is_data_directory(file.parent):
+        if _NODE_FILE.fullmatch(file.name.lower()) and _is_data_directory(file.parent):
             reason = "that name is reserved for a node's files in its data directory; choose another directory"
             raise PermissionError(errno.EPERM, reason, os.fspath(path))
 

@@ -188,7 +188,10 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[ClusterC
         if acceptor_id is not None:
             memberships.append((configuration, acceptor_id))
     if not memberships:
-        raise AdminError(f"node {node_id} never finished joining a cluster; use another node's directory")
+        raise AdminError(
+            f"node {node_id} never finished joining a cluster, or has lost its members; use another node's directory, "
+            "or add --to-backup FILE and restore that file"
+        )
     configuration, acceptor_id = memberships[-1]
 
     with closing(SqliteAcceptorLog.open(directory, node_id=node_id)) as log:

@@ -29,6 +29,7 @@ from kvstore.acceptor_log.directory import (
 )
 from kvstore.acceptor_log.errors import PrereleaseData
 from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.admin.object_store import StorageRefused, StorageUnavailable
 from kvstore.admin.ownership import keeping_owner
 from kvstore.api.maintenance import BackupTrailer
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
@@ -112,8 +113,7 @@ def verify_backup(backup: Path) -> BackupIdentity:
 def hold_for_restore(data_dir: Path) -> Iterator[None]:
     """Lock and mark a directory, so that no node starts on it until `restore` has succeeded (*Never empty*).
 
-    Enter this before fetching the backup. The mark is removed again only if the block is refused before `restore`
-    writes, or for pre-release data.
+    Enter this before fetching the backup. The mark is removed again only if the restore is refused at the outset.
 
     Args:
         data_dir: A missing or empty directory, the root of an empty volume, or what an unfinished restore has left.
@@ -143,10 +143,17 @@ def hold_for_restore(data_dir: Path) -> Iterator[None]:
         try:
             yield
         except Exception as error:  # but not an interruption, after which a supervisor may start the node
-            has_written = _find_scratch(data_dir) or directory.state.exists()
-            if is_first_attempt and (not has_written or isinstance(error, PrereleaseData)):
+            if is_first_attempt and _is_refusal(error, data_dir):
                 marker.unlink()
             raise
+
+
+def _is_refusal(error: Exception, data_dir: Path) -> bool:
+    """Return whether `error` has refused a restore at the outset, as for a wrong name, rather than ended it midway."""
+    if isinstance(error, PrereleaseData):
+        return True
+    has_fetch_failed = isinstance(error, OSError | StorageUnavailable) and not isinstance(error, StorageRefused)
+    return not (has_fetch_failed or _find_scratch(data_dir) or (data_dir / "state.db").exists())
 
 
 def _require_empty(data_dir: Path) -> None:

@@ -160,7 +160,7 @@ def describe_missing_data(directory: Path) -> str | None:
     if restore_trace and not find("state.db", "acceptor.db"):
         return (
             "kv-admin restore has not finished, or its state.db is lost; wait for the restore, or run it again. "
-            "To do without the backup, use an empty directory"
+            "To join a running cluster or start a new store instead, use an empty directory"
         )
     trace = restore_trace or find("state.db.damaged*", "old-cluster-*")
     if not holds_log(directory):
@@ -170,7 +170,7 @@ def describe_missing_data(directory: Path) -> str | None:
     return (
         f"its data is missing or damaged, and {trace} shows that it is no new store; keep this directory, and restore "
         "a backup into a new one with kv-admin restore, or see docs/guides/last-copy.md. "
-        "To do without the data, use an empty directory"
+        "To join a running cluster or start a new store instead, use an empty directory"
     )
 
 

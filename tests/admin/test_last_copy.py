@@ -18,7 +18,7 @@ import pytest
 from kvclient import Client
 
 import kvstore
-from kvstore.acceptor_log.directory import _OWN_PREFIXES
+from kvstore.acceptor_log.directory import _OWN_PREFIXES, RESTORE_MARKER
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin.check import check_backup
 from kvstore.recovery.replica import mark_state_corrupt, open_log, open_store
@@ -262,7 +262,9 @@ def test_no_command_writes_a_file_of_a_node(sole_node: Path, young_store: Path, 
     (tmp_path / "link").symlink_to(sole_node)
     with Client(endpoint, timeout=WAIT_S) as client:
         client.put("key/0", "value")
-        for number, name in enumerate({*before, *_OWN_PREFIXES, "state-corrupt"}):
+        endings = {"node.": "sock", "state-": "corrupt", "old-cluster": "-1"}
+        names = {prefix + endings.get(prefix, "") for prefix in _OWN_PREFIXES}
+        for number, name in enumerate({*before, *names, *os.listdir(young_store), RESTORE_MARKER}):
             file = sole_node / name
             (link := tmp_path / f"link-{number}").symlink_to(file)
             urls = (file.as_uri(), f"local://{file}", f"simplecache::file://{file}", f"dir::file://{file}")
@@ -282,7 +284,7 @@ def test_no_command_writes_a_file_of_a_node(sole_node: Path, young_store: Path, 
 
 
 def test_backup_replaces_a_backup_but_no_database(sole_node: Path, tmp_path: Path, kv_cluster) -> None:
-    for file in (sole_node / "backup.db", tmp_path / "state.db"):
+    for file in (sole_node / "backup.db", sole_node / "state-monday.db", sole_node / "locks.db", tmp_path / "state.db"):
         for target in (file, file, file.as_uri()):
             assert admin("backup", kv_cluster.endpoint(1), target).exit_code == 0
     admin("restore", tmp_path / "state.db", "--data-dir", tmp_path / "restored")

@@ -18,6 +18,7 @@ from contextlib import closing, contextmanager, suppress
 from enum import Enum
 from pathlib import Path
 from threading import Lock
+from unittest.mock import Mock
 
 import pytest
 from kvclient import Client
@@ -25,7 +26,10 @@ from kvclient import Client
 import kvstore
 from kvstore.acceptor_log.directory import DataDirectory
 from kvstore.acceptor_log.errors import DirectoryLocked, StorageError
+from kvstore.admin.check import check_backup
+from kvstore.admin.object_store import StorageUnavailable
 from kvstore.server.config.settings import StartError
+from kvstore.server.startup.bootstrap_or_join import ClusterExists
 from kvstore.state.errors import StateUnusable
 from kvstore.state.transactions.intervals import Interval
 from tests.cli.test_admin import admin
@@ -69,6 +73,10 @@ class Nodes(VirtualCluster):
                 await self.terminate(*self.node_ids)
 
         clock.run(put())
+
+    @property
+    def failures(self) -> list[tuple[int, BaseException]]:
+        return self._servers.failures
 
     def prepare_to_join(self, node_id: int) -> None:
         self._prepare_joiner(node_id, {})
@@ -367,6 +375,32 @@ def test_restore_that_fails_midway_keeps_a_node_from_starting(backup: Path, tmp_
     assert scenario.start() == {Outcome.SERVES_THE_DATA}
 
 
+@pytest.mark.parametrize("error", [OSError("no room for the download"), StorageUnavailable("gave up")])
+def test_failed_download_keeps_a_node_from_starting(
+    error: Exception, backup: Path, tmp_path: Path, monkeypatch
+) -> None:
+    scenario = Scenario("restore", 1, backup, tmp_path)
+    monkeypatch.setattr("kvstore.cli.admin.fetched", Mock(side_effect=error))
+    assert not scenario.run()
+    assert scenario.start() == {Outcome.REFUSES}
+
+
+@pytest.mark.parametrize("has_cluster", [True, False])
+def test_auto_join_with_traces_of_data_joins_but_founds_nothing(has_cluster: bool, tmp_path: Path) -> None:
+    nodes = Nodes(tmp_path, auto_join=True)
+    if has_cluster:
+        nodes.fill()
+    for directory in [nodes.node_dir(3)] if has_cluster else map(nodes.node_dir, nodes.node_ids):
+        shutil.rmtree(directory, ignore_errors=True)
+        directory.mkdir(mode=0o700)
+        (directory / "state.db.damaged").write_bytes(b"earlier data")
+    outcomes = nodes.try_to_start()
+    if has_cluster:  # the server's process then starts over to join
+        assert [type(error) for _, error in nodes.failures] == [ClusterExists]
+    else:
+        assert Outcome.REFUSES in outcomes <= {Outcome.REFUSES, Outcome.WAITS}
+
+
 def test_lock_file_that_a_restore_has_removed_locks_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def remove_and_lock(fd: int, operation: int, flock: Callable[[int, int], None] = fcntl.flock) -> None:
         (tmp_path / "lock").unlink()
@@ -414,6 +448,14 @@ def test_log_alone_shows_that_it_cannot_rebuild_the_state(name: str, backup: Pat
 
 def fail(*_arguments: object) -> None:
     raise StartError("injected failure")
+
+
+def test_advice_for_a_new_cluster_that_has_lost_its_log(backup: Path, tmp_path: Path) -> None:
+    directory = Scenario("start after force-new-cluster", 1, backup, tmp_path).directory
+    (directory / "acceptor.db").unlink()
+    assert "--to-backup" in admin("force-new-cluster", directory, "--accept-data-loss").output
+    assert admin("force-new-cluster", directory, "--to-backup", tmp_path / "saved.db").exit_code == 0
+    assert check_backup(tmp_path / "saved.db").keys == len(KEYS)
 
 
 @pytest.mark.parametrize("is_killed", [False, True])

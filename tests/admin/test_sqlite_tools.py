@@ -20,6 +20,7 @@ from kvstore.state.errors import StateUnusable
 from kvstore.state.store import Store
 from tests.cli.test_admin import admin
 from tests.e2e.clusters import SHORT_LOG_RETENTION, connect, run_cluster
+from tests.state.helpers import put, run
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -155,6 +156,18 @@ def test_failed_write_to_the_log_names_the_addition(node: Path) -> None:
     with pytest.raises(StorageError, match="added") as raised:
         SqliteAcceptorLog.open(node, node_id=1)
     follow_advice(node / "acceptor.db", str(raised.value))
+    assert_usable(node)
+
+
+@pytest.mark.parametrize("command", [("enable-counts",), ("add-column", "{table}", "added", "text")], ids=" ".join)
+def test_failed_write_to_the_state_names_the_addition(node: Path, command: tuple[str, ...]) -> None:
+    with closing(open_state(node / "state.db")) as connection:
+        store = Store(connection)
+        run_tool(node / "state.db", command)
+        with pytest.raises(StateUnusable, match=ADDITIONS[command]) as raised:  # noqa: PT012  either may fail
+            run(store, put(b"key/0", b"other"))
+            store.checkpoint()
+    follow_advice(node / "state.db", str(raised.value))
     assert_usable(node)
 
 

@@ -50,7 +50,7 @@ from kvstore.peers.transport.fields import configuration_from_wire
 from kvstore.peers.transport.snapshots import ChunkHandler
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.peers.transport.wire import IDLE_TIMEOUT_S
-from kvstore.recovery.replica import load_configurations
+from kvstore.recovery.replica import describe_missing_data, load_configurations
 from kvstore.replica.membership.changes import RefusalReason, reason_node_must_exit
 from kvstore.server.config.addresses import are_loopback, find_shared_addresses, resolve_promptly
 from kvstore.server.config.peer_list import remedy_for_shared_name
@@ -215,6 +215,8 @@ class Startup:
             )
         if self._store.applied_end:  # the state was restored, so the log must not claim that it could rebuild it
             self._log.truncate(first_slot=Slot(self._store.applied_end))
+        elif (reason := describe_missing_data(config.data_dir)) is not None:
+            raise ClusterMismatch(f"cannot use {config.data_dir}: {reason}")
 
         cluster = ClusterInfo(
             cluster_id=outcome.cluster_id,

@@ -12,7 +12,14 @@ from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 
 from kvstore.acceptor_log import SqliteAcceptorLog
-from kvstore.acceptor_log.directory import DATA_FILES, DataDirectory, holds_log, is_state_lost, translate_os_errors
+from kvstore.acceptor_log.directory import (
+    DATA_FILES,
+    RESTORE_MARKER,
+    DataDirectory,
+    holds_log,
+    is_state_lost,
+    translate_os_errors,
+)
 from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.acceptor_log.opening import reassign_unused_log
 from kvstore.acceptor_log.space import DiskSpace
@@ -103,7 +110,7 @@ async def open_storage(
     storage = Storage(log, store, connection, files, disk_space, is_verified, are_pages_checked=not is_verified)
     try:
         with closing(store):
-            # Only this check decides, because it is made under the lock.
+            # Check again under the lock, and now that a damaged state has been found.
             if log.cluster_info is None and not must_rejoin(log) and not store.applied_end:
                 _check_is_new_store(config)
             yield storage
@@ -113,7 +120,9 @@ async def open_storage(
 
 def _check_is_new_store(config: ServerConfig) -> None:
     """Keep a node without a state from founding a cluster if its directory shows that it should have one."""
-    if config.may_bootstrap and (reason := describe_missing_data(config.data_dir)) is not None:
+    # Such a node may still join, so `Startup.bootstrap` refuses it only if its peers have no cluster either.
+    may_join = config.auto_join and len(config.peers) > 1 and not (config.data_dir / RESTORE_MARKER).exists()
+    if config.may_bootstrap and not may_join and (reason := describe_missing_data(config.data_dir)) is not None:
         raise DirectoryUnusable(config.data_dir, reason=reason)
 
 

@@ -2,14 +2,15 @@
 
 import os
 import sqlite3
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 from kvstore.state.errors import (
     StateCorrupt,
     StateFailed,
     StateFormatError,
     StateFull,
+    StateSchemaExtended,
     StateUnusable,
     translate_error,
     translate_open_error,
@@ -123,12 +124,16 @@ def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
 class Database:
     """Wraps a connection with error handling, checkpoints and vacuuming. Methods may raise `StateUnusable`.
 
+    Args:
+        refuse_additions: Raises `StateSchemaExtended` if another program has added to the schema.
+
     Attributes:
         failure: The error that caused the connection to be closed, if any.
     """
 
-    def __init__(self, connection: sqlite3.Connection) -> None:
+    def __init__(self, connection: sqlite3.Connection, refuse_additions: Callable[[sqlite3.Connection], None]) -> None:
         self.connection = connection
+        self._refuse_additions = refuse_additions
         self.failure: StateUnusable | None = None
 
     def on_error(self, error: sqlite3.Error) -> StateUnusable:
@@ -141,11 +146,21 @@ class Database:
         Returns:
             The error to raise. Once the connection is closed, this is always `self.failure`.
         """
-        failure = self.failure or translate_error(error)
+        failure = self.failure or self._find_additions(error) or translate_error(error)
         if not isinstance(failure, StateCorrupt):
             self.failure = failure
             self.connection.close()
         return failure
+
+    def _find_additions(self, error: sqlite3.Error) -> StateSchemaExtended | None:
+        """Explain an error that a foreign column, unique index or trigger can cause, if there is such an addition."""
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_ERROR):
+            try:
+                with suppress(sqlite3.Error, UnicodeDecodeError):
+                    self._refuse_additions(self.connection)
+            except StateSchemaExtended as explanation:
+                return explanation
+        return None
 
     @contextmanager
     def translated_errors(self) -> Iterator[None]:

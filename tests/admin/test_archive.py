@@ -275,7 +275,7 @@ def test_lost_segment_makes_the_metric_fall_back_until_a_new_base(rig, directory
     assert rig.metric(RESTORABLE) == intact.time_ms / 1000
     with pytest.raises(AdminError, match=rf"{lost.first:016}-.* restored is revision {revisions[0]} "):
         Archive(rig.storage).restore(None, tmp_path / "target")
-    assert not (tmp_path / "target").exists()
+    assert not (tmp_path / "target/state.db").exists()
     assert admin("spans", directory, "--verify").exit_code == 1
     rig.put("d")
     assert rig.metric(RESTORABLE) > lost.time_ms / 1000

@@ -238,8 +238,7 @@ def in_release_check(*names: str) -> list:
 
 ADMIN_COMMANDS = [
     *[(name, 1) for name in ("restore", "force-new-cluster", "rebuild")],
-    ("restore", 3),
-    *in_release_check("force-new-cluster", "rebuild", "rebuild --log"),
+    *in_release_check("restore", "force-new-cluster", "rebuild", "rebuild --log"),
 ]
 STARTS = [
     ("start after restore", 1),
@@ -382,6 +381,13 @@ def test_failed_download_keeps_a_node_from_starting(
     scenario = Scenario("restore", 1, backup, tmp_path)
     monkeypatch.setattr("kvstore.cli.admin.fetched", Mock(side_effect=error))
     assert not scenario.run()
+    assert scenario.start() == {Outcome.REFUSES}
+
+
+def test_three_restored_nodes_that_have_all_lost_their_states(backup: Path, tmp_path: Path) -> None:
+    scenario = Scenario("start after restore", 3, backup, tmp_path)
+    for damage, node_id in zip(DAMAGES.values(), scenario.nodes.node_ids, strict=True):
+        damage(scenario.nodes.node_dir(node_id) / "state.db")
     assert scenario.start() == {Outcome.REFUSES}
 
 

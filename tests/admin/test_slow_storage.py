@@ -15,6 +15,7 @@ from uuid import uuid4
 import pytest
 from kvclient.cli.common import ExitCode
 
+from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.admin.background import CONCURRENCY, map_ahead
 from kvstore.net.ports import free_base_port
 from tests.admin.archives import rigged
@@ -150,7 +151,7 @@ def test_unreachable_file_is_not_called_damaged(kv_cluster, archive, proxy, tmp_
     )
     assert statuses == [ExitCode.FAILED] * 3
     assert output.count("try again when the storage answers") == 3
-    assert not (tmp_path / "new").exists()
+    assert os.listdir(tmp_path / "new") == [RESTORE_MARKER]
 
 
 @needs_s3
@@ -223,7 +224,9 @@ def test_signal_ends_a_command_whose_storage_hangs(
             assert process.poll() is None, process.stderr.read()
         process.send_signal(signal_number)
         errors = process.communicate(timeout=WAIT_S)[1]
-    assert (process.returncode, "Traceback" in errors, list(scratch.iterdir())) == (status, False, []), errors
+    left = {path.name for path in scratch.rglob("*")}
+    expected = {"new", RESTORE_MARKER} if command.startswith("restore") else set()
+    assert (process.returncode, "Traceback" in errors, left) == (status, False, expected), errors
 
 
 def test_metrics_listen_on_ipv4_and_ipv6(kv_cluster, tmp_path):

@@ -10,8 +10,8 @@ from typing import Final
 # The names of a node's files. The client cannot import them from `kvstore.acceptor_log.directory`.
 _NODE_FILE: Final = re.compile(
     r"(acceptor\.db|high-water|state\.db)([.-].*)?|state-(clean-shutdown|corrupt|from-backup)|diverged|log-rolled-back"
-    r"|(owners\.)?lock|node\.(lock|log|sock)|(embedded|settings)\.toml|audit\.log|reserve|reset-root-password"
-    r"|new-cluster|old-cluster-\d+"
+    r"|(owners\.)?lock|node\.(lock|sock)|(audit|node)\.log(\.\d+)?|(embedded|settings)\.toml|reserve"
+    r"|reset-root-password|new-cluster|old-cluster-\d+"
 )
 
 

@@ -47,7 +47,7 @@ from kvstore.admin.doctor import Finding, describe_largest_prefixes, diagnose, e
 from kvstore.admin.errors import AdminError, UnusableBackup, require_file, require_suitable_sqlite
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
-from kvstore.admin.object_store import Location, fetched, hide_secrets, is_local, saving_to
+from kvstore.admin.object_store import Location, StorageUnavailable, fetched, hide_secrets, is_local, saving_to
 from kvstore.admin.ownership import keeping_owner
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import prepare_rebuild
@@ -560,6 +560,8 @@ def restore_command(
             raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
         else:
             with fetched(source, _warn, progress) as backup:
+                if source == "-" and not backup.stat().st_size:  # a failed download rather than a wrong name
+                    raise StorageUnavailable("standard input is empty; check the command that writes to it")
                 summary = restore(backup, data_dir, bump_revision=bump_revision, progress=_reading(backup, progress))
                 if is_database(backup):
                     _warn(

@@ -264,7 +264,7 @@ def test_no_command_writes_a_file_of_a_node(sole_node: Path, young_store: Path, 
         client.put("key/0", "value")
         endings = {"node.": "sock", "state-": "corrupt", "old-cluster": "-1"}
         names = {prefix + endings.get(prefix, "") for prefix in _OWN_PREFIXES}
-        for number, name in enumerate({*before, *names, *os.listdir(young_store), RESTORE_MARKER}):
+        for number, name in enumerate({*before, *names, *os.listdir(young_store), RESTORE_MARKER, "audit.log.1"}):
             file = sole_node / name
             (link := tmp_path / f"link-{number}").symlink_to(file)
             urls = (file.as_uri(), f"local://{file}", f"simplecache::file://{file}", f"dir::file://{file}")

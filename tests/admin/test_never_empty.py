@@ -29,7 +29,6 @@ from kvstore.acceptor_log.errors import DirectoryLocked, StorageError
 from kvstore.admin.check import check_backup
 from kvstore.admin.object_store import StorageUnavailable
 from kvstore.server.config.settings import StartError
-from kvstore.server.startup.bootstrap_or_join import ClusterExists
 from kvstore.state.errors import StateUnusable
 from kvstore.state.transactions.intervals import Interval
 from tests.cli.test_admin import admin
@@ -73,10 +72,6 @@ class Nodes(VirtualCluster):
                 await self.terminate(*self.node_ids)
 
         clock.run(put())
-
-    @property
-    def failures(self) -> list[tuple[int, BaseException]]:
-        return self._servers.failures
 
     def prepare_to_join(self, node_id: int) -> None:
         self._prepare_joiner(node_id, {})
@@ -391,20 +386,21 @@ def test_three_restored_nodes_that_have_all_lost_their_states(backup: Path, tmp_
     assert scenario.start() == {Outcome.REFUSES}
 
 
+def test_empty_pipe_counts_as_a_failed_download(backup: Path, tmp_path: Path) -> None:
+    scenario = Scenario("restore", 1, backup, tmp_path)
+    assert admin("restore", "-", "--data-dir", scenario.directory).exit_code == 3
+    assert scenario.start() == {Outcome.REFUSES}
+
+
 @pytest.mark.parametrize("has_cluster", [True, False])
-def test_auto_join_with_traces_of_data_joins_but_founds_nothing(has_cluster: bool, tmp_path: Path) -> None:
+def test_auto_join_with_a_trace_of_data_joins_but_lets_nobody_found(has_cluster: bool, tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, auto_join=True)
     if has_cluster:
         nodes.fill()
-    for directory in [nodes.node_dir(3)] if has_cluster else map(nodes.node_dir, nodes.node_ids):
-        shutil.rmtree(directory, ignore_errors=True)
-        directory.mkdir(mode=0o700)
-        (directory / "state.db.damaged").write_bytes(b"earlier data")
-    outcomes = nodes.try_to_start()
-    if has_cluster:  # the server's process then starts over to join
-        assert [type(error) for _, error in nodes.failures] == [ClusterExists]
-    else:
-        assert Outcome.REFUSES in outcomes <= {Outcome.REFUSES, Outcome.WAITS}
+        shutil.rmtree(nodes.node_dir(3))
+    nodes.node_dir(3).mkdir(mode=0o700)
+    (nodes.node_dir(3) / "state.db.damaged").write_bytes(b"earlier data")
+    assert nodes.try_to_start() == {Outcome.SERVES_THE_DATA if has_cluster else Outcome.WAITS}
 
 
 def test_lock_file_that_a_restore_has_removed_locks_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

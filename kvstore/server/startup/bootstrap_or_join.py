@@ -179,7 +179,12 @@ class Startup:
 
     async def join_if_needed(self) -> None:
         """Join a running cluster, unless the node is to bootstrap. Call this only if the log names no cluster yet."""
-        if not self._config.may_bootstrap or must_rejoin(self._log):
+        may_bootstrap = self._config.may_bootstrap and not must_rejoin(self._log)
+        if may_bootstrap and not self._store.applied_end and (reason := describe_missing_data(self._config.data_dir)):
+            # Merely by answering their bootstrap, this node would let empty peers found a cluster (*Never empty*).
+            logger.warning("this node founds no cluster, and waits for a running one", extra={"reason": reason})
+            may_bootstrap = False
+        if not may_bootstrap:
             try:
                 await self._join()
             except JoinFailed as error:
@@ -215,8 +220,6 @@ class Startup:
             )
         if self._store.applied_end:  # the state was restored, so the log must not claim that it could rebuild it
             self._log.truncate(first_slot=Slot(self._store.applied_end))
-        elif (reason := describe_missing_data(config.data_dir)) is not None:
-            raise ClusterMismatch(f"cannot use {config.data_dir}: {reason}")
 
         cluster = ClusterInfo(
             cluster_id=outcome.cluster_id,

@@ -120,7 +120,7 @@ async def open_storage(
 
 def _check_is_new_store(config: ServerConfig) -> None:
     """Keep a node without a state from founding a cluster if its directory shows that it should have one."""
-    # Such a node may still join, so `Startup.bootstrap` refuses it only if its peers have no cluster either.
+    # `Startup.join_if_needed` lets such a node join, but not bootstrap.
     may_join = config.auto_join and len(config.peers) > 1 and not (config.data_dir / RESTORE_MARKER).exists()
     if config.may_bootstrap and not may_join and (reason := describe_missing_data(config.data_dir)) is not None:
         raise DirectoryUnusable(config.data_dir, reason=reason)

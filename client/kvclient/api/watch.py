@@ -67,6 +67,7 @@ class WatchCursor:
             this revision, even if the server that accepts the watch lags behind.
         is_created: Whether any server has accepted the watch. After that, a server that refuses to resume it
             makes the client try another server, unless access is denied or the events are compacted or too large.
+        stream_count: How many times a server has accepted the watch.
         cluster_id: The cluster that the revisions refer to; 0 while unknown.
     """
 
@@ -87,6 +88,7 @@ class WatchCursor:
         self.next_revision = start_revision
         self.past_revision = 0
         self.is_created = False
+        self.stream_count = 0
         self.cluster_id = 0
         self._request = rpc.WatchCreateRequest(
             key=key_range.key,
@@ -122,6 +124,7 @@ class WatchCursor:
             return self._parse_cancellation(response, endpoint)
         if response.created:
             self.is_created = True
+            self.stream_count += 1
             if not self.next_revision:
                 self.next_revision = max(response.header.revision, self.past_revision) + 1
             return ()

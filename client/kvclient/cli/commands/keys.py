@@ -33,6 +33,7 @@ from kvclient.cli.common import (
     until_interrupted,
 )
 from kvclient.cli.output import render, undo
+from kvclient.cli.processes.coalescing import run_after_changes
 from kvclient.cli.processes.runner import interrupt_on_termination, run_command
 from kvclient.model.keys import to_bytes
 from kvclient.model.results import Event
@@ -211,6 +212,7 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
 @revision_option("First revision to report; 0 for new changes only.")
 @click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
 @click.option("--per-revision", is_flag=True, help="Run COMMAND once for all events of a revision.")
+@click.option("--coalesce", is_flag=True, help="Run COMMAND at the start, and then once for any number of changes.")
 @KEEP_ORDER_OPTION
 @click.pass_obj
 def watch(
@@ -222,6 +224,7 @@ def watch(
     rev: Moment,
     prev_kv: bool,
     per_revision: bool,
+    coalesce: bool,
     keep_endpoint_order: bool,
 ) -> None:
     """Print changes to KEY until interrupted.
@@ -237,10 +240,16 @@ def watch(
     With --per-revision, COMMAND runs once for a whole transaction, import or rollback. It gets KV_EVENT_REVISION, and
     the events on standard input, as with -o json.
 
+    With --coalesce, COMMAND runs at the start, and then once for all the changes made since its last run began. It gets
+    KV_EVENT_REVISION but no events, and should read the keys itself. The last change is always followed by a run, also
+    after an outage, a compaction or a restore. A failed run is repeated at the next change, or after a pause that
+    doubles up to 20 s. The exit code is 3 if the cluster is unavailable at the start, or if access is denied.
+
     \b
     Examples:
       kv-client watch greeting
       kv-client watch --prefix app/ --per-revision -- systemctl reload app
+      kv-client watch --prefix site/ --coalesce -- sh render.sh
       kv-client -o json watch --prefix config/ --rev 17 --prev-kv
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed"'
     """
@@ -248,10 +257,17 @@ def watch(
     check_command(command)  # also catches a range end, which etcdctl's watch takes in this position
     if per_revision and not command:
         raise click.UsageError("--per-revision needs a COMMAND after --")
+    if coalesce and not command:
+        raise click.UsageError("--coalesce needs a COMMAND after --")
+    if coalesce and (rev or prev_kv or per_revision):
+        raise click.UsageError("--coalesce passes on no events, so it excludes --rev, --prev-kv and --per-revision")
     if not prefix and (hint := prefix_hint(key)):
         print_error(f"warning: watching only the key {preview(key)}{hint}")
 
     client = settings.connect(spreads=not keep_endpoint_order)
+    if coalesce:
+        with until_interrupted(), interrupt_on_termination():
+            run_after_changes(client, key, command, prefix=prefix)
     with (
         until_interrupted(),
         interrupt_on_termination(),

@@ -1,0 +1,84 @@
+"""Runs the command of `kv-client watch --coalesce`: at the start, and then once for any number of changes.
+
+Each run gets a new watch, which starts just before it. The command reads the keys itself, so it sees every change
+before that point, and the watch reports any change after it. No backlog of events is read, and the same step recovers
+from a compaction or a restore.
+"""
+
+import hashlib
+import math
+import time
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import SystemRandom
+from typing import NoReturn
+
+from kvclient._connection.backoff import BACKGROUND_PATIENCE_S, backoff_delay_s
+from kvclient.blocking.api import Watch
+from kvclient.blocking.client import Client
+from kvclient.cli.common import preview, print_error
+from kvclient.cli.processes.runner import run_command
+from kvclient.errors import KvError, PermissionDenied, Unauthenticated
+
+
+def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, prefix: bool) -> NoReturn:
+    """Run `command` now and after changes to `key`, and repeat it until it succeeds. Only an exception ends this.
+
+    Raises:
+        KvError: If access is denied, or a call fails before the first run, since the endpoints may be wrong.
+        click.UsageError: If the command cannot be started.
+    """
+    rng = SystemRandom()
+    read_state = partial(_read_state, client, key, prefix=prefix)
+    has_run = False
+    failed_runs = 0  # since the last successful run
+    failed_calls = 0  # since the last run
+    while True:
+        try:
+            with client.watch(key, prefix=prefix) as events:
+                _, digest = read_state()
+                exit_code = run_command(command, {"KV_EVENT_REVISION": b"%d" % events.revision}, stdin=b"")
+                has_run = True
+                failed_calls = 0
+                if exit_code:
+                    # Nobody waits for the result, and a run costs far more than a request, so allow the longest pause.
+                    pause_s = backoff_delay_s(rng, failed_runs, patience_s=math.inf)
+                    failed_runs += 1
+                    print_error(f"{preview(command[0])} exited with {exit_code}; running it again in {pause_s:.2f} s")
+                    events.next(timeout=pause_s)  # a change ends the pause, because it may fix the cause
+                else:
+                    failed_runs = 0
+                    _wait_for_change(events, digest, read_state)
+        except KvError as error:  # an outage, a compaction or a restore
+            if not has_run or isinstance(error, PermissionDenied | Unauthenticated):
+                raise
+            if not failed_calls:
+                print_error(f"{error}; {preview(command[0])} runs again as soon as the keys can be read")
+            time.sleep(backoff_delay_s(rng, failed_calls, BACKGROUND_PATIENCE_S))
+            failed_calls += 1
+
+
+def _wait_for_change(events: Watch, digest: bytes, read_state: Callable[[], tuple[int, bytes]]) -> None:
+    """Return at the next event, or if the watch has resumed on a cluster that went back to an earlier state.
+
+    A restored etcd usually keeps its cluster id and repeats revisions, as does a cluster whose disks were rolled back.
+    The watch cannot notice that, so compare the keys after each reconnection. A mere failover then causes no run.
+    """
+    checked_streams = 1
+    while events.next(timeout=BACKGROUND_PATIENCE_S) is None:
+        streams = events._inner._cursor.stream_count  # noqa: SLF001
+        if streams > checked_streams:
+            checked_streams = streams
+            revision, current_digest = read_state()
+            if revision < events.revision or current_digest != digest:
+                return
+
+
+def _read_state(client: Client, key: bytes, *, prefix: bool) -> tuple[int, bytes]:
+    """Return the cluster's revision, and a hash of the watched keys."""
+    first_key = key or b"\0"  # the empty prefix is not a key
+    result = client.range(first_key, first_key + b"\0")
+    digest = hashlib.sha256()
+    for kv in client.scan(key) if prefix else result:
+        digest.update(repr((kv.key, kv.value, kv.mod_revision)).encode())
+    return result.revision, digest.digest()

@@ -24,7 +24,7 @@ from tests.docs.pages import FILE_NAME, PAGES, ROOT, Page, parse_console
 from tests.e2e.clusters import environment_without_kv_settings, run_cluster
 from tests.waiting import WAIT_S, block_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl", "nginx", "jq")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl", "nginx")]
 
 _TIME = re.compile(r"(?<=\b\d\d)\d\d-\d\d-\d\dT[\d:.]+(?=Z)")
 

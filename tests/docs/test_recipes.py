@@ -1,10 +1,12 @@
 """The scripts of the first service and of the recipes, in the failures that their pages describe but do not show."""
 
+import os
 import signal
+import socket
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
-from os import environ
 from pathlib import Path
 
 import pytest
@@ -45,7 +47,13 @@ def start():
 
 
 def run(command: str, **variables: str) -> int:
-    return subprocess.run(command, shell=True, env=environ | variables, timeout=2 * WAIT_S, check=False).returncode
+    return subprocess.run(command, shell=True, env=os.environ | variables, timeout=2 * WAIT_S, check=False).returncode
+
+
+def find_command(beginning: str) -> str:
+    lines = [line for _language, code in RECIPES.blocks for line in code.splitlines()]
+    (command,) = (line.removeprefix("$ ") for line in lines if line.startswith(f"$ {beginning}"))
+    return command
 
 
 def read_folder(client, prefix: str) -> dict[bytes, bytes]:
@@ -72,6 +80,10 @@ def test_reporter_survives_a_typo_and_a_lost_leadership_and_stops_cleanly(kv_cli
         copies[name].terminate()
         assert copies[name].wait(timeout=WAIT_S) == 0
         assert name.encode() not in queue()
+
+
+def test_importing_the_reporter_starts_nothing():
+    assert run("python -c 'from reporter import Settings'") == 0
 
 
 def test_web_application_accepts_settings_that_need_text(kv_client):
@@ -148,20 +160,141 @@ def test_failed_rendering_keeps_the_last_good_file(kv_client):
     assert Path("nginx.conf").read_text() == good
 
 
-@pytest.mark.needs("nginx", "jq")
-def test_rendered_file_follows_the_members(kv_client, start):
+def start_nginx(start, kv_client) -> subprocess.Popen:
+    """Render the first file, and start nginx. Its log names each reload."""
     kv_client.put("site/listen", f"127.0.0.1:{free_base_port(nodes=1)}")
-    rendered = Path("nginx.conf")
-    start("sh follow.sh")
-    block_until(rendered.exists)
-    with kv_client.group("site/web").join("10.0.0.7:8080"):
-        block_until(lambda: "10.0.0.7:8080" in rendered.read_text())
-    block_until(lambda: "10.0.0.7:8080" not in rendered.read_text())
+    assert run("sh render.sh") == 0
+    nginx = start("nginx -p . -c nginx.conf -g 'daemon off; error_log nginx.log notice;'")
+    block_until(lambda: Path("nginx.pid").read_text())
+    return nginx
+
+
+def count_reloads() -> int:
+    return Path("nginx.log").read_text().count("(SIGHUP)")
+
+
+def is_listening(port: int) -> bool:
+    with socket.socket() as sock:
+        return sock.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.needs("nginx")
+@pytest.mark.kv_cluster(nodes=3)
+def test_nginx_follows_a_burst_of_writes_and_the_loss_of_a_quorum(kv_cluster, kv_client, start):
+    start_nginx(start, kv_client)
+    port = free_base_port(nodes=1)
+    start(find_command("kv-client watch").removesuffix(" &"))
+    with kv_client.group("site/web", ttl=600).join("10.0.0.7:8080"):
+        block_until(lambda: "10.0.0.7:8080" in Path("nginx.conf").read_text())
+        for number in range(100):
+            kv_client.put("site/listen", f"127.0.0.{100 - number}:{port}")
+        block_until(lambda: is_listening(port))
+        assert count_reloads() < 50
+
+        with kv_client.lock("reload/nginx", ttl=600):  # another machine's turn
+            kv_client.put("site/listen", f"127.0.0.1:{port + 1}")
+            block_until(lambda: f":{port + 1};" in Path("nginx.conf").read_text())
+            kv_cluster.kill(1)
+            kv_cluster.kill(2)
+            assert is_listening(port)
+            assert not is_listening(port + 1)
+            kv_cluster.restart(1)
+        block_until(lambda: is_listening(port + 1))
+    block_until(lambda: "10.0.0.7:8080" not in Path("nginx.conf").read_text())
+
+
+@pytest.mark.needs("nginx")
+def test_reload_is_skipped_unless_it_is_owed_and_reaches_only_this_nginx(kv_client, start):
+    start_nginx(start, kv_client)
+    assert run("sh render.sh") == 0
+    pid_file = Path("nginx.pid")
+    pid = pid_file.read_text()
+
+    # After a crash, the file can name any process: here one in this directory, and the nginx of another.
+    Path("other").mkdir()
+    Path("other/nginx.conf").write_text("pid nginx.pid; daemon off; error_log nginx.log notice; events {}")
+    strangers = [start("sleep 600"), start("env --chdir other nginx -p . -c nginx.conf")]
+    block_until(Path("other/nginx.pid").exists)
+    port = free_base_port(nodes=1)
+    kv_client.put("site/listen", f"127.0.0.1:{port}")
+    for stranger in strangers:
+        pid_file.write_text(f"{stranger.pid}\n")
+        assert run("sh render.sh") != 0
+        assert stranger.poll() is None
+
+    pid_file.write_text(pid)
+    assert run("sh render.sh") == 0  # with an unchanged file
+    block_until(lambda: is_listening(port))
+    assert run("sh render.sh") == 0
+    assert count_reloads() == 1
+
+
+# At any moment, the first and the last of these time zones have different dates.
+ZONES = ("WEST+12", "UTC", "EAST-14")
+# A job that records its process group, and waits until the test gives it an exit code.
+JOB = "cut -d' ' -f5 /proc/$$/stat >> starts; until [ -s code ]; do sleep 0.02; done; exit $(cat code)"
+
+each_language = pytest.mark.parametrize("language", ["sh", "python"])
+
+
+def job_command(language: str, recipe: str) -> str:
+    """Return what cron would start on a machine. Its process group stands for that machine."""
+    Path("job").write_text(JOB)
+    Path("starts").touch()
+    if language == "sh":
+        return f"setsid sh {recipe}.sh report sh job"
+    call = f"jobs.{recipe}(kvclient.Client.from_env(), 'report', lambda: subprocess.check_call(['sh', 'job']))"
+    return f'setsid python -c "import jobs, kvclient, subprocess; {call}"'
+
+
+def read_starts() -> list[int]:
+    return list(map(int, Path("starts").read_text().split()))
+
+
+@pytest.fixture
+def one_day():
+    """Wait for the next day if this one is about to end, because the recipes would then rightly run a job twice."""
+    left_s = 86400 - time.time() % 86400
+    if left_s < WAIT_S:
+        time.sleep(left_s)
+
+
+@each_language
+@pytest.mark.usefixtures("one_day")
+def test_job_runs_at_most_once_even_if_it_crashes(start, language):
+    command = job_command(language, "at_most_once")
+    assert run(command, KV_ENDPOINTS="127.0.0.1:1", KV_TIMEOUT="0.1") != 0
+    machines = [start(f"env TZ={zone} {command}") for zone in ZONES]
+    block_until(lambda: read_starts() and [machine.poll() for machine in machines].count(0) == 2)
+    os.killpg(read_starts()[0], signal.SIGKILL)
+    Path("code").write_text("0")
+    assert [run(command, TZ=zone) for zone in ZONES] == [0, 0, 0]
+    assert len(read_starts()) == 1
+
+
+@each_language
+@pytest.mark.usefixtures("one_day")
+def test_job_runs_until_it_succeeds(kv_client, start, language):
+    command = job_command(language, "until_done")
+    assert run(command, KV_ENDPOINTS="127.0.0.1:1", KV_TIMEOUT="0.1") != 0
+    Path("code").write_text("5")
+    assert run(command) != 0
+    Path("code").unlink()
+
+    machines = [start(f"env TZ={zone} {command}") for zone in ZONES]
+    block_until(lambda: len(read_starts()) == 2 and len(kv_client.get("running/", prefix=True)) == 3)
+    os.killpg(read_starts()[1], signal.SIGKILL)
+    holder = min(kv_client.scan("running/"), key=lambda kv: kv.create_revision)
+    kv_client.revoke_lease(holder.lease)  # instead of waiting for its TTL
+    block_until(lambda: len(read_starts()) == 3)
+    Path("code").write_text("0")
+    assert sorted(machine.wait(WAIT_S) for machine in machines) == [-signal.SIGKILL, 0, 0]
+    assert [run(command, TZ=zone) for zone in ZONES] == [0, 0, 0]
+    assert len(read_starts()) == 3
 
 
 def test_folder_is_copied_exactly_or_not_at_all(kv_client):
-    lines = [line for _language, code in RECIPES.blocks for line in code.splitlines()]
-    (copy,) = (line.removeprefix("$ ") for line in lines if line.startswith("$ kv-client export"))
+    copy = find_command("kv-client export")
     values = ["", "null", "1.10", "1e3", "-0", "007", "true", "[1,2]", "[1, 2]", "{}", '{"a": 1}', '"a"', "å\r\n\0"]
     source = kv_client.namespace("shop/staging/")
     source.put_many({f"values/{index}": value for index, value in enumerate(values)})

@@ -74,7 +74,7 @@ def test_commands_parse(page, tmp_path, monkeypatch):
         if language == "console":
             lines += [command for command, _output in parse_console(block)]
         elif language == "sh":
-            lines += block.splitlines()
+            lines += re.sub(r"'\n(  .*\n)+'", "SCRIPT", block).splitlines()  # a quoted script is one argument
     for command in (part for line in lines for part in line.split(" | ")):
         match shlex.split(re.sub(r" > \S+ &$", "", command), comments=True):
             case ["make", *arguments]:

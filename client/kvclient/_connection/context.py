@@ -92,6 +92,7 @@ class ClientContext:
             with the client option `refresh_members`.
         latest_key_check: The store's revision when the client last checked that a key it holds, such as a lock's,
             still exists. A `Mirror` uses this revision to confirm that it is current without sending a read.
+        slash_hints: The mirrors, groups and elections that get no further hint about a slash, by kind and name.
         check_connection: A hook that receives each new socket before anything is sent. It may raise `OSError` to
             refuse the connection.
         is_transient: Whether the client serves one shell command. It then opens a session only to write, does not
@@ -130,6 +131,7 @@ class ClientContext:
         self._failover_order: list[str] = []  # updated in place, so that running calls and watches see the change
         self.cluster = ClusterIdentity()
         self.latest_key_check = RevisionRead(0, -math.inf)
+        self.slash_hints: set[tuple[str, bytes]] = set()
         self.check_connection: Callable[[socket.socket], None] | None = None
         self.is_transient = False
 

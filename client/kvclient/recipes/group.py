@@ -34,12 +34,13 @@ from kvclient.errors import (
     RequestRejected,
 )
 from kvclient.model.arguments import Duration, to_wait_s
-from kvclient.model.keys import Text, single_key, to_printable
+from kvclient.model.keys import KeyRange, Text, single_key, to_bytes, to_printable
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, V
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
 from kvclient.model.values import Codec, decode_kv, encode_value
 from kvclient.recipes._put_once import put_once
+from kvclient.recipes._slash import SlashHint
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer, request_timeout_s
 from kvclient.recipes.locks import reserved_range
 
@@ -53,6 +54,10 @@ def _parse_member(prefix: bytes, values: Codec[V], kv: KeyValue) -> KeyValue[V] 
     if not kv.lease:
         raise ValueError(f"{to_printable(kv.key)} has no lease, so it is not a member; delete it if it stays")
     return decode_kv(values, kv)
+
+
+def _is_member(group: KeyRange, kv: KeyValue) -> bool:
+    return kv.lease != 0 and b"/" not in kv.key.removeprefix(group.key)
 
 
 def _data_by_id(members: list[KeyValue[V]]) -> dict[str, V]:
@@ -77,6 +82,7 @@ class AsyncGroup(Generic[V]):
         self._values = values
         self._parse = partial(_parse_member, self._range.key, values)
         self._listed = Entries(self._range.key, self._parse)  # kept so that `members` reports a bad entry only once
+        self._hint = SlashHint(connections, "group", to_bytes(name), namespace=namespace, belongs=_is_member)
         # Maps each member that joined through this object to the thread or task that joined. The entry is removed when
         # that caller's first `wait_for` succeeds, or when the member leaves.
         self._arrivals: dict[AsyncGroupMember, object] = {}
@@ -103,12 +109,15 @@ class AsyncGroup(Generic[V]):
         """
         listing = await self._connections.run(calls.range_(self._range), self._timeout_s)
         self._listed.replace(listing)
-        return _data_by_id(self._listed.by_arrival())
+        members = _data_by_id(self._listed.by_arrival())
+        if not members:
+            await self._hint.explain(listing)
+        return members
 
     def watch(self) -> AsyncObserver[dict[str, V]]:
         """Return an iterator over the result of `members`, now and after each change."""
         informer = Informer(self._connections, Entries(self._range.key, self._parse))
-        return AsyncObserver(informer, _data_by_id)
+        return AsyncObserver(informer, _data_by_id, self._hint.explain)
 
     async def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.
@@ -133,7 +142,7 @@ class AsyncGroup(Generic[V]):
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limit_s):
-                    await _follow_until(informer, count, since=since, timeout_s=timeout_s)
+                    await _follow_until(informer, count, self._hint, since=since, timeout_s=timeout_s)
         finally:
             await informer.close()
 
@@ -152,12 +161,16 @@ class AsyncGroup(Generic[V]):
         return DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint)
 
 
-async def _follow_until(informer: Informer[Any], count: int, *, since: int, timeout_s: float | None) -> None:
+async def _follow_until(
+    informer: Informer[Any], count: int, hint: SlashHint, *, since: int, timeout_s: float | None
+) -> None:
     """Advance to the first revision that has `count` entries. Start at `since`, where 0 means the latest revision."""
     try:
         await informer.load(since)
     except OutOfRange:  # a compaction or a restore has discarded that revision
         await informer.load()
+    if count and not informer.entries.good:
+        await hint.explain()
     try:
         async with asyncio.timeout(timeout_s):
             while len(informer.entries.by_arrival()) < count:

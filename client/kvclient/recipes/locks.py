@@ -47,6 +47,7 @@ from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, RangeResult, V
 from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_value
 from kvclient.recipes._put_once import put_once
+from kvclient.recipes._slash import SlashHint
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 
 logger = logging.getLogger(__name__)
@@ -419,10 +420,14 @@ class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
     """
 
     def __init__(
-        self, connections: ConnectionManager, queue: KeyRange, decode: Callable[[KeyValue | None], KeyValue[V] | None]
+        self,
+        connections: ConnectionManager,
+        queue: KeyRange,
+        decode: Callable[[KeyValue | None], KeyValue[V] | None],
+        hint: SlashHint,
     ) -> None:
         informer = Informer(connections, Entries(queue.key, lambda kv: kv))
-        super().__init__(informer, lambda kvs: decode(kvs[0] if kvs else None))
+        super().__init__(informer, lambda kvs: decode(kvs[0] if kvs else None), hint.explain)
         self._connections = connections
         self._queue = queue
 
@@ -463,6 +468,7 @@ class AsyncElection(Generic[V]):
         self._ttl_s = to_lease_ttl_s(ttl_s)
         self._queue = reserved_range(name, namespace)
         self._namespace = namespace
+        self._hint = SlashHint(connections, "election", to_bytes(name), namespace=namespace, belongs=_is_intact)
 
     def campaign(self, value: V | str, *, timeout: Duration | None = None) -> "AsyncLeadership[V]":
         """Wait until this client is the leader. With asyncio, use `async with` or `await`.
@@ -486,6 +492,8 @@ class AsyncElection(Generic[V]):
         A value that the client's `values` format cannot decode is returned as text.
         """
         holder = await _find_holder(self._connections, self._queue)
+        if holder is None:
+            await self._hint.explain()
         return self._decode(holder)
 
     def observe(self) -> AsyncObserver[KeyValue[V] | None]:
@@ -493,7 +501,7 @@ class AsyncElection(Generic[V]):
 
         A slow consumer may skip intermediate leaders but always receives the latest.
         """
-        return _LeaderObserver(self._connections, self._queue, self._decode)
+        return _LeaderObserver(self._connections, self._queue, self._decode, self._hint)
 
     def _decode(self, kv: KeyValue | None) -> KeyValue[V] | None:
         if kv is None:

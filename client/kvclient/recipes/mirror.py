@@ -31,6 +31,7 @@ from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import Text, prefix_range, single_key
 from kvclient.model.results import KeyValue, V
 from kvclient.model.values import Codec, UndecodableValue, decode_value
+from kvclient.recipes._slash import explain_mirror_miss
 from kvclient.recipes.informer import Entries, Informer, request_timeout_s, to_name
 
 CHECK_INTERVAL_S: Final = 5.0
@@ -42,10 +43,12 @@ _WATCH_STALL_TIMEOUT_S: Final = 2.0  # a watch that is behind and silent for thi
 class MirrorSnapshot(Mapping[str, V]):
     """The unchanging contents of a `Mirror` at one `revision`."""
 
-    def __init__(self, entries: Entries[bytes], revision: int, codec: Codec[V]) -> None:
+    def __init__(self, entries: Entries[bytes], revision: int, codec: Codec[V], hinted: set[tuple[str, bytes]]) -> None:
         self._good = entries.good.copy()
         self._errors = entries.errors.copy()
         self._codec = codec
+        self._prefix = entries.prefix
+        self._hinted = hinted
         self.revision = revision
 
     def __getitem__(self, key: Text) -> V:
@@ -54,11 +57,16 @@ class MirrorSnapshot(Mapping[str, V]):
         if kv is None:
             if name in self._errors:
                 raise copy(self._errors[name])
+            explain_mirror_miss(name, self._good, prefix=self._prefix, hinted=self._hinted)
             raise KeyError(key)
         return decode_value(self._codec, kv.key, kv.value, kv.lease)  # each reader gets an object of its own
 
     def __contains__(self, key: Any) -> bool:
-        return to_name(key) in self._good
+        name = to_name(key)
+        if name in self._good:
+            return True
+        explain_mirror_miss(name, self._good, prefix=self._prefix, hinted=self._hinted)
+        return False
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._good)
@@ -273,7 +281,8 @@ class MirrorUpdater(Generic[V]):
         return RevisionRead(result.revision, requested_at)
 
     def _publish(self) -> None:
-        self.snapshot = MirrorSnapshot(self.informer.entries, self.informer.watch.revision, self._codec)
+        hinted = self._connections.context.slash_hints
+        self.snapshot = MirrorSnapshot(self.informer.entries, self.informer.watch.revision, self._codec, hinted)
         self.confirmed_at = self.informer.confirmed_at
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 TIMEOUT_MS = 60_000
+REMOTE_HOST = "console.test"  # leads to this machine, but lacks the trust that browsers give to loopback
 
 
 @contextmanager
@@ -18,7 +19,8 @@ def chromium() -> Iterator[Browser]:
     """Start a browser. Playwright runs an event loop in this thread meanwhile, so `async` tests cannot run."""
     expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
+        flags = ["--disable-gpu", f"--host-resolver-rules=MAP {REMOTE_HOST} 127.0.0.1"]
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=flags)
         yield browser
         browser.close()
 

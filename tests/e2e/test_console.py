@@ -7,6 +7,7 @@ import subprocess
 import sys
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -17,8 +18,10 @@ from playwright.sync_api import Error, Page, expect
 
 from kvstore.acceptor_log.space import DirectoryVolume, Usage
 from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.net.ports import free_base_port
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
-from tests.browser import chromium, page_failing_on_errors
+from tests.browser import REMOTE_HOST, chromium, page_failing_on_errors
+from tests.docs.pages import ROOT
 from tests.http_client import fetch_status_and_body
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import block_until
@@ -350,6 +353,70 @@ def test_certificate_signs_in_but_other_sites_cannot_use_it(browser, client):
             page.evaluate(put, [origin, "own"])
             expect(page.locator("#identity")).to_contain_text("root (certificate)")
             expect(page.locator("#keys td a")).to_have_text(["own"])
+
+
+@contextmanager
+def nginx(directory: Path, locations: str):
+    """Run nginx with its default settings, and yield its port."""
+    port = free_base_port(nodes=1)
+    paths = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    (directory / "nginx.conf").write_text(f"""
+        daemon off; master_process off; pid nginx.pid; events {{}}
+        http {{ access_log off; {paths} server {{ listen 127.0.0.1:{port}; {locations} }} }}
+    """)
+    with subprocess.Popen(["nginx", "-p", directory, "-c", "nginx.conf", "-e", "stderr"]) as process:
+        try:
+            block_until(lambda: fetch_status_and_body(f"http://127.0.0.1:{port}/"))
+            yield port
+        finally:
+            process.kill()
+
+
+@pytest.mark.needs("nginx")
+@pytest.mark.parametrize("follows_guide", [False, True])
+def test_live_changes_and_deleted_keys_behind_nginx(page, tmp_path, follows_guide):
+    with (
+        InProcessCluster(nodes=1, host_whitelist=REMOTE_HOST, **TIMING) as cluster,
+        Client(cluster.endpoints, timeout=60) as client,
+    ):
+        host, location = "127.0.0.1", "location /kv/ { proxy_pass http://10.0.0.1:2379/; }"
+        if follows_guide:
+            guide = (ROOT / "docs/guides/console.md").read_text()
+            host, location = REMOTE_HOST, re.search(r"```nginx(.*?)```", guide, re.DOTALL)[1]
+        with nginx(tmp_path, location.replace("10.0.0.1:2379", cluster.endpoint(1))) as port:
+            page.goto(f"http://{host}:{port}/kv/ui#keys")
+            expect(page.locator("#watch-state")).to_contain_text("Watching")
+            client.put("key", "value")
+            client.delete("key")
+            expect(page.locator("#changes .badge")).to_have_text(["delete", "put"])
+            click(page, "Deleted keys")
+            expect(page.locator("#keys td a")).to_have_text(["key"])
+
+
+@pytest.mark.needs("nginx")
+def test_page_shows_the_reason_for_any_error_response(page, client, tmp_path):
+    node = f"proxy_pass http://{client.endpoints[0]}"
+    as_html = "default_type text/html; return"
+    as_json = "default_type application/json; return"
+    # What nginx does with a call of the API, and what the page must show.
+    cases = {
+        f"{node}/v3/": "403: .*forward the Host header",
+        f"proxy_set_header Host $host; {node}/v3/": "403: .*with its port",
+        f"proxy_set_header Host $http_host; {node}/v3/": "--host-whitelist",
+        f"{node}/elsewhere/": "404: Not Found",
+        "proxy_pass http://127.0.0.1:1": r"502: 502 Bad Gateway nginx[^<]*Retrying",
+        f"return 403 '{MARKUP}'": f"403: {re.escape(MARKUP)}",
+        f"{as_html} 200 '<style>p {{}}</style><p>Sign in.</p>'": r"200: Sign in\. Anything",
+        f"return 500 '{'x' * 3000}'": r"500: x{100,500}…",
+        "return 503 ' '": r"503\. Anything",
+        f"{as_json} 500 null": "500: null",
+        f"""{as_json} 429 '{{"error": "slow down"}}'""": "429: .*slow down",
+    }
+    locations = (f"location /{n}/ {{ {node}/; }} location /{n}/v3/ {{ {action}; }}" for n, action in enumerate(cases))
+    with nginx(tmp_path, "\n".join(locations)) as port:
+        for number, reason in enumerate(cases.values()):
+            page.goto(f"http://{REMOTE_HOST}:{port}/{number}/ui/")
+            expect(page.locator("#health")).to_contain_text(re.compile(reason))
 
 
 def test_pending_upgrade_is_shown_until_it_is_finalized(page, monkeypatch):

@@ -107,6 +107,7 @@ _WRITE_BYTES: Final = 512 << 10  # a larger body is written in parts
 _HEALTH_URL_BYTES_MAX: Final = 200  # a health check with a longer URL gets no priority; see `_start_handler`
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
+_UNBUFFERED: Final = (("X-Accel-Buffering", "no"),)  # without it, nginx holds back a stream until its buffer is full
 
 # Fixed responses.
 _EMPTY: Final = HttpResponse(200, _TEXT, b"")
@@ -115,7 +116,12 @@ _POST_ONLY: Final = HttpResponse(405, _TEXT, b"Method Not Allowed\n")
 _HEAD_TOO_LARGE: Final = HttpResponse(431, _TEXT, b"Request Header Fields Too Large\n")
 _BODY_TOO_LARGE: Final = HttpResponse(413, _TEXT, b"etcdserver: request is too large\n")
 _INTERNAL_ERROR: Final = HttpResponse(500, _TEXT, b"Internal Server Error; see the server's log\n")
-_CROSS_ORIGIN: Final = HttpResponse(403, _TEXT, b"Web pages of other origins may not call this API\n")
+_CROSS_ORIGIN: Final = HttpResponse(
+    403,
+    _TEXT,
+    b"Web pages of other origins may not call this API. If this is the console behind a proxy, have the proxy "
+    b"forward the Host header with its port (nginx: proxy_set_header Host $http_host)\n",
+)
 _UNTRUSTED_HOST: Final = ApiError(
     Code.PERMISSION_DENIED, "untrusted host name; use the node's IP address or TLS, or add the name to --host-whitelist"
 )
@@ -496,7 +502,7 @@ class HttpConnection(asyncio.Protocol):
                         async for item in responses:
                             if not head_sent:
                                 head_sent = True
-                                self._send(_head(200, _JSON))
+                                self._send(_head(200, _JSON, extra=_UNBUFFERED))
                             await self._send_results(method, item if isinstance(item, tuple) else (item,))
                             del item  # an idle stream must not keep memory that is no longer charged
             except Exception as error:

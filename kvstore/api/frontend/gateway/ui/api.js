@@ -5,6 +5,7 @@
 
 const TIMEOUT_MS = 15_000;
 const REPLAY_BYTES_PER_S = 512 << 10;
+const REASON_LENGTH_MAX = 300;
 
 /** Sorts after every byte string. As the end of a range, it means "no upper bound". */
 export const END = "\u0100";
@@ -25,9 +26,32 @@ async function post(path, requests, signal) {
     body: requests.map(request => JSON.stringify(request)).join("\n"),
     signal,
   });
-  if (response.ok) return response;
-  const body = await response.json().catch(() => ({}));
-  throw new Error(body.message ?? body.error?.message ?? `HTTP status ${response.status}`);
+  // A proxy can answer with a page of its own, such as a sign-in form, even with the status 200.
+  const isPage = /^text\/html/i.test(response.headers.get("Content-Type"));
+  if (response.ok && !isPage) return response;
+  const body = await response.text().catch(() => "");
+  throw new Error(apiMessage(body) ?? describeResponse(response.status, isPage ? withoutMarkup(body) : body));
+}
+
+/** Return the message of one of the API's errors, or undefined if `body` is something else. */
+function apiMessage(body) {
+  try {
+    const { message, error } = JSON.parse(body);
+    return [message, error?.message].find(text => typeof text === "string");
+  } catch {
+    return undefined;
+  }
+}
+
+/** Keep a page's words. This only helps reading: errors are always shown as text. */
+function withoutMarkup(html) {
+  return html.replace(/<(head|script|style)\b[^]*?<\/\1>|<[^<>]*>/gi, " ");
+}
+
+function describeResponse(status, body) {
+  const text = body.replace(/\s+/g, " ").trim().replace(/\.$/, ""); // callers continue the sentence
+  const reason = text.length > REASON_LENGTH_MAX ? `${text.slice(0, REASON_LENGTH_MAX)}…` : text;
+  return reason ? `HTTP status ${status}: ${reason}` : `HTTP status ${status}`;
 }
 
 /** Make a unary call. Throws `TooLarge` instead of downloading more than `bytesMax`. */

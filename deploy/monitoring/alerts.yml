@@ -64,6 +64,19 @@ groups:
           summary: "Member {{ $labels.peer }} of {{ $labels.job }} has not answered the leader for {{ $value | humanizeDuration }}."
           runbook: docs/guides/runbook.md#kvstorepeerunresponsive
 
+      - alert: KvstorePeerLinkDown
+        # A peer that is stopped or still starting has no such series of its own, so links to it do not count.
+        expr: |
+          kvstore_peer_connected{job=~".*kvstore.*"} == 0
+          and on (job, namespace, peer) label_replace(
+            count by (job, namespace, member) (kvstore_peer_connected{job=~".*kvstore.*"}), "peer", "$1", "member", "(.*)"
+          )
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.member }} of {{ $labels.job }} cannot reach member {{ $labels.peer }}, although both run."
+          runbook: docs/guides/runbook.md#kvstorepeerlinkdown
+
       - alert: KvstorePeerLagging
         expr: max by (job, namespace, peer) (kvstore_peer_lag_entries{job=~".*kvstore.*"}) > 1000
         for: 5m

@@ -1,6 +1,7 @@
 """`kv-admin doctor`: checks a running cluster through the status, member list and metrics of its nodes.
 
-`examine` collects a `NodeReport` for each node, and `diagnose` turns the reports into findings.
+`examine` collects a `NodeReport` for each node, and `diagnose` turns the reports into findings. `check_links` adds
+those that take more than one look.
 
 The reports can be saved as a *bundle* to share with others, so they contain no keys, values or secrets. The metrics
 about callers name users and hosts, and are therefore dropped.
@@ -8,7 +9,7 @@ about callers name users and hosts, and are therefore dropped.
 
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from http.client import BadStatusLine, HTTPException
 from math import inf
@@ -33,6 +34,7 @@ _QUOTA_FRACTION_MAX: Final = 0.8
 _VOLUME_FRACTION_MIN: Final = 0.9  # of the advised size; the metrics omit the WAL and file system overhead
 _EXPIRY_MIN_S: Final = 30 * 86400  # the remaining life of a certificate
 _CLOCK_OFFSET_MAX_S: Final = 1.0
+_LINK_DOWN_MAX_S: Final = 8  # twice what a node can take to give up one attempt to connect, and make another
 
 
 class Finding(NamedTuple):
@@ -116,6 +118,38 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
     for node in nodes:
         for finding in _diagnose_node(node):
             yield finding._replace(problem=f"{node.endpoint}: {finding.problem}")
+
+
+def check_links(nodes: Sequence[NodeReport], *, examine_again: Callable[[], Sequence[NodeReport]]) -> Iterator[Finding]:
+    """Yield the links that stay down between running nodes. Between followers, nothing else shows them.
+
+    Links are also down for a moment when a node starts or stops, so this waits some seconds for each to come up.
+    """
+    links = _find_down_links(nodes)
+    for _ in range(_LINK_DOWN_MAX_S):
+        if not links:
+            return
+        time.sleep(1)
+        links &= _find_down_links(examine_again())
+    for member, peer in sorted(links):
+        yield Finding(
+            f"node {member} cannot reach node {peer}, although both run",
+            f'open the peer ports between all nodes; "peer link down" in the log of node {member} gives the cause',
+        )
+
+
+def _find_down_links(nodes: Sequence[NodeReport]) -> set[tuple[int, int]]:
+    """Return the ids of the dialing and the dialed node of each link that is down although both nodes run."""
+    # A starting node has no metrics about its peers until it dials them, and it accepts none of them before that.
+    running = set()
+    down = set()
+    for node in nodes:
+        for sample in node.samples:
+            if sample.name == "etcd_network_peer_sent_bytes_total":
+                running.add(node.member_id)
+            elif sample.name == "kvstore_peer_connected" and not sample.value:
+                down.add((node.member_id, int(sample.labels["peer"])))
+    return {(member, peer) for member, peer in down if peer in running}
 
 
 def _check_members(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:

@@ -43,7 +43,7 @@ from kvstore.admin import object_store
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.check import CheckResult, check_backup, check_log, check_state, copy_and_verify_log
-from kvstore.admin.doctor import Finding, describe_largest_prefixes, diagnose, examine
+from kvstore.admin.doctor import Finding, NodeReport, check_links, describe_largest_prefixes, diagnose, examine
 from kvstore.admin.errors import AdminError, UnusableBackup, require_file, require_suitable_sqlite
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
@@ -182,8 +182,9 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
     """Check a running cluster, and suggest remedies.
 
     ENDPOINTS are the client addresses of all nodes, by default $KV_ENDPOINTS. The checks cover failure tolerance,
-    state hashes, upgrades, differing settings, clocks, sync latency, space, alarms, peer TLS and certificate expiry.
-    The exit status is 1 if there is a finding. The bundle has addresses, but no keys, values or secrets.
+    links between nodes, state hashes, upgrades, differing settings, clocks, sync latency, space, alarms, peer TLS and
+    certificate expiry. The exit status is 1 if there is a finding. The bundle has addresses, but no keys, values or
+    secrets.
     """
     if bundle:
         refuse_node_file(bundle.name)  # click opens the file only at the first write
@@ -192,7 +193,12 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
         if credentials.cacert or credentials.cert or "https://" in endpoints:
             tls = Credentials(ca_cert=credentials.cacert, cert=credentials.cert, key=credentials.key).tls_context()
             tls.set_alpn_protocols(["http/1.1"])
-        nodes = [examine(status, tls, timeout_s=timeout) for status in client.status()]
+        statuses = client.status()
+
+        def examine_all() -> list[NodeReport]:
+            return [examine(status, tls, timeout_s=timeout) for status in statuses]
+
+        nodes = examine_all()
         try:
             members = client.members()
             findings = list(diagnose(nodes, members))
@@ -201,6 +207,7 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
             # The cause may be a wrong password or address, so do not send the operator to recover from quorum loss.
             remedy = "resolve any findings below, then run this command again"
             findings = [Finding(f"cannot list the members: {error}", remedy), *diagnose(nodes, members)]
+        findings += check_links(nodes, examine_again=examine_all)
 
         report = "\n".join(f"{finding.problem}\n  remedy: {finding.remedy}" for finding in findings)
         click.echo(report or "no problems found")

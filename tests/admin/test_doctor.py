@@ -11,7 +11,7 @@ from kvclient.types import Member
 from prometheus_client.samples import Sample
 
 from kvstore import __version__
-from kvstore.admin.doctor import NodeReport, diagnose
+from kvstore.admin.doctor import NodeReport, check_links, diagnose
 from kvstore.cli.admin import cli
 from tests.e2e.clusters import connect, read_output, retry, run_cluster
 from tests.waiting import block_until
@@ -65,6 +65,41 @@ def test_authentication_without_peer_tls_is_found(mode, is_enabled, count):
     samples.append(Sample("kvstore_auth_enabled", {}, is_enabled))
     findings = diagnose([NodeReport("a:1", member_id=1, leader=1, samples=samples)], [])
     assert str(list(findings)).count("peers use no TLS") == count
+
+
+def linked(node_id, peer, *, is_connected):
+    """Return the report of a node that dials `peer`. With `is_connected=None`, its release lacks that metric."""
+    samples = [Sample("etcd_network_peer_sent_bytes_total", {"To": f"{peer:x}"}, 0)]
+    if is_connected is not None:
+        samples.append(Sample("kvstore_peer_connected", {"member": str(node_id), "peer": str(peer)}, is_connected))
+    return NodeReport(f"a:{node_id}", member_id=node_id, leader=1, samples=samples)
+
+
+DIALS_IN_VAIN = linked(2, 30, is_connected=False)
+CONNECTED = linked(30, 2, is_connected=True)
+STOPPED = NodeReport("a:30", member_id=30, error="cannot read /metrics")
+STARTING = NodeReport("a:30", member_id=30, samples=[Sample("kvstore_cluster_voters", {}, 3)])
+
+
+@pytest.mark.parametrize(
+    ("first", "later", "count"),
+    [
+        ([DIALS_IN_VAIN, CONNECTED], None, 1),
+        ([DIALS_IN_VAIN, linked(30, 2, is_connected=False)], None, 2),
+        ([DIALS_IN_VAIN, linked(30, 2, is_connected=None)], None, 1),
+        ([linked(2, 30, is_connected=None), CONNECTED], None, 0),
+        ([DIALS_IN_VAIN], None, 0),
+        ([DIALS_IN_VAIN, STOPPED], None, 0),
+        ([DIALS_IN_VAIN, STARTING], None, 0),
+        ([DIALS_IN_VAIN, CONNECTED], [DIALS_IN_VAIN, STOPPED], 0),
+        ([DIALS_IN_VAIN, CONNECTED], [linked(2, 30, is_connected=True), CONNECTED], 0),
+    ],
+)
+def test_only_a_link_that_stays_down_between_running_nodes_is_found(first, later, count, monkeypatch):
+    monkeypatch.setattr("time.sleep", lambda _seconds: None)
+    findings = list(check_links(first, examine_again=lambda: later or first))
+    assert len(findings) == count
+    assert all({"2", "30"} == set(re.findall(r"\d+", finding.problem)) for finding in findings)
 
 
 def test_state_hashes_of_different_slots_are_not_compared():

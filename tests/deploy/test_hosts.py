@@ -1,12 +1,16 @@
-"""Conditions of real hosts: Debian's entry for a host's own name, and an operator who works as root."""
+"""Conditions of real hosts: Debian's entry for a host's own name, a firewall, and an operator who works as root."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
+from kvclient import Client
 
+from kvstore.cli.admin import cli
 from tests.deploy.hosts import NEEDS_NAMESPACES, private_network
 from tests.waiting import WAIT_S
 
@@ -77,3 +81,34 @@ def test_node_starts_on_what_root_has_restored_or_forced(tmp_path: Path) -> None
             serve(name)
             assert "hello" in host.run("kv-client", "get", "greeting")
             host.stop()
+
+
+def test_doctor_names_the_link_between_separated_followers(tmp_path: Path) -> None:
+    with private_network(tmp_path) as network:
+        user = f"{SERVICE_ID}:{SERVICE_ID}"
+        hosts = {
+            n: network.add_host(user=user, mounts={"/data": service_directory(tmp_path / f"kv{n}")}) for n in (1, 2, 3)
+        }
+        peers = ",".join(f"{n}={host.address}:2380" for n, host in hosts.items())
+        for n, host in hosts.items():
+            flags = (f"--id={n}", f"--peers={peers}", f"--listen-client={host.client_address}", "--data-dir=/data")
+            host.start(("kv-server", *flags, "--insecure"))
+        endpoints = [host.wait_voting().client_address for host in hosts.values()]
+
+        def broken_links() -> set[tuple[str, str]]:
+            arguments = ["doctor", ",".join(endpoints), f"--timeout={WAIT_S}"]
+            output = CliRunner().invoke(cli, arguments, catch_exceptions=False).output
+            return set(re.findall(r"node (\d) cannot reach node (\d)", output))
+
+        assert not broken_links()
+        with Client(endpoints, timeout=WAIT_S) as client:
+            first, second, *_ = (member.member_id for member in client.members() if member.role != "leader")
+        for n in (first, second):  # the bridge drops the packets between isolated ports
+            command = ["ip", "link", "set", hosts[n].interface, "type", "bridge_slave", "isolated", "on"]
+            subprocess.run(command, check=True)
+        for n, other in ((first, second), (second, first)):
+            hosts[n].wait_health_response(f'member="{n}",peer="{other}"}} 0', path="/metrics")
+        assert broken_links() == {(str(first), str(second)), (str(second), str(first))}
+
+        hosts[second].kill()
+        assert not broken_links()

@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 import time
+from collections import Counter
 from contextlib import contextmanager
 from urllib.error import HTTPError
 from urllib.parse import urlencode
@@ -47,6 +48,13 @@ def slow_histogram(name, labels=""):
     return {f'{name}_bucket{{le="1",{labels}}}': "0", f'{name}_bucket{{le="+Inf",{labels}}}': "0+9"}
 
 
+def links(values):
+    """Return the series of the links whose ids are given, as in `{"23": "0"}` if node 2 cannot reach node 3."""
+    return {
+        f'kvstore_peer_connected{{member="{member}",peer="{peer}"}}': values[member + peer] for member, peer in values
+    }
+
+
 # Pairs of the alerts that must fire and the input series. "a+b" starts at a and grows by b per minute.
 SCENARIOS = [
     ("NodeDown NoLeader", {"up{}": "0"}),
@@ -58,6 +66,12 @@ SCENARIOS = [
     ("NodeNotVoting", {"kvstore_voting{}": "0", "etcd_server_is_learner{}": "0"}),
     ("", {"kvstore_voting{}": "0", "etcd_server_is_learner{}": "1"}),
     ("PeerUnresponsive", {"kvstore_peer_last_reply_age_seconds{}": "0+60"}),
+    ("PeerLinkDown PeerLinkDown", links({"23": "0", "32": "0"})),
+    ("PeerLinkDown", links({"23": "0", "32": "1"})),
+    ("", links({"23": "0", "21": "1", "12": "1"})),  # node 3 is stopped, is starting, or lacks the metric
+    ("", links({"23": "0", "32": "0 0 0 stale _"})),  # it has stopped
+    ("", links({"23": "0", "32": "_x13 0"})),  # it has just started
+    ("", links({"23": "1x12 0", "32": "1"})),  # it restarts between scrapes
     ("PeerLagging", {"kvstore_peer_lag_entries{}": "5000"}),
     ("FrequentElections", {"etcd_server_leader_changes_seen_total{}": "0+1"}),
     (
@@ -91,7 +105,10 @@ def test_rules_fire_on_synthetic_series(tmp_path):
     for number, (alerts, series) in enumerate(SCENARIOS):
         job = f'job="kvstore-{number}"'
         inputs += [{"series": name.replace("{", f"{{{job},"), "values": f"{series[name]}x20"} for name in series]
-        expected += [{"labels": f'{{{job},alertname="Kvstore{name}"}}', "value": 1} for name in alerts.split()]
+        expected += [
+            {"labels": f'{{{job},alertname="Kvstore{name}"}}', "value": count}
+            for name, count in Counter(alerts.split()).items()
+        ]
     firing = 'sum by (job, alertname) (ALERTS{alertstate="firing"})'
     check = {"expr": firing, "eval_time": "15m", "exp_samples": expected}
     tests = [{"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}]

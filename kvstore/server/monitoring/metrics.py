@@ -171,6 +171,7 @@ class NodeMetrics(Collector):
 
         yield from _replication_metrics(replica)
         yield from _network_metrics(self._transport)
+        yield _link_metric(node_id_of(status.acceptor_id), self._transport)
         if node.corruption is None:
             yield from _store_metrics(node.store, replica.quota)
 
@@ -324,6 +325,18 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
     for peer, histogram in round_trips.items():
         family.add_metric([peer], histogram.buckets(), histogram.sum_s)
     yield family
+
+
+def _link_metric(node_id: int, transport: PeerTransport) -> Metric:
+    """Return which peers this node can send votes to. The label `member` lets an alert find a link's other end."""
+    links = [link for link in transport.links if link.channel is Channel.CONSENSUS]
+    connected = {node_id_of(link.peer) for link in links if link.is_up}
+    family = GaugeMetricFamily(
+        "kvstore_peer_connected", "1 while this node's connection to a peer is open.", labels=["member", "peer"]
+    )
+    for peer in sorted({node_id_of(link.peer) for link in links}):  # a node and its replacement share an id
+        family.add_metric([str(node_id), str(peer)], peer in connected)
+    return family
 
 
 def _gauges(*rows: tuple[str, str, float]) -> Iterator[Metric]:

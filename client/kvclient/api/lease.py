@@ -11,7 +11,7 @@ import os
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
-from typing import Final, NoReturn, Self
+from typing import Final, Literal, NoReturn, Self
 
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
@@ -57,6 +57,14 @@ def list_call() -> Call[tuple[int, ...]]:
     return Call(PATHS["Lease/LeaseLeases"], rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse, parse, is_read=True)
 
 
+class Mutex(asyncio.Lock):
+    """An `asyncio.Lock` that moves with its client to the next event loop. Call `check_loop` before acquiring it."""
+
+    async def acquire(self) -> Literal[True]:
+        self._loop = None  # asyncio binds a lock for good to the first loop on which a task has waited for it
+        return await super().acquire()
+
+
 @dataclass(eq=False, slots=True)
 class Use:
     """One call of `acquire`, or one `with` block. Several threads or tasks may use the same holder.
@@ -89,7 +97,7 @@ class AsyncLeaseHolder:
         self._is_acquired = False  # stays true after a loss, until the release
         self._owner: Use | None = None  # the use that started `_keep_alive`
         self._blocks: list[Use] = []  # the open `with` blocks, oldest first
-        self._mutex = asyncio.Lock()  # so that the object has one lease at a time
+        self._mutex = Mutex()  # so that the object has one lease at a time
         self._pid = os.getpid()
 
     def __bool__(self) -> bool:
@@ -229,7 +237,7 @@ class AsyncLeaseHolder:
         """Let a forked child acquire the resource like any other process."""
         if self._pid != os.getpid():
             self._pid = os.getpid()
-            self._mutex = asyncio.Lock()
+            self._mutex = Mutex()
             self._blocks = []
             self._keep_alive = None
             self._owner = None

@@ -256,8 +256,8 @@ class _WatchTask:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether the task belongs to the process that this one was forked from."""
-        return self._pid != os.getpid()
+        """Whether the task belongs to the process that this one was forked from, or to a loop that has closed."""
+        return self._pid != os.getpid() or self._task.get_loop().is_closed()
 
     @property
     def is_reconnecting(self) -> bool:
@@ -309,7 +309,7 @@ class _WatchTask:
             stream.send(request.SerializeToString())
 
     def copy_read_ahead(self, buffer: EventBuffer) -> None:
-        """Add to `buffer` the response, if any, that had been read ahead when the process forked."""
+        """Add to `buffer` the response, if any, that had been read ahead when the process forked or the loop closed."""
         if self._batch is not None:
             buffer.add(self._batch.events, complete_revision=self._batch.complete_revision)
 

@@ -230,7 +230,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         Return False if `timeout` passes first; None means no limit.
         """
         self._connections.check_loop()
-        if self._require_keep_alive().is_inherited or self._rejoiner is None:
+        if self._require_keep_alive().is_inherited or self._rejoiner is None or self._rejoiner.done():
             return True
         done, _ = await asyncio.wait([self._rejoiner], timeout=to_wait_s(timeout))
         return bool(done)

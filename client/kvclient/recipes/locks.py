@@ -28,7 +28,7 @@ from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_
 from kvclient._connection.context import DEFAULT_TIMEOUT_S, STALL_TIMEOUT_MAX_S, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient.api.keep_alive import CLOCK_CHECK_S, KeepAlive, clock
-from kvclient.api.lease import AsyncLeaseHolder, Use, time_to_live_call
+from kvclient.api.lease import AsyncLeaseHolder, Mutex, Use, time_to_live_call
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
     ClusterChanged,
@@ -520,7 +520,7 @@ class _Proclamations:
     Concurrent requests would void each other, so the calls take turns. Each writes the newest value, to keep up.
     """
 
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    turn: Mutex = field(default_factory=Mutex)
     newest_number: int = 0
     newest_value: bytes = b""
     written_number: int = 0

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import suppress
 from functools import partial
 from os import PathLike
+from types import EllipsisType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
 from kvclient._connection import calls
@@ -906,7 +907,14 @@ class AsyncClient(Generic[V]):
         """Return the ids of all leases."""
         return await self._run_unary(list_call(), timeout)
 
-    def lock(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncLock:
+    def lock(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        timeout: Duration | None = None,
+        holder: Text | EllipsisType | None = ...,
+    ) -> AsyncLock:
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
@@ -914,8 +922,10 @@ class AsyncClient(Generic[V]):
             ttl: Seconds until the lock is released if its holder dies, at least 1.
             timeout: How long to wait for other holders. 0 does not wait, and None waits without limit. After the
                 timeout, `with` raises `NotAcquired` and `acquire` returns False.
+            holder: The text by which `NotAcquired` and the web console name this holder to others, cut to 200 bytes.
+                The default is the host name and the process id at each acquisition. None or "" records nothing.
         """
-        return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=timeout, namespace=self.prefix)
+        return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix)
 
     def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> AsyncElection[V]:
         """Create a handle for campaigning in or observing a leader election.
@@ -927,20 +937,35 @@ class AsyncClient(Generic[V]):
         return AsyncElection(self._connections, name, ttl_s=ttl, namespace=self.prefix, values=self._values)
 
     def semaphore(
-        self, name: Text, limit: int, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None
+        self,
+        name: Text,
+        limit: int,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        timeout: Duration | None = None,
+        holder: Text | EllipsisType | None = ...,
     ) -> AsyncSemaphore:
         """Create a distributed semaphore. The other arguments are those of `lock`.
 
         Args:
             limit: The number of permits. A caller waits until fewer than its own `limit` callers are ahead of it.
         """
-        return AsyncSemaphore(self._connections, name, limit, ttl_s=ttl, wait_s=timeout, namespace=self.prefix)
+        return AsyncSemaphore(
+            self._connections, name, limit, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
+        )
 
     def rwlock(
-        self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        timeout: Duration | None = None,
+        holder: Text | EllipsisType | None = ...,
     ) -> AsyncReadWriteLock:
         """Create a distributed lock for many readers or one writer. The arguments are those of `lock`."""
-        return AsyncReadWriteLock(self._connections, name, ttl_s=ttl, wait_s=timeout, namespace=self.prefix)
+        return AsyncReadWriteLock(
+            self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
+        )
 
     def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> AsyncGroup[V]:
         """Create a handle for joining or observing a group of live members.

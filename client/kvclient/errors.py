@@ -181,7 +181,10 @@ class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
 
 
 class NotAcquired(KvError):
-    """A `with` block did not get its lock, permit or leadership within `timeout`. `acquire` returns False instead."""
+    """A `with` block did not get its lock, permit or leadership within `timeout`. `acquire` returns False instead.
+
+    The message names the holders, unless the cluster does not answer in time.
+    """
 
 
 class ClientClosed(KvError):

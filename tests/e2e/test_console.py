@@ -3,6 +3,7 @@
 import os
 import random
 import re
+import socket
 import subprocess
 import sys
 from base64 import b64encode
@@ -302,11 +303,39 @@ def test_leases_and_lock_holders(page, client):
     for number in range(100):
         client.put(f"{number:03000}", "", lease=2)  # 3000-byte keys make this lease too large to list
     visit(page, client, "leases")
-    # Columns: name, holder's lease, value, fencing token (the key's create revision), number of waiters.
+    # Columns: name, holder's lease, description, fencing token (the key's create revision), number of waiters.
     expect(page.locator("#locks td")).to_have_text(["doors", f"{LARGEST_ID:x}", "", "2", "1"])
     expect(page.locator("#lease-list tbody tr")).to_contain_text(["doors/1", "too many to list", "of 900 s"])
     client.revoke_lease(LARGEST_ID)
     expect(page.locator("#locks td")).to_have_text(["doors", "1", "", "3", "0"])
+
+
+def test_holders_are_described_and_waiters_only_counted(page, client):
+    client.put("a/setting", "neither holds nor waits")
+    contenders = [
+        client.lock("a", 900, holder=MARKUP.encode() + b"\x1b\xff\xe2\x80\xae"),
+        client.rwlock("a", 900, holder="waiter").read(),
+        client.rwlock("b", 900).read(),
+        client.rwlock("b", 900, holder="second reader").read(),
+        client.rwlock("b", 900, holder="waiter").write(),
+        client.rwlock("b", 900, holder="waiter").read(),
+        *(client.semaphore("c", 2, 900, holder=name) for name in ("first permit", "second permit", "waiter")),
+        *(client.semaphore("d", 2, 900, holder=None) for _ in range(2)),
+    ]
+    with ThreadPoolExecutor(len(contenders)) as pool, client:  # closing the client ends the waits
+        for count, contender in enumerate(contenders, 1):
+            pool.submit(contender.acquire)
+            block_until(lambda count=count: len(client.list_leases()) == count)
+        visit(page, client, "leases")
+        texts = [MARKUP + r"\x1b\xff\xe2\x80\xae", f"{socket.gethostname()} pid {os.getpid()}", "second reader"]
+        described = [
+            re.compile(rf"^{re.escape(text)} since \S+Z$") for text in (*texts, "first permit", "second permit")
+        ]
+        expect(page.locator("#locks td:nth-child(3)")).to_have_text([*described, ""])
+        expect(page.locator("#locks td:nth-child(5)")).to_have_text(["1", "2", "", "1", "", "up to 1"])
+
+        client.put(contenders[0].key, "x" * 100_000)  # without its lease, which still holds the lock
+        expect(page.locator("#locks td:nth-child(3)").first).to_have_text(re.compile(r"^x{1,300}…$"))
 
 
 def test_user_sees_only_permitted_keys(page, client):

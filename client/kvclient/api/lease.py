@@ -61,6 +61,7 @@ class Mutex(asyncio.Lock):
     """An `asyncio.Lock` that moves with its client to the next event loop. Call `check_loop` before acquiring it."""
 
     async def acquire(self) -> Literal[True]:
+        """Wait for the lock on the running loop."""
         self._loop = None  # asyncio binds a lock for good to the first loop on which a task has waited for it
         return await super().acquire()
 

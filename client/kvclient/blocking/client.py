@@ -8,6 +8,7 @@ run them on the caller's thread. Application code that they call, such as a code
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from os import PathLike
+from types import EllipsisType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvclient._connection.bridge import BlockingDispatcher
@@ -711,7 +712,14 @@ class Client(Blocking[AsyncClient[V]]):
         """Return the ids of all leases."""
         return run_inline(partial(self._inner.list_leases, timeout=timeout))
 
-    def lock(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> Lock:
+    def lock(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        timeout: Duration | None = None,
+        holder: Text | EllipsisType | None = ...,
+    ) -> Lock:
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
@@ -719,8 +727,10 @@ class Client(Blocking[AsyncClient[V]]):
             ttl: Seconds until the lock is released if its holder dies, at least 1.
             timeout: How long to wait for other holders. 0 does not wait, and None waits without limit. After the
                 timeout, `with` raises `NotAcquired` and `acquire` returns False.
+            holder: The text by which `NotAcquired` and the web console name this holder to others, cut to 200 bytes.
+                The default is the host name and the process id at each acquisition. None or "" records nothing.
         """
-        return Lock(self._inner.lock(name, ttl, timeout=timeout), self._run)
+        return Lock(self._inner.lock(name, ttl, timeout=timeout, holder=holder), self._run)
 
     def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> Election[V]:
         """Create a handle for campaigning in or observing a leader election.
@@ -732,18 +742,31 @@ class Client(Blocking[AsyncClient[V]]):
         return Election(self._inner.election(name, ttl), self._run)
 
     def semaphore(
-        self, name: Text, limit: int, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None
+        self,
+        name: Text,
+        limit: int,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        timeout: Duration | None = None,
+        holder: Text | EllipsisType | None = ...,
     ) -> Semaphore:
         """Create a distributed semaphore. The other arguments are those of `lock`.
 
         Args:
             limit: The number of permits. A caller waits until fewer than its own `limit` callers are ahead of it.
         """
-        return Semaphore(self._inner.semaphore(name, limit, ttl, timeout=timeout), self._run)
+        return Semaphore(self._inner.semaphore(name, limit, ttl, timeout=timeout, holder=holder), self._run)
 
-    def rwlock(self, name: Text, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> ReadWriteLock:
+    def rwlock(
+        self,
+        name: Text,
+        ttl: Duration = DEFAULT_TTL_S,
+        *,
+        timeout: Duration | None = None,
+        holder: Text | EllipsisType | None = ...,
+    ) -> ReadWriteLock:
         """Create a distributed lock for many readers or one writer. The arguments are those of `lock`."""
-        return ReadWriteLock(self._inner.rwlock(name, ttl, timeout=timeout), self._run)
+        return ReadWriteLock(self._inner.rwlock(name, ttl, timeout=timeout, holder=holder), self._run)
 
     def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> Group[V]:
         """Create a handle for joining or observing a group of live members.

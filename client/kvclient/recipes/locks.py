@@ -9,6 +9,10 @@ ahead of its own, so a release wakes one waiter. An election is a lock whose key
 
 Unrelated keys can lie under NAME/ too, such as the keys of the lock NAME/part. etcd's clients wait for such keys, but
 this client skips them.
+
+A contender describes itself in the value of its key. A reader or a permit cannot, because clients compare that value
+with `READER` and `PERMIT`. Its description is in a second key on the same lease: `<key>/reader` or `<key>/one-of-N`,
+where N is the semaphore's limit. The web console's `leases.js` reads these keys too.
 """
 
 import asyncio
@@ -16,17 +20,19 @@ import logging
 import math
 import os
 import re
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import EllipsisType
-from typing import Any, Generic, Self
+from typing import Any, Final, Generic, Self
 
 from kvproto.etcd import rpc_pb2 as rpc
 
+from kvclient._connection.backoff import CALLER_PATIENCE_S
 from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace
 from kvclient._connection.context import DEFAULT_TIMEOUT_S, STALL_TIMEOUT_MAX_S, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
+from kvclient._connection.process import start_task
 from kvclient.api.keep_alive import CLOCK_CHECK_S, KeepAlive, clock
 from kvclient.api.lease import AsyncLeaseHolder, Mutex, Use, time_to_live_call
 from kvclient.api.watch import AsyncWatch, WatchCursor
@@ -46,12 +52,18 @@ from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_byt
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, RangeResult, V
 from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_value
+from kvclient.recipes._description import TIME_RESOLUTION_S, describe, format_holder
 from kvclient.recipes._put_once import put_once
 from kvclient.recipes._slash import SlashHint
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 
 logger = logging.getLogger(__name__)
 
+READER: Final = b"read"  # the value of a reader's key
+PERMIT: Final = b"permit"  # the value of a permit's key
+
+_HOLDERS_NAMED_MAX: Final = 5
+_DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))", re.DOTALL)
 # A lease id in hex. Ids have up to 63 random bits, so a key that ends in a shorter number is probably ordinary data.
 _LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")
 _LENIENT_TEXT = Codec[Any](encode=str.encode, decode=lambda raw: raw.decode(errors="backslashreplace"))
@@ -93,8 +105,8 @@ async def _first_contender(connections: ConnectionManager, queue: KeyRange, kvs:
     return None
 
 
-def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tuple[int, bool]]:
-    """Build an idempotent call that creates a key and its lease.
+def _enqueue_call(queue: KeyRange, puts: Sequence[rpc.PutRequest], ttl_s: int) -> Call[tuple[int, bool]]:
+    """Build an idempotent call that creates a contender's keys and their lease. The key in the queue comes first.
 
     The call returns the key's create revision, and whether the queue is known to have been empty.
     """
@@ -107,10 +119,11 @@ def _enqueue_call(queue: KeyRange, put: rpc.PutRequest, ttl_s: int) -> Call[tupl
         is_alone = first.HasField("response_count") and first.response_count.count == 0
         return response.header.revision, is_alone
 
+    put = puts[0]
     count = rpc.RequestOp(request_count=rpc.RangeRequest(key=queue.key, range_end=queue.range_end))
     request = rpc.TxnRequest(
         compare=[rpc.Compare(key=put.key, target="CREATE", result="EQUAL", create_revision=0)],
-        success=[count, grant_operation(ttl_s, put.lease), rpc.RequestOp(request_put=put)],
+        success=[count, grant_operation(ttl_s, put.lease), *(rpc.RequestOp(request_put=each) for each in puts)],
         failure=[rpc.RequestOp(request_range=rpc.RangeRequest(key=put.key))],
     )
     return Call(TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False, grants_leases=True)
@@ -124,6 +137,44 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
         if holder is not None or not response.more:
             break
     return holder
+
+
+async def _format_holders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[KeyValue]) -> list[str]:
+    """Return the key and description of each contender that certainly holds, given the queue's keys, oldest first."""
+    descriptions = {}
+    limits = {}
+    for kv in kvs:
+        if match := _DESCRIPTION_KEY.fullmatch(kv.key):
+            descriptions[match["contender"]] = kv.value
+            limits[match["contender"]] = int(match["limit"] or 1)
+
+    names = []
+    ahead: list[KeyValue] = []
+    for kv in kvs:
+        if not await _is_contender(connections, queue, kv):
+            continue
+        is_shared = kv.value in (READER, PERMIT)
+        if ahead and not (is_shared and kv.value == ahead[0].value):
+            break
+        # Each permit has its own limit. Without a description, only the first permit is known to hold.
+        if kv.value != PERMIT or len(ahead) < limits.get(kv.key, 1):
+            names.append(format_holder(kv.key, descriptions.get(kv.key, b"") if is_shared else kv.value))
+        ahead.append(kv)
+    return names
+
+
+async def _explain_refusal(connections: ConnectionManager, queue: KeyRange, create_revision: int) -> str | None:
+    """Say who holds the lock, among the contenders ahead of `create_revision`. Return None if a request fails."""
+    with suppress(KvError):
+        for limit in (4 * _HOLDERS_NAMED_MAX, 0):  # read all keys only if the oldest ones are unrelated
+            call = _by_create_revision(queue, "ASCEND", limit=limit, up_to=create_revision - 1)
+            page = await connections.run_unary(call, None)
+            names = await _format_holders(connections, queue, page.kvs)
+            if names or not page.more:
+                break
+        others = " and others" if len(names) > _HOLDERS_NAMED_MAX else ""
+        return f"held by {', '.join(names[:_HOLDERS_NAMED_MAX])}{others}" if names else "its holder has just left"
+    return None
 
 
 def _by_create_revision(queue: KeyRange, order: str, *, limit: int, up_to: int = 0) -> Call[RangeResult]:
@@ -159,6 +210,7 @@ class AsyncLock(AsyncLeaseHolder):
         ttl_s: Duration,
         wait_s: Duration | None,
         value: Text = b"",
+        holder: Text | EllipsisType | None = None,
         namespace: bytes = b"",
     ) -> None:
         super().__init__(connections, ttl_s=ttl_s, timeout_s=connections.context.timeout_s)
@@ -166,6 +218,8 @@ class AsyncLock(AsyncLeaseHolder):
         self._namespace = namespace
         self._name = name
         self._value = to_bytes(value)
+        self._holder = holder if isinstance(holder, EllipsisType) else to_bytes(b"" if holder is None else holder)
+        self._description_suffix = b""  # turns the contender's key into the key that has its description
         self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many preceding contenders to pass to `_blockers`; 0 for all
         self._create_revision = 0  # the fencing token; 0 until the lock is first acquired
@@ -236,7 +290,7 @@ class AsyncLock(AsyncLeaseHolder):
 
     async def _take(self, use: Use) -> None:
         async with self._connections.interrupted_by_close():
-            await self._enqueue_and_wait(use, self._wait_s)
+            await self._enqueue_and_wait(use, self._wait_s, names_holders=True)
 
     async def _acquire(self, use: Use, *, blocking: bool, timeout: Duration | EllipsisType | None) -> bool:
         if blocking not in (True, False):
@@ -253,13 +307,13 @@ class AsyncLock(AsyncLeaseHolder):
 
         try:
             async with self._connections.interrupted_by_close():
-                await self._enqueue_and_wait(use, wait_s if blocking else 0)
+                await self._enqueue_and_wait(use, wait_s if blocking else 0, names_holders=False)
         except NotAcquired:
             return False
         return True
 
-    async def _enqueue_and_wait(self, use: Use, wait_s: float | None) -> None:
-        """Join the queue and wait for the lock. Raise `NotAcquired` after `wait_s`.
+    async def _enqueue_and_wait(self, use: Use, wait_s: float | None, *, names_holders: bool) -> None:
+        """Join the queue and wait for the lock. Raise `NotAcquired` after `wait_s`, if asked with the holders' names.
 
         Threads or tasks that share this object take turns: each holds `_mutex` until it releases the lock.
         """
@@ -287,26 +341,70 @@ class AsyncLock(AsyncLeaseHolder):
         keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         self._keep_alive = keep_alive
         try:
-            put = rpc.PutRequest(key=self._stored_key, value=self._value, lease=keep_alive.lease_id)
-            call = _enqueue_call(self._queue, put, self._ttl_s)
+            queued_at = clock()
+            call = _enqueue_call(self._queue, self._puts(), self._ttl_s)
             create_revision, is_alone = await keep_alive.start(answer_by(failover_s) - clock(), call)
-            keep_alive.follow(put.key, create_revision=create_revision)
+            keep_alive.follow(self._stored_key, create_revision=create_revision)
             if not is_alone:
                 waiting = self._wait_until_first(create_revision, wait_until, answer_by(failover_s))
-                await keep_alive.run_while_held(waiting)
+                was_blocked = await keep_alive.run_while_held(waiting)
+                if was_blocked and self._holder and clock() - queued_at >= TIME_RESOLUTION_S:
+                    self._connections.spawn(self._update_description(self._puts()[-1], create_revision))
         except BaseException as error:
             leave_s = INTERRUPTED_WAIT_S
             if isinstance(error, NotAcquired):  # the key is certainly queued, so its removal is worth a failover
                 deadline = clock() + self._timeout_s
                 leave_s = failover_s
             if self._owner is use:  # after Ctrl-C, `_abandon` may have been faster
-                await self._release_after_failure(error, deadline=answer_by(leave_s))
-                if isinstance(error, NotAcquired | UnknownOutcome | Unavailable | DeadlineExceeded):
-                    # A script now closes its client, and a key that it left would block the lock for a whole TTL.
-                    keep_alive.revoke_before_close(min(deadline + failover_s, clock() + DEFAULT_TIMEOUT_S))
+                leave_by = answer_by(leave_s)
+                leaving = self._leave_queue(error, wait_until=leave_by, revoke_by=deadline + failover_s)
+                if names_holders and isinstance(error, NotAcquired):
+                    raise await self._name_holders_while(leaving, create_revision, deadline=leave_by) from None
+                await leaving
             raise
         self._create_revision = create_revision
         self._is_acquired = True
+
+    def _puts(self) -> list[rpc.PutRequest]:
+        """Return the puts that create this contender. The last has its description, if any, with the present time."""
+        values = {self._stored_key: self._value}
+        if description := describe(self._holder):
+            values[self._stored_key + self._description_suffix] = description
+        return [rpc.PutRequest(key=key, value=value, lease=self.lease_id) for key, value in values.items()]
+
+    async def _update_description(self, put: rpc.PutRequest, create_revision: int) -> None:
+        """Replace the time at which the wait began, unless the key has been deleted or overwritten since."""
+        request = rpc.TxnRequest(
+            compare=[rpc.Compare(key=put.key, target="MOD", result="EQUAL", mod_revision=create_revision)],
+            success=[rpc.RequestOp(request_put=put)],
+        )
+        call = Call(TXN_METHOD, request, rpc.TxnResponse, lambda _: None, is_read=False)
+        with suppress(KvError, asyncio.CancelledError):  # a stored exception would keep the client alive
+            await self._connections.run(call, self._timeout_s, is_idempotent=True)
+
+    async def _leave_queue(self, error: BaseException, *, wait_until: float, revoke_by: float) -> None:
+        """Revoke the lease after `error`. The caller waits up to `wait_until`, and `close` up to `revoke_by`."""
+        keep_alive = self._require_keep_alive()
+        await self._release_after_failure(error, deadline=wait_until)
+        if isinstance(error, NotAcquired | UnknownOutcome | Unavailable | DeadlineExceeded):
+            # A script now closes its client, and a key that it left would block the lock for a whole TTL.
+            keep_alive.revoke_before_close(min(revoke_by, clock() + DEFAULT_TIMEOUT_S))
+
+    async def _name_holders_while(self, leaving: Awaitable[None], create_revision: int, *, deadline: float) -> KvError:
+        """Await `leaving`, look up the holders meanwhile, and return a `NotAcquired` that names them.
+
+        A waiter watches only the contenders just ahead, so it does not know who holds. A lookup that is slower than
+        `leaving` gets only a moment more, and no time beyond `deadline`.
+        """
+        lookup = start_task(_explain_refusal(self._connections, self._queue, create_revision))
+        try:
+            await leaving
+            await asyncio.wait([lookup], timeout=min(CALLER_PATIENCE_S, deadline - clock()))
+            explanation = lookup.result() if lookup.done() else None
+        finally:
+            lookup.cancel()
+        explanation = explanation or "its holder could not be looked up in time"
+        return self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {self._wait_s} s; {explanation}")
 
     async def _release(self) -> None:
         """Revoke the lease, which deletes the key from the queue, and let the next use of this object begin."""
@@ -320,28 +418,32 @@ class AsyncLock(AsyncLeaseHolder):
                 self._owner = None
                 self._mutex.release()
 
-    async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
+    async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> bool:
         """Wait until no earlier contender blocks this contender. Raise `NotAcquired` at time `wait_until`.
 
         The first read of the queue may take until `deadline`, so that even a caller who does not wait gets an answer.
+
+        Returns:
+            Whether there was such a contender.
         """
-        blocker: bytes | None = None
-        limit = self._lookahead + 1 if self._lookahead else 0  # this contender's own key comes first; 0 reads all
-        while blocker is None or clock() < wait_until:
+        is_first_look = True
+        # This contender comes first, and each contender has up to two keys. 0 reads all.
+        limit = 2 * (self._lookahead + 1) if self._lookahead else 0
+        while is_first_look or clock() < wait_until:
             call = _by_create_revision(self._queue, "DESCEND", limit=limit, up_to=create_revision)
-            is_first_look = blocker is None
             answer_by = max(deadline, wait_until) if is_first_look else wait_until
             left_s = remaining_s(answer_by, clock())
             try:
                 page = await self._connections.run(call, min(self._timeout_s, left_s))
-                ahead = await self._contenders(page.kvs[1:])
+                kvs = [kv for kv in page.kvs if not kv.key.startswith(self._stored_key + b"/")]
+                ahead = await self._contenders(kvs[1:])
             except (Unavailable, DeadlineExceeded):
                 if is_first_look and clock() >= wait_until:
                     raise
                 await asyncio.sleep(0)  # a call can fail without suspending, and this loop would then starve all others
                 continue  # the queue position is safe while the lease is alive
 
-            self._require_own_key_first(page.kvs)
+            self._require_own_key_first(kvs)
             is_page_full = len(page.kvs) == limit
             if is_page_full and len(ahead) < self._lookahead:
                 limit = 0  # unrelated keys took up part of the page, so more contenders may follow
@@ -351,13 +453,12 @@ class AsyncLock(AsyncLeaseHolder):
                 ahead = ahead[: self._lookahead]
             blockers = self._blockers(ahead)
             if not blockers:
-                return
-            blocker = blockers[0].key
+                return not is_first_look
+            is_first_look = False
             if clock() < wait_until:
                 await self._wait_for_change(blockers, since=page.revision, deadline=wait_until)
 
-        message = f"not acquired within {self._wait_s} s; blocked by {to_printable(blocker)}"
-        raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message)
+        raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {self._wait_s} s")
 
     def _require_own_key_first(self, kvs: Sequence[KeyValue]) -> None:
         """Raise `LeaseLost` unless `kvs` starts with this contender's key, still attached to its lease."""
@@ -558,7 +659,7 @@ class AsyncLeadership(AsyncLock, Generic[V]):
             self._is_unclaimed = True
         await super()._take(use)
 
-    async def _enqueue_and_wait(self, use: Use, wait_s: float | None) -> None:
+    async def _enqueue_and_wait(self, use: Use, wait_s: float | None, *, names_holders: bool) -> None:
         self._reminder.dismiss()
         self._connections.check_loop()
         self._reset_if_forked()
@@ -567,7 +668,7 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         if is_won:
             await self._release_and_raise_if_lost()
         else:
-            await super()._enqueue_and_wait(use, wait_s)
+            await super()._enqueue_and_wait(use, wait_s, names_holders=names_holders)
             self._proclamations = _Proclamations()
 
     async def proclaim(self, value: V | str) -> None:

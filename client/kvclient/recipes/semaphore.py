@@ -8,17 +8,14 @@ blockers, so both recipes are fair, and a writer is not starved by readers.
 import asyncio
 from collections.abc import Callable, Sequence
 from types import EllipsisType
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from kvclient._connection.manager import ConnectionManager
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import KeyValue
-from kvclient.recipes.locks import AsyncLock
-
-_READER: Final = b"read"  # the value of a reader's key
-_PERMIT: Final = b"permit"  # the value of a permit's key
+from kvclient.recipes.locks import PERMIT, READER, AsyncLock
 
 L = TypeVar("L")  # the type of a permit: `AsyncLock`, or the blocking `Lock`
 
@@ -27,13 +24,14 @@ class _Permit(AsyncLock):
     """One permit of a semaphore. It is granted once fewer than `limit` contenders, all of them permits, are ahead."""
 
     def __init__(self, connections: ConnectionManager, name: Text, *, limit: int, **options: Any) -> None:
-        super().__init__(connections, name, value=_PERMIT, **options)
+        super().__init__(connections, name, value=PERMIT, **options)
+        self._description_suffix = b"/one-of-%d" % limit
         self._lookahead = limit
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
         if len(ahead) == self._lookahead:
             return ahead
-        locks = [contender for contender in ahead if contender.value != _PERMIT]  # a lock may have the same name
+        locks = [contender for contender in ahead if contender.value != PERMIT]  # a lock may have the same name
         return locks[:1]
 
 
@@ -41,11 +39,12 @@ class _ReadLock(AsyncLock):
     """The read side of a read-write lock. It is granted once no writer is ahead."""
 
     def __init__(self, connections: ConnectionManager, name: Text, **options: Any) -> None:
-        super().__init__(connections, name, value=_READER, **options)
+        super().__init__(connections, name, value=READER, **options)
+        self._description_suffix = b"/reader"
         self._lookahead = 0  # look at all earlier contenders, since any of them may be a writer
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
-        writers = [contender for contender in ahead if contender.value != _READER]
+        writers = [contender for contender in ahead if contender.value != READER]
         return writers[:1]
 
 

@@ -2,6 +2,7 @@
 
 import json
 import signal
+import socket
 import subprocess
 import sys
 
@@ -133,10 +134,26 @@ def test_lock_passes_token_and_exit_code_then_releases(cli, client, tmp_path):
 
 @pytest.mark.slow
 def test_lock_wait_timeout_exits_with_1(cli, client):
-    with client.lock("door") as lock:
+    with client.lock("door", holder=None) as lock:
         result = cli("lock", "door", "--wait", "0", "--", "false")
         assert result.code == ExitCode.NEGATIVE_RESULT
-        assert error_line(result.err) == f"door: not acquired within 0.0 s; blocked by {lock.key.decode()}"
+        assert error_line(result.err) == f"door: not acquired within 0.0 s; held by {lock.key.decode()}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("options", "shown"),
+    [((), "({host} pid {pid} since "), (("--holder", "a\x1b"), "(a\\x1b since "), (("--holder", ""), "")],
+)
+def test_lock_names_its_holder_but_not_the_command(cli, start_cli, client, options, shown):
+    holder = start_cli("lock", "door", *options, "--", "sh", "-c", "exec sleep 600", "s3cret")
+    block_until(lambda: client.get("door/", prefix=True).count)
+    (kv,) = client.scan("door/")
+    message = error_line(cli("lock", "door", "--wait", "0", "--", "false").err)
+    holder.terminate()
+    holder.wait(WAIT_S)
+    assert f"held by {kv.key.decode()} {shown.format(host=socket.gethostname(), pid=holder.pid)}".strip() in message
+    assert (b"s3cret" in kv.value, bool(kv.value)) == (False, bool(shown))
 
 
 @pytest.mark.slow

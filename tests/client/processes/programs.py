@@ -79,6 +79,18 @@ def inherited_client_has_its_own_session():
 
 
 @scenario
+def inherited_lock_names_the_process_that_acquires_it():
+    def acquire():
+        with lock:
+            assert f" pid {os.getpid()} ".encode() in client.get(lock.key).value
+
+    client = connect()
+    lock = client.lock("door")
+    acquire()
+    in_child(acquire)
+
+
+@scenario
 def async_client_after_fork():
     async def put_and_close(client):
         async with client:

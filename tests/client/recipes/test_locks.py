@@ -56,7 +56,7 @@ def test_acquire_and_release_without_a_with_block(client):
 
 def test_waiter_leaves_the_queue_on_timeout(client):
     with client.lock("door") as lock:
-        with pytest.raises(NotAcquired, match=rf"door: not acquired within 0.1 s; blocked by {lock.key.decode()}"):
+        with pytest.raises(NotAcquired, match=rf"door: not acquired within 0.1 s; held by {lock.key.decode()}"):
             client.lock("door", timeout=0.1).__enter__()
         assert queue_length(client, "door") == 1
     with client.lock("door", timeout=0.0):

@@ -156,8 +156,16 @@ def keep_alive(settings: Settings, lease_id: int, *, once: bool) -> None:
 @COMMAND_ARGUMENT
 @TTL_OPTION
 @WAIT_OPTION
+@click.option(
+    "--holder",
+    type=BYTES,
+    metavar="TEXT",
+    help='How others see this holder; "" records nothing.  [default: the host and process id]',
+)
 @click.pass_obj
-def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: int, wait: float | None) -> None:
+def lock(
+    settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: int, wait: float | None, holder: bytes | None
+) -> None:
     """Run COMMAND while holding the lock NAME.
 
     Without COMMAND, prints the lock's key and holds the lock until interrupted. The lock is compatible with etcdctl.
@@ -166,7 +174,7 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
     token to the protected resource, which should reject tokens lower than the highest it has seen.
 
     COMMAND has the signals, descriptors and exit status that it would have alone. The exit code is 1 if the lock is
-    not acquired within --wait.
+    not acquired within --wait, and the message then says who holds it.
 
     If COMMAND exits with 0, the lock is held until the processes that it leaves behind have ended. If it fails or was
     told to stop, they get SIGTERM, and SIGKILL after 30 s. Daemons, which have a session of their own, are named and
@@ -184,7 +192,7 @@ def lock(settings: Settings, name: bytes, command: tuple[bytes, ...], *, ttl: in
     """
     client = settings.connect()
     with until_interrupted(), interrupt_on_termination():
-        _run_with_lock(client.lock(name, ttl, timeout=wait), command)
+        _run_with_lock(client.lock(name, ttl, timeout=wait, holder=... if holder is None else holder), command)
 
 
 @click.command()

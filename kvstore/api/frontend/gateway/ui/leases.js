@@ -1,15 +1,19 @@
 // Shows one page of leases, and the locks and elections in which they take part.
 //
 // As in etcd, each contender for the lock or election NAME owns the key NAME/<its lease id in hexadecimal>. The one
-// whose key was created first holds it. `readable` lists the [start, end) key ranges that the user may read, and `END`
+// whose key was created first holds it. Readers and permits share a lock, and describe themselves in a second key, as
+// kvclient/recipes/locks.py explains. `readable` lists the [start, end) key ranges that the user may read, and `END`
 // sorts after every key.
 
-import { END, TooLarge, call, intersect, poll, prefixEnd, range } from "./api.js";
+import { END, TooLarge, call, intersect, poll, prefixEnd, range, readKey } from "./api.js";
 import { code, element, errorNote, formatInteger, hex, link, muted, note, plural, render, table } from "./view.js";
 
 const PAGE_ROWS = 50;
 const KEYS_SHOWN = 3;
-const VALUE_BYTES_SHOWN = 40;
+const HOLDERS_SHOWN = 10;
+const DESCRIPTION_BYTES_SHOWN = 256;
+const SHARED_KINDS = ["read", "permit"]; // the values of a reader's key and of a permit's
+const DESCRIPTION_KEY = /^(.*)\/(?:reader|one-of-([0-9]+))$/s;
 const SCANNED_KEYS_MAX = 2000;
 const LEASE_BYTES_MAX = 256 << 10; // limits the response that lists one lease's keys
 const REFRESH_MS = 3000;
@@ -38,7 +42,7 @@ async function refresh(view, readable, oversized, signal) {
     keys.filter(key => key.endsWith(`/${hex(ID)}`)).map(key => key.slice(0, -hex(ID).length))));
   const locks = [];
   for (const lockPrefix of [...lockPrefixes].sort().slice(0, PAGE_ROWS)) {
-    locks.push(await lockRow(lockPrefix, readable, signal));
+    locks.push(...await lockRows(lockPrefix, readable, signal));
   }
 
   const next = offset + PAGE_ROWS < found.length
@@ -48,7 +52,7 @@ async function refresh(view, readable, oversized, signal) {
   const lockScope = next || isLaterPage ? "of the leases on this page" : "";
   render("leases",
     card("locks", "Locks and elections", lockPrefixes.size > PAGE_ROWS ? `first ${PAGE_ROWS}` : lockScope,
-      ["Name", "Holder's lease", "Value", "Fencing token", "Waiting"], locks.filter(Boolean)),
+      ["Name", "Holder's lease", "Holder", "Fencing token", "Waiting"], locks),
     card("lease-list", "Leases", `${formatInteger(found.length)}${nextKey ? " so far; more keys remain" : ""}`,
       ["ID", "Time left", "Keys"], live.map(leaseRow)),
     element("p", { class: "row" },
@@ -89,17 +93,70 @@ async function describeLease({ ID, keys }, oversized, signal) {
   }
 }
 
-/** Return the table row for the lock whose keys start with `lockPrefix`, or nothing if it was released meanwhile. */
-async function lockRow(lockPrefix, readable, signal) {
+/** Return a table row for each holder of the lock whose keys start with `lockPrefix`. */
+async function lockRows(lockPrefix, readable, signal) {
   const keyRange = [lockPrefix, prefixEnd(lockPrefix)];
   const name = link("keys", { prefix: lockPrefix }, code(lockPrefix.slice(0, -1)));
-  if (!covers(readable, ...keyRange)) return [name, muted("you may not read all contenders"), "", "", ""];
-  const oldest = { sort_target: "CREATE", sort_order: "ASCEND", limit: 1 };
-  const { pairs: [holder], count } = await range(keyRange, oldest, signal);
-  if (!holder) return undefined;
-  const value = code(holder.value, VALUE_BYTES_SHOWN);
-  // The holder's create revision is its fencing token. All other contenders are waiting.
-  return [name, code(hex(holder.lease ?? 0)), value, holder.create_revision, formatInteger(count - 1)];
+  if (!covers(readable, ...keyRange)) return [[name, muted("you may not read all contenders"), "", "", ""]];
+
+  const oldestFirst = { sort_target: "CREATE", sort_order: "ASCEND" };
+  const { pairs, more } = await range(keyRange, { ...oldestFirst, limit: SCANNED_KEYS_MAX, keys_only: true }, signal);
+  const contenders = [];
+  for (const pair of pairs) {
+    if (await isContender(lockPrefix, pair, signal)) contenders.push(pair);
+  }
+  if (contenders.length === 0) return more ? [[name, muted("too many other keys"), "", "", ""]] : [];
+
+  // Values can be large, so those behind the first are read only if the lock is shared.
+  const first = await readKey(contenders[0].key, {}, signal);
+  if (!first) return [];
+  const isShared = SHARED_KINDS.includes(first.value);
+  const fromFirst = { ...oldestFirst, limit: SCANNED_KEYS_MAX, min_create_revision: first.create_revision };
+  const withValues = isShared ? (await range(keyRange, fromFirst, signal)).pairs : [first];
+  const { holders, isCertain } = findHolders(contenders, withValues);
+
+  const waiting = `${isCertain ? "" : "up to "}${formatInteger(contenders.length - holders.length)}${more ? "+" : ""}`;
+  // A holder's create revision is its fencing token.
+  const rows = holders.slice(0, HOLDERS_SHOWN).map(({ key, create_revision, description }, index) => [
+    index === 0 && name,
+    code(key.slice(lockPrefix.length)),
+    code(description, DESCRIPTION_BYTES_SHOWN),
+    create_revision,
+    index === 0 && waiting,
+  ]);
+  if (holders.length > HOLDERS_SHOWN) rows.push(["", muted(`${plural(holders.length, "holder")} in all`), "", "", ""]);
+  return rows;
+}
+
+/** Decide whether a key is in the queue. A key that was overwritten keeps its place until its lease ends. */
+async function isContender(lockPrefix, { key, lease, version }, signal) {
+  const id = key.slice(lockPrefix.length);
+  if (lease && id === hex(lease)) return true;
+  if (version === "1" || !/^[0-7]?[0-9a-f]{8,15}$/.test(id)) return false;
+  return (await call("lease/timetolive", { ID: String(BigInt(`0x${id}`)) }, signal)).TTL !== "-1";
+}
+
+/** Return the contenders that hold the lock, with their descriptions, and whether all others are known to wait. */
+function findHolders(contenders, pairs) {
+  const values = new Map(pairs.map(({ key, value }) => [key, value]));
+  const kind = values.get(contenders[0].key);
+  if (kind === undefined) return { holders: [], isCertain: false }; // released meanwhile
+  if (!SHARED_KINDS.includes(kind)) return { holders: [{ ...contenders[0], description: kind }], isCertain: true };
+
+  const details = new Map();
+  for (const { key, value } of pairs) {
+    const [, contender, limit] = DESCRIPTION_KEY.exec(key) ?? [];
+    if (contender) details.set(contender, { description: value, limit });
+  }
+  const holders = [];
+  let isCertain = true;
+  for (const [position, contender] of contenders.entries()) {
+    if (values.get(contender.key) !== kind) break;
+    const { description = "", limit } = details.get(contender.key) ?? {};
+    if (kind === "read" || position < Number(limit ?? 1)) holders.push({ ...contender, description });
+    else if (!limit) isCertain = false;
+  }
+  return { holders, isCertain };
 }
 
 function leaseRow({ ID, TTL = 0, grantedTTL, keys }) {

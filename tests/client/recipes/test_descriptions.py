@@ -35,6 +35,10 @@ def refusal(client) -> str:
     return caught.value.message
 
 
+def holder_key(client) -> str:
+    return min(kv.key for kv in client.scan("door/")).decode()
+
+
 async def async_refusal(lock) -> str:
     with pytest.raises(NotAcquired) as caught:
         async with lock:
@@ -49,9 +53,9 @@ def time_in(message: str) -> float:
 @pytest.mark.parametrize("kind", KINDS)
 def test_holder_is_its_host_and_process_by_default(client, kind):
     before = int(time.time())
-    with KINDS[kind](client) as held:
+    with KINDS[kind](client):
         message = refusal(client)
-        assert f"{held.key.decode()} ({socket.gethostname()} pid {os.getpid()} since " in message
+        assert f"{holder_key(client)} ({socket.gethostname()} pid {os.getpid()} since " in message
         assert before <= time_in(message) <= time.time()
     assert not client.get("", prefix=True).count
 
@@ -59,8 +63,8 @@ def test_holder_is_its_host_and_process_by_default(client, kind):
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("nothing", [None, ""])
 def test_holder_can_stay_anonymous(client, kind, nothing):
-    with KINDS[kind](client, holder=nothing) as held:
-        assert refusal(client).endswith(f"held by {held.key.decode()}")
+    with KINDS[kind](client, holder=nothing):
+        assert refusal(client).endswith(f"held by {holder_key(client)}")
         assert [kv.value for kv in client.scan("")] in ([b""], [b"read"], [b"permit"])
 
 
@@ -129,8 +133,8 @@ def test_text_is_harmless(client, kind):
 
 def test_keys_of_readers_and_permits_keep_the_values_that_other_clients_compare(client):
     for kind, value in ("reader", b"read"), ("one of 2", b"permit"):
-        with KINDS[kind](client) as held:
-            assert client.get(held.key).value == value
+        with KINDS[kind](client):
+            assert client.get(holder_key(client)).value == value
 
 
 def test_leader_is_named_by_its_own_value(client):

@@ -42,6 +42,11 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
+def is_description(kv: KeyValue) -> bool:
+    """Return whether this is the second key of a reader or a permit."""
+    return kv.key.count(b"/") > 1
+
+
 def admitted(kvs: list[KeyValue]) -> Iterator[KeyValue]:
     """The model: yield the keys whose owners hold what they have asked for."""
     queues: dict[bytes, list[bytes]] = {}
@@ -216,7 +221,10 @@ class History:
         lock = holders.create(self.operator, kind, NAMES[kind], TTL_S, is_blocking=self.rng.random() < 0.5)
         before = await self.operator.get(f"{NAMES[kind]}/", prefix=True)
         is_locked = await call(lock, "locked")
-        assert is_locked == bool(before.count) or (await self.operator.get("", prefix=True)).revision > before.revision
+        assert (
+            is_locked == (not all(map(is_description, before)))
+            or (await self.operator.get("", prefix=True)).revision > before.revision
+        )
 
     async def wait(self, seconds: float = 1.0) -> None:
         for _ in range(round(seconds / CHECK_S)):
@@ -254,7 +262,7 @@ class History:
     # Checks
 
     async def keys(self) -> list[KeyValue]:
-        return [kv for kv in await self.operator.get("", prefix=True) if kv.key != b"data"]
+        return [kv for kv in await self.operator.get("", prefix=True) if kv.key != b"data" and not is_description(kv)]
 
     def had_fault(self, since: float) -> bool:
         return self.fault_at > since - RECOVERY_S
@@ -347,7 +355,7 @@ async def test_holder_learns_within_a_renewal_interval_that_its_key_is_gone(virt
     client = virtual_cluster.client()
 
     async def be_deposed(held: Any) -> None:
-        (kv,) = await client.get("x/", prefix=True)
+        (kv,) = (kv for kv in await client.get("x/", prefix=True) if not is_description(kv))
         await client.delete(kv.key)
         if kind == "member":  # or else it would rejoin
             await client.put(kv.key, "", ttl=600)

@@ -11,7 +11,7 @@ from tests.waiting import WAIT_S, block_until
 
 
 def contenders(client, name: str) -> int:
-    return client.get(f"{name}/", prefix=True, count_only=True).count
+    return len({kv.lease for kv in client.scan(f"{name}/")})
 
 
 @pytest.mark.slow
@@ -71,7 +71,7 @@ async def test_lost_permit_cancels_its_block_and_admits_the_next(endpoint) -> No
         with pytest.raises(LeaseLost):
             await hold_until_lost()
         assert await waiters[0]
-        assert (await client.get("s/", prefix=True)).count == 2
+        assert len({kv.lease for kv in await client.get("s/", prefix=True)}) == 2
 
 
 def test_readers_share_but_do_not_pass_a_waiting_writer(endpoint) -> None:

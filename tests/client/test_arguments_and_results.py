@@ -254,7 +254,7 @@ def test_typed_namespace_can_be_read_while_it_holds_something(kv, values, holder
                 typed.txn().then(Get("", prefix=True)).commit().results[0],
                 [change.kv for change in typed.history("", prefix=True)],
                 [listed[0], *(difference.new for difference in typed.diff("", start, prefix=True))],
-                [listed[0], next(watch).kv],
+                [listed[0], *(next(watch).kv for _ in listed[1:])],
             ):
                 assert list(entries) == list(listed)
             assert earlier_mirror.wait_for(stored.revision)

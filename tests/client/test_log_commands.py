@@ -58,7 +58,7 @@ async def test_free_lock_takes_one_command_each_way(virtual_cluster, commands, k
     async with AsyncClient(virtual_cluster.endpoints) as client:
         async with LOCKS[kind](client) as lock:
             assert commands == ["txn"]
-            assert (await client.get_lease(lock.lease_id, keys=True)).keys == (lock.key,)
+            assert lock.key in (await client.get_lease(lock.lease_id, keys=True)).keys
         assert (commands, await client.list_leases()) == (["txn", "lease_revoke"], ())
 
 

@@ -11,8 +11,9 @@ Unrelated keys can lie under NAME/ too, such as the keys of the lock NAME/part. 
 this client skips them.
 
 A contender describes itself in the value of its key. A reader or a permit cannot, because clients compare that value
-with `READER` and `PERMIT`. Its description is in a second key on the same lease: `<key>/reader` or `<key>/one-of-N`,
-where N is the semaphore's limit. The web console's `leases.js` reads these keys too.
+with `READER` and `PERMIT`. Its description is in a second key on the same lease: `<key>/reader/<lease id>`, or
+`<key>/one-of-<limit>/<lease id>`. By that ending, `decode_value` knows a lock's key, whose value need not be in the
+client's format. The web console's `leases.js` reads these keys too.
 """
 
 import asyncio
@@ -63,7 +64,7 @@ READER: Final = b"read"  # the value of a reader's key
 PERMIT: Final = b"permit"  # the value of a permit's key
 
 _HOLDERS_NAMED_MAX: Final = 5
-_DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))", re.DOTALL)
+_DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))/[0-9a-f]+", re.DOTALL)
 # A lease id in hex. Ids have up to 63 random bits, so a key that ends in a shorter number is probably ordinary data.
 _LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")
 _LENIENT_TEXT = Codec[Any](encode=str.encode, decode=lambda raw: raw.decode(errors="backslashreplace"))
@@ -219,7 +220,7 @@ class AsyncLock(AsyncLeaseHolder):
         self._name = name
         self._value = to_bytes(value)
         self._holder = holder if isinstance(holder, EllipsisType) else to_bytes(b"" if holder is None else holder)
-        self._description_suffix = b""  # turns the contender's key into the key that has its description
+        self._role = b""  # for a reader or a permit, its part of the key that has the description
         self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many preceding contenders to pass to `_blockers`; 0 for all
         self._create_revision = 0  # the fencing token; 0 until the lock is first acquired
@@ -367,9 +368,11 @@ class AsyncLock(AsyncLeaseHolder):
 
     def _puts(self) -> list[rpc.PutRequest]:
         """Return the puts that create this contender. The last has its description, if any, with the present time."""
-        values = {self._stored_key: self._value}
+        key = self._stored_key
+        values = {key: self._value}
         if description := describe(self._holder):
-            values[self._stored_key + self._description_suffix] = description
+            description_key = b"%s/%s/%x" % (key, self._role, self.lease_id) if self._role else key
+            values[description_key] = description
         return [rpc.PutRequest(key=key, value=value, lease=self.lease_id) for key, value in values.items()]
 
     async def _update_description(self, put: rpc.PutRequest, create_revision: int) -> None:

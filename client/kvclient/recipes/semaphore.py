@@ -25,7 +25,7 @@ class _Permit(AsyncLock):
 
     def __init__(self, connections: ConnectionManager, name: Text, *, limit: int, **options: Any) -> None:
         super().__init__(connections, name, value=PERMIT, **options)
-        self._description_suffix = b"/one-of-%d" % limit
+        self._role = b"one-of-%d" % limit
         self._lookahead = limit
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
@@ -40,7 +40,7 @@ class _ReadLock(AsyncLock):
 
     def __init__(self, connections: ConnectionManager, name: Text, **options: Any) -> None:
         super().__init__(connections, name, value=READER, **options)
-        self._description_suffix = b"/reader"
+        self._role = b"reader"
         self._lookahead = 0  # look at all earlier contenders, since any of them may be a writer
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:

@@ -13,7 +13,7 @@ const KEYS_SHOWN = 3;
 const HOLDERS_SHOWN = 10;
 const DESCRIPTION_BYTES_SHOWN = 256;
 const SHARED_KINDS = ["read", "permit"]; // the values of a reader's key and of a permit's
-const DESCRIPTION_KEY = /^(.*)\/(?:reader|one-of-([0-9]+))$/s;
+const DESCRIPTION_KEY = /^(.*\/[0-9a-f]{8,16})\/(?:reader|one-of-([0-9]+))\/[0-9a-f]+$/s;
 const SCANNED_KEYS_MAX = 2000;
 const LEASE_BYTES_MAX = 256 << 10; // limits the response that lists one lease's keys
 const REFRESH_MS = 3000;
@@ -39,7 +39,8 @@ async function refresh(view, readable, oversized, signal) {
   const live = leases.filter(lease => lease.TTL !== "-1"); // -1: expired meanwhile
 
   const lockPrefixes = new Set(live.flatMap(({ ID, keys = [] }) =>
-    keys.filter(key => key.endsWith(`/${hex(ID)}`)).map(key => key.slice(0, -hex(ID).length))));
+    keys.filter(key => key.endsWith(`/${hex(ID)}`) && !DESCRIPTION_KEY.test(key))
+      .map(key => key.slice(0, -hex(ID).length))));
   const locks = [];
   for (const lockPrefix of [...lockPrefixes].sort().slice(0, PAGE_ROWS)) {
     locks.push(...await lockRows(lockPrefix, readable, signal));

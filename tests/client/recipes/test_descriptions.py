@@ -7,10 +7,10 @@ import re
 import socket
 import subprocess
 import time
-from datetime import UTC, datetime
+from datetime import datetime
 
 import pytest
-from kvclient import AsyncClient, NotAcquired
+from kvclient import NotAcquired
 from kvclient._connection.manager import ConnectionManager
 
 from tests.client.recipes.test_locks import ETCDCTL
@@ -68,9 +68,10 @@ def test_holder_can_stay_anonymous(client, kind, nothing):
         assert [kv.value for kv in client.scan("")] in ([b""], [b"read"], [b"permit"])
 
 
-async def test_exactly_the_holders_are_named_in_every_short_queue(endpoint):
+@pytest.mark.kv_cluster(nodes=1)
+async def test_exactly_the_holders_are_named_in_every_short_queue(virtual_cluster):
     kinds = [kind for kind in KINDS if kind != "writer"]
-    async with AsyncClient(endpoint, timeout=WAIT_S) as client:
+    async with virtual_cluster.client() as client:
 
         async def hold(kind: str, name: str) -> None:
             async with KINDS[kind](client, holder=name):
@@ -89,8 +90,9 @@ async def test_exactly_the_holders_are_named_in_every_short_queue(endpoint):
             await asyncio.wait(tasks)
 
 
-async def test_holder_that_had_waited_is_named_with_the_time_of_its_acquisition(endpoint):
-    async with AsyncClient(endpoint, timeout=WAIT_S) as client:
+@pytest.mark.kv_cluster(nodes=1)
+async def test_holder_that_had_waited_is_named_with_the_time_of_its_acquisition(virtual_cluster):
+    async with virtual_cluster.client() as client:
         for kind, create in KINDS.items():
             first, second = client.lock("door", holder="first"), create(client, holder="second")
             await first.acquire()
@@ -98,7 +100,7 @@ async def test_holder_that_had_waited_is_named_with_the_time_of_its_acquisition(
             await asyncio.sleep(1.5)
             refused = asyncio.create_task(async_refusal(client.lock("door", timeout=1)))
             await asyncio.sleep(0.2)
-            tomorrow = datetime.now(UTC).timestamp() + 86_400
+            tomorrow = time.time() + 86_400
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr("kvclient.recipes._description.time", lambda now=tomorrow: now)
                 await first.release()

@@ -183,7 +183,7 @@ def is_listening(port: int) -> bool:
 def test_nginx_follows_a_burst_of_writes_and_the_loss_of_a_quorum(kv_cluster, kv_client, start):
     start_nginx(start, kv_client)
     port = free_base_port(nodes=1)
-    start(find_command("kv-client watch").removesuffix(" &"))
+    start(next(code for _, code in RECIPES.blocks if "kv-client lock reload/nginx" in code).strip())
     with kv_client.group("site/web", ttl=600).join("10.0.0.7:8080"):
         block_until(lambda: "10.0.0.7:8080" in Path("nginx.conf").read_text())
         for number in range(100):
@@ -193,7 +193,7 @@ def test_nginx_follows_a_burst_of_writes_and_the_loss_of_a_quorum(kv_cluster, kv
 
         with kv_client.lock("reload/nginx", ttl=600):  # another machine's turn
             kv_client.put("site/listen", f"127.0.0.1:{port + 1}")
-            block_until(lambda: f":{port + 1};" in Path("nginx.conf").read_text())
+            block_until(lambda: kv_client.get("reload/nginx/", prefix=True).count == 2)
             kv_cluster.kill(1)
             kv_cluster.kill(2)
             assert is_listening(port)
@@ -205,7 +205,7 @@ def test_nginx_follows_a_burst_of_writes_and_the_loss_of_a_quorum(kv_cluster, kv
 
 @pytest.mark.needs("nginx")
 def test_reload_is_skipped_unless_it_is_owed_and_reaches_only_this_nginx(kv_client, start):
-    start_nginx(start, kv_client)
+    nginx = start_nginx(start, kv_client)
     assert run("sh render.sh") == 0
     pid_file = Path("nginx.pid")
     pid = pid_file.read_text()
@@ -216,17 +216,28 @@ def test_reload_is_skipped_unless_it_is_owed_and_reaches_only_this_nginx(kv_clie
     strangers = [start("sleep 600"), start("env --chdir other nginx -p . -c nginx.conf")]
     block_until(Path("other/nginx.pid").exists)
     port = free_base_port(nodes=1)
-    kv_client.put("site/listen", f"127.0.0.1:{port}")
-    for stranger in strangers:
+    for host, stranger in enumerate(strangers, start=2):
+        kv_client.put("site/listen", f"127.0.0.{host}:{port}")
         pid_file.write_text(f"{stranger.pid}\n")
-        assert run("sh render.sh") != 0
+        assert run("sh render.sh") == 0
         assert stranger.poll() is None
+    assert "(SIGHUP)" not in Path("other/nginx.log").read_text()
 
     pid_file.write_text(pid)
+    kv_client.put("site/listen", f"127.0.0.1:{port}")
+    Path("failing").mkdir()
+    Path("failing/nginx").write_text('#!/bin/sh\ncase "$*" in *reload) exit 1; esac\n')
+    Path("failing/nginx").chmod(0o700)
+    assert run('env PATH="failing:$PATH" sh render.sh') != 0
     assert run("sh render.sh") == 0  # with an unchanged file
     block_until(lambda: is_listening(port))
     assert run("sh render.sh") == 0
     assert count_reloads() == 1
+
+    nginx.terminate()  # a script that renders before it starts nginx must go on
+    block_until(lambda: not pid_file.exists())
+    kv_client.put("site/listen", f"127.0.0.2:{port}")
+    assert run("sh render.sh") == 0
 
 
 # At any moment, the first and the last of these time zones have different dates.

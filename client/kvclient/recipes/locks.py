@@ -350,7 +350,7 @@ class AsyncLock(AsyncLeaseHolder):
                 waiting = self._wait_until_first(create_revision, wait_until, answer_by(failover_s))
                 was_blocked = await keep_alive.run_while_held(waiting)
                 if was_blocked and self._holder and clock() - queued_at >= TIME_RESOLUTION_S:
-                    self._connections.spawn(self._update_description(self._puts()[-1], create_revision))
+                    self._connections.spawn(self._update_description(self._puts()[-1], create_revision, use))
         except BaseException as error:
             leave_s = INTERRUPTED_WAIT_S
             if isinstance(error, NotAcquired):  # the key is certainly queued, so its removal is worth a failover
@@ -375,15 +375,20 @@ class AsyncLock(AsyncLeaseHolder):
             values[description_key] = description
         return [rpc.PutRequest(key=key, value=value, lease=self.lease_id) for key, value in values.items()]
 
-    async def _update_description(self, put: rpc.PutRequest, create_revision: int) -> None:
-        """Replace the time at which the wait began, unless the key has been deleted or overwritten since."""
+    async def _update_description(self, put: rpc.PutRequest, create_revision: int, use: Use) -> None:
+        """Replace the time at which the wait began, unless the key has been deleted or overwritten since.
+
+        A brief holder writes nothing, because one more write for each would slow down a long queue.
+        """
         request = rpc.TxnRequest(
             compare=[rpc.Compare(key=put.key, target="MOD", result="EQUAL", mod_revision=create_revision)],
             success=[rpc.RequestOp(request_put=put)],
         )
         call = Call(TXN_METHOD, request, rpc.TxnResponse, lambda _: None, is_read=False)
         with suppress(KvError, asyncio.CancelledError):  # a stored exception would keep the client alive
-            await self._connections.run(call, self._timeout_s, is_idempotent=True)
+            await asyncio.sleep(TIME_RESOLUTION_S)
+            if self._owner is use:
+                await self._connections.run(call, self._timeout_s, is_idempotent=True)
 
     async def _leave_queue(self, error: BaseException, *, wait_until: float, revoke_by: float) -> None:
         """Revoke the lease after `error`. The caller waits up to `wait_until`, and `close` up to `revoke_by`."""

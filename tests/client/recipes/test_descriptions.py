@@ -98,7 +98,7 @@ async def test_holder_that_had_waited_is_named_with_the_time_of_its_acquisition(
             await first.acquire()
             waiting = asyncio.create_task(second.acquire())
             await asyncio.sleep(1.5)
-            refused = asyncio.create_task(async_refusal(client.lock("door", timeout=1)))
+            refused = asyncio.create_task(async_refusal(client.lock("door", timeout=2)))
             await asyncio.sleep(0.2)
             tomorrow = time.time() + 86_400
             with pytest.MonkeyPatch.context() as patch:
@@ -108,6 +108,22 @@ async def test_holder_that_had_waited_is_named_with_the_time_of_its_acquisition(
                 message = await refused
             assert ("first" in message, "second" in message, time_in(message)) == (False, True, int(tomorrow)), kind
             await second.release()
+
+
+@pytest.mark.kv_cluster(nodes=1)
+async def test_brief_holder_that_had_waited_makes_no_further_write(virtual_cluster):
+    async with virtual_cluster.client() as client:
+        for kind, create in KINDS.items():
+            second = create(client)
+            async with client.lock("door"):
+                waiting = asyncio.create_task(second.acquire())
+                await asyncio.sleep(1.5)
+                revision = (await client.put("other", "")).revision
+            await waiting
+            await asyncio.sleep(0.1)
+            await second.release()
+            await asyncio.sleep(2)
+            assert (await client.put("other", "")).revision == revision + 3, kind  # with the two releases
 
 
 def test_other_keys_and_many_holders(client):

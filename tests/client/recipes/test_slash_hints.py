@@ -141,3 +141,12 @@ def test_group_list_prints_the_hint_and_succeeds(endpoint, monkeypatch):
         result = cli.run_process("group", "list", cli.ok("ls").strip())
     assert (result.code, result.out) == (0, b"")
     assert "slash" in result.err
+
+
+@pytest.mark.slow
+def test_lock_command_warns_only_while_the_name_without_the_slash_is_held(endpoint, monkeypatch):
+    cli = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint)
+    with Client(endpoint, timeout=WAIT_S) as client, client.lock("door", ttl=600):
+        result = cli.run_process("lock", cli.ok("ls").strip(), "--", "true")
+    assert (result.code, "slash" in result.err) == (0, True)
+    assert cli.run_process("lock", "door/", "--", "true").err == ""

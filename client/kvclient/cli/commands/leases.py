@@ -4,6 +4,7 @@
 """
 
 import time
+from contextlib import suppress
 from random import SystemRandom
 from typing import Final
 
@@ -11,6 +12,7 @@ import click
 
 from kvclient._connection.backoff import restart_delay_s
 from kvclient.api.lease import DEFAULT_TTL_S
+from kvclient.blocking.client import Client
 from kvclient.blocking.recipes import Election, Lock
 from kvclient.cli.common import (
     BYTES,
@@ -20,13 +22,14 @@ from kvclient.cli.common import (
     fail,
     parse_lease_id,
     parse_ttl,
+    preview,
     print_error,
     until_interrupted,
 )
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termination, run_while_held
-from kvclient.errors import ClusterChanged, DeadlineExceeded, LeaseLost, Unavailable, UnknownOutcome
+from kvclient.errors import ClusterChanged, DeadlineExceeded, LeaseLost, PermissionDenied, Unavailable, UnknownOutcome
 from kvclient.model.arguments import to_wait_s
 
 TTL_OPTION: Final = click.option(
@@ -192,7 +195,15 @@ def lock(
     """
     client = settings.connect()
     with until_interrupted(), interrupt_on_termination():
+        if name.endswith(b"/"):  # as `ls` spells a lock
+            _warn_if_locked(client, name.rstrip(b"/"))
         _run_with_lock(client.lock(name, ttl, timeout=wait, holder=... if holder is None else holder), command)
+
+
+def _warn_if_locked(client: Client, name: bytes) -> None:
+    with suppress(PermissionDenied):
+        if name and client.lock(name).locked():
+            print_error(f"warning: this is not the lock {preview(name)}, which is held; the final slash counts")
 
 
 @click.command()

@@ -216,10 +216,10 @@ def test_reload_is_skipped_unless_it_is_owed_and_reaches_only_this_nginx(kv_clie
     strangers = [start("sleep 600"), start("env --chdir other nginx -p . -c nginx.conf")]
     block_until(Path("other/nginx.pid").exists)
     port = free_base_port(nodes=1)
-    for host, stranger in enumerate(strangers, start=2):
-        kv_client.put("site/listen", f"127.0.0.{host}:{port}")
+    for exit_code, stranger in enumerate(strangers):  # the second could be this nginx, started elsewhere
+        kv_client.put("site/listen", f"127.0.0.{2 + exit_code}:{port}")
         pid_file.write_text(f"{stranger.pid}\n")
-        assert run("sh render.sh") == 0
+        assert run("sh render.sh") == exit_code
         assert stranger.poll() is None
     assert "(SIGHUP)" not in Path("other/nginx.log").read_text()
 

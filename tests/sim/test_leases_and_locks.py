@@ -2,13 +2,21 @@
 
 import pytest
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse
-from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse
+from kvproto.etcd.rpc_pb2 import (
+    LeaseGrantRequest,
+    LeaseGrantResponse,
+    LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
+    LeaseRevokeRequest,
+    LeaseRevokeResponse,
+)
 
 from kvstore.sim import World
 from kvstore.sim.engine.network import LinkFault
 from kvstore.sim.events import LOCK_NAME
 from kvstore.sim.linearizability.history import Unknown
 from kvstore.sim.linearizability.model import Put, Range
+from kvstore.state.leases import lifetime_ms
 from tests.sim.helpers import any_follower, call, read, send, start_world, wait, wait_for_election
 from tests.state.helpers import grant, put, txn
 
@@ -31,6 +39,14 @@ def wait_for_expiry(world: World) -> float:
     start = world.scheduler.now
     assert world.run_until(lambda: SHORT_LEASE not in world.state_checker.leases.active, within_s=10.0)
     return world.scheduler.now - start
+
+
+def renew_repeatedly(world: World, node_id: int, lease_id: int) -> None:
+    """Renew a lease a few times, so that a scenario does not cover only its first renewal."""
+    for _ in range(3):
+        reply = call(world, node_id, LeaseKeepAliveRequest(ID=lease_id))
+        assert isinstance(reply, LeaseKeepAliveResponse)
+        assert reply.TTL
 
 
 def test_expiry_deletes_all_keys_in_one_revision() -> None:
@@ -79,6 +95,71 @@ def test_lease_ends_on_time_although_leaders_keep_crashing(power_lost: bool) -> 
         wait_for_election(world)
         world.machines[leader].start()
     assert world.run_until(lambda: not world.state_checker.leases.active, within_s=3.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("cause", "term_s"), [("transfer", 0.3), ("crash", 0.5), ("power loss", 1.2)])
+def test_lease_of_a_dead_holder_gains_at_most_one_lifetime_from_many_elections(cause: str, term_s: float) -> None:
+    """Each leader lasts for `term_s`. Only the time with a leader counts towards the bound."""
+    world, ttl_s = start_world(), 6
+    leader = wait_for_election(world)
+    call(world, leader, LeaseGrantRequest(ID=LONG_LEASE, TTL=ttl_s))
+    renew_repeatedly(world, leader, LONG_LEASE)
+    terms = 0
+    while terms < 100 and not world.run_until(lambda: not world.state_checker.leases.active, within_s=term_s):
+        terms += 1
+        if cause == "transfer":
+            world.machines[leader].transfer_leadership()
+            wait(world, lambda old=leader: world.leader() not in (None, old))
+        else:
+            world.crash(leader, power_lost=cause == "power loss")
+            wait_for_election(world)
+            world.machines[leader].start()
+        leader = wait_for_election(world)
+    assert term_s < terms * term_s < 2 * lifetime_ms(ttl_s) / 1000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_node_that_is_cut_off_answers_no_renewal(role: str) -> None:
+    """The others end the lease, so the lease checker fails the run if the node has promised more time."""
+    world, leader = start_with_lease()
+    node_id = leader if role == "leader" else any_follower(world)
+    renew_repeatedly(world, node_id, SHORT_LEASE)
+    world.isolate(node_id)
+    renewals = []
+    while world.state_checker.leases.active:
+        renewals.append(send(world, node_id, LeaseKeepAliveRequest(ID=SHORT_LEASE)))
+        world.run_for(0.2)
+        assert len(renewals) < 50
+    assert not any(isinstance(reply, LeaseKeepAliveResponse) for renewal in renewals for reply in renewal.replies)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_granted_again", [False, True])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_node_that_has_missed_a_revocation_does_not_renew_the_lease(role: str, is_granted_again: bool) -> None:
+    """The node is paused, so it still believes in its leader, or that it leads, when the renewal arrives."""
+    world = start_world()
+    leader = wait_for_election(world)
+    stale = leader if role == "leader" else any_follower(world)
+    call(world, leader, LeaseGrantRequest(ID=LONG_LEASE, TTL=60))
+    renew_repeatedly(world, stale, LONG_LEASE)
+    world.pause(stale)
+    world.isolate(stale)
+    other = next(node_id for node_id in world.machine_ids if node_id != stale)
+    wait(world, lambda: any(node_id != stale for node_id in world.leaders()))
+    assert isinstance(call(world, other, LeaseRevokeRequest(ID=LONG_LEASE)), LeaseRevokeResponse)
+    if is_granted_again:
+        assert isinstance(call(world, other, LeaseGrantRequest(ID=LONG_LEASE, TTL=30)), LeaseGrantResponse)
+
+    renewal = send(world, stale, LeaseKeepAliveRequest(ID=LONG_LEASE))
+    world.run_for(0.1)
+    world.resume(stale)
+    world.run_for(0.2)
+    world.heal()
+    wait(world, lambda: bool(renewal.replies))
+    assert renewal.reply == LeaseKeepAliveResponse(ID=LONG_LEASE, TTL=30 if is_granted_again else 0)
 
 
 def test_renewal_at_follower_waits_for_election() -> None:

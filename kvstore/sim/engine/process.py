@@ -367,6 +367,7 @@ class SimulatedProcess:
             if isinstance(item, ReceivedMessage):
                 causes.append(item.message_id)
                 self._consensus.on_receive(self._acceptor_id, item.sender, item.message)
+                self._state_checker.leases.on_receive(self._acceptor_id, item.sender, item.message)
                 if self._thrifty:
                     self._thrifty.on_received(item.sender, item.message, self.replica.membership.configuration.voters)
                 self.replica.receive(item.sender, item.message, now)
@@ -436,6 +437,7 @@ class SimulatedProcess:
         self._hit_failpoint("send.before")
         for envelope in messages:
             self._consensus.on_send(self._acceptor_id, envelope.message)
+            self._state_checker.leases.on_send(self._acceptor_id, envelope.to, envelope.message)
         if self._thrifty:  # Messages held back here already count as sent, as if the network delayed them.
             messages = self._thrifty.messages_to_send_now(messages, self._clock.now())
         for envelope in messages:

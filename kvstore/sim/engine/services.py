@@ -116,7 +116,7 @@ class SimulatedNode(ClientRequests):
         if ttls_s[lease_id] < 0:
             leases.on_not_found(check_id)
         else:
-            leases.on_granted_or_renewed(check_id)
+            leases.on_granted_or_renewed(check_id, ttls_s[lease_id])
         return ttls_s
 
     def status(self) -> NodeStatus:

@@ -5,7 +5,8 @@ from kvproto.command_pb2 import Entry, Origin, UpdateLeases
 from kvproto.etcd.lock_pb2 import LockResponse
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse
 
-from kvstore.paxos.types import Payload
+from kvstore.paxos.types import AcceptorId, Payload
+from kvstore.replica.messages import RenewLeases, RenewLeasesReply
 from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
 from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker, LockChecker
 from kvstore.sim.linearizability.model import Model, Put
@@ -22,9 +23,9 @@ class LeaseHarness:
         self.checker = LeaseChecker(InvariantTracker(), lambda: ClockReadings(self.now, self.now))
         self._calls = 0
 
-    def grant(self, lease_id: int = LEASE_ID) -> None:
+    def grant(self, lease_id: int = LEASE_ID, *, ttl_s: int = LEASE_TTL_S) -> None:
         self.request(lease_id)
-        self.checker.on_apply(Entry(), LeaseGrantResponse(ID=lease_id, TTL=LEASE_TTL_S))
+        self.checker.on_apply(Entry(), LeaseGrantResponse(ID=lease_id, TTL=ttl_s))
         self.checker.on_granted_or_renewed(self._calls)
 
     def request(self, lease_id: int = LEASE_ID) -> int:
@@ -35,6 +36,9 @@ class LeaseHarness:
 
     def expire(self, lease_id: int = LEASE_ID) -> None:
         self.checker.on_apply(Entry(), LeasesExpired((lease_id,)))
+
+    def revoke(self) -> None:
+        self.checker.on_apply(Entry(lease_revoke=LeaseRevokeRequest(ID=LEASE_ID)), LeaseRevokeResponse())
 
     def tick_until(self, end: float, *, ballot_round: int = 0) -> None:
         """Report a batch every quarter of a second."""
@@ -106,11 +110,58 @@ def test_checker_detects_active_lease_reported_missing(harness: LeaseHarness) ->
 
 def test_checker_treats_regranted_id_as_new_lease(harness: LeaseHarness) -> None:
     renewal = harness.request()
-    harness.checker.on_apply(Entry(lease_revoke=LeaseRevokeRequest(ID=LEASE_ID)), LeaseRevokeResponse())
+    harness.revoke()
     harness.grant()
     harness.checker.on_not_found(renewal)
     harness.now = 2.0
     harness.expire()
+
+
+def test_checker_detects_renewal_after_revocation(harness: LeaseHarness) -> None:
+    concurrent = harness.request()
+    harness.revoke()
+    late = harness.request()
+    harness.checker.on_granted_or_renewed(concurrent, LEASE_TTL_S)
+    with pytest.raises(CheckFailed, match="had ended"):
+        harness.checker.on_granted_or_renewed(late, LEASE_TTL_S)
+
+
+def test_checker_detects_renewal_of_a_revoked_lease_whose_id_is_granted_again(harness: LeaseHarness) -> None:
+    harness.revoke()
+    first, second = harness.request(), harness.request()
+    harness.grant(ttl_s=LEASE_TTL_S + 1)
+    harness.checker.on_granted_or_renewed(first, LEASE_TTL_S + 1)
+    with pytest.raises(CheckFailed, match="had ended"):
+        harness.checker.on_granted_or_renewed(second, LEASE_TTL_S)
+
+
+def test_checker_excuses_one_ttl_for_any_number_of_quick_elections(harness: LeaseHarness) -> None:
+    for ballot_round in range(1, 2 * LEASE_TTL_S + 2 + 1):
+        harness.tick_until(harness.now + 1, ballot_round=ballot_round)
+    with pytest.raises(CheckFailed, match=r"outlived its TTL by 2\.25"):
+        harness.tick_until(harness.now + 0.25, ballot_round=100)
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+@pytest.mark.parametrize("is_from_peer", [False, True])
+def test_checker_counts_from_when_a_renewal_took_effect(
+    harness: LeaseHarness, is_logged: bool, is_from_peer: bool
+) -> None:
+    """That is when it was applied or, if it is not in the log, when it was answered."""
+    leader, follower = AcceptorId(1), AcceptorId(2)
+    harness.tick_until(1)
+    renewal = harness.request()
+    harness.checker.on_receive(leader, follower, RenewLeases(1, (LEASE_ID,)))
+    if is_logged:
+        harness.checker.on_apply(Entry(update_leases=UpdateLeases(renew=[LEASE_ID])), LeasesExpired(()))
+    harness.tick_until(2)
+    if is_from_peer:
+        harness.checker.on_send(leader, follower, RenewLeasesReply(1, {LEASE_ID: LEASE_TTL_S}))
+    else:
+        harness.checker.on_granted_or_renewed(renewal, LEASE_TTL_S)
+    harness.tick_until((1 if is_logged else 2) + LEASE_TTL_S + 2)
+    with pytest.raises(CheckFailed, match=r"outlived its TTL by 2\.25"):
+        harness.tick_until(harness.now + 0.25)
 
 
 @pytest.fixture

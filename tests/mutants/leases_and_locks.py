@@ -28,6 +28,16 @@ _TESTS: Final = "tests/replica/requests/test_leases.py"
 _SIMULATED: Final = "tests/sim/test_leases_and_locks.py"
 _DOWNTIME: Final = "tests/sim/test_downtime.py"
 
+
+def _answer_from_own_state(condition: str) -> Edit:
+    """Return an edit by which a node passes renewals on as usual, but if `condition` holds also answers them itself."""
+    loop = "for message in self.renewals.take_messages(now):"
+    received = "_ReceivedRenewal(self._config.acceptor_id, message.message_id, message.lease_ids)"
+    return Edit(
+        LeaseManager.dispatch, loop, f"{loop}\n        if {condition}: self._reply([{received}], is_applied=False)"
+    )
+
+
 MUTANTS: Final = (
     # Grants in a transaction
     Mutant(
@@ -113,6 +123,11 @@ MUTANTS: Final = (
         test="tests/sim/test_leases_and_locks.py::test_lease_ends_on_time_although_leaders_keep_crashing[False]",
     ),
     Mutant(
+        "adds half a second to all leases at each election",
+        Edit(LeaseClock.advance, "self.other_ballots_end =", "self.now_ms -= 500; self.other_ballots_end ="),
+        test=f"{_SIMULATED}::test_lease_of_a_dead_holder_gains_at_most_one_lifetime_from_many_elections[transfer-0.3]",
+    ),
+    Mutant(
         "expires leases right after an outage",
         Edit(LeaseManager.on_leadership_changed, "now + _GRACE_S", "now"),
         test=f"{_TESTS}::test_renewing_holder_keeps_the_shortest_lease[isolate_leader]",
@@ -136,6 +151,21 @@ MUTANTS: Final = (
             "    received = self._reply(received, is_applied=False)\n    if renew or expire or",
         ),
         test=f"{_TESTS}::test_renewal_is_answered_only_once_it_is_decided",
+    ),
+    Mutant(
+        "answers a renewal on a follower before the leader has it",
+        _answer_from_own_state("leader != self._config.acceptor_id"),
+        test=f"{_SIMULATED}::test_node_that_is_cut_off_answers_no_renewal[follower]",
+    ),
+    Mutant(
+        "renews a revoked lease on a deposed leader",
+        _answer_from_own_state("leader == self._config.acceptor_id"),
+        test=f"{_SIMULATED}::test_node_that_has_missed_a_revocation_does_not_renew_the_lease[leader-False]",
+    ),
+    Mutant(
+        "renews a revoked lease on a follower that has missed the new grant of its id",
+        _answer_from_own_state("not self._paxos.is_leader"),
+        test=f"{_SIMULATED}::test_node_that_has_missed_a_revocation_does_not_renew_the_lease[follower-True]",
     ),
     Mutant(
         "acknowledges a renewal without extending the lease",
@@ -208,6 +238,11 @@ MUTANTS: Final = (
     Mutant(
         "acquires a lock without checking for earlier waiters",
         Edit(WaitQueues._find_predecessor, "older[0].key if older else None", "None"),
+    ),
+    Mutant(
+        "gives a lock to a second holder",
+        Edit(WaitQueues._find_predecessor, "older[0].key if older", "older[0].key if False"),
+        test="tests/outages/test_seeds.py::test_seed_has_no_outage[203]",
     ),
     Mutant(
         "overlooks the immediate predecessor in a lock queue",

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import traceback
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -17,12 +17,13 @@ from tests.outages.faults import DAMAGE, NUISANCES, SICKNESSES, Fault, Target
 from tests.outages.maintenance import Operator
 from tests.outages.world import World
 from tests.virtual.clock import VirtualLoop
-from tests.virtual.disk import LOG
+from tests.virtual.disk import LOG, STATE
 
 _Faults = list[tuple[int, Fault]]
 
 _ROUNDS: Final = 2
 _NOTICE_S: Final = 3.0  # how long the cluster may take to notice a fault, before it is asked for unwise changes
+_MAJORITY_STALL_S: Final = 20.0  # longer than the TTL of any lease in the workload
 _POLL_S: Final = 0.1
 
 
@@ -47,7 +48,7 @@ async def _run(seed: int, directory: Path, *, is_verbose: bool) -> Outcome:
     with world.settings.sped_up(), logging_to(history), suppress(NodeFailed):
         async with world.cluster:
             try:
-                await _search(world)
+                await _search(world, stalls_majority=seed % 4 == 3)
             except* Violation as violations:
                 first: Any = violations
                 while isinstance(first, ExceptionGroup):
@@ -58,7 +59,7 @@ async def _run(seed: int, directory: Path, *, is_verbose: bool) -> Outcome:
     return Outcome(seed, check, f"{lines}\n{details}" if check else lines)
 
 
-async def _search(world: World) -> None:
+async def _search(world: World, *, stalls_majority: bool) -> None:
     async with asyncio.TaskGroup() as tasks:
         background = [tasks.create_task(loop) for loop in (_keep_checking(world), *world.workload.loops())]
         try:
@@ -67,6 +68,8 @@ async def _search(world: World) -> None:
             await asyncio.sleep(world.rng.uniform(0.5, 2))
             for _ in range(_ROUNDS):
                 await (_sicken_any(world) if world.rng.random() < 0.15 else _sicken_minority(world))
+            if stalls_majority:
+                await _stall_majority(world)
         finally:
             world.history.is_closed = True
             for task in background:
@@ -124,6 +127,20 @@ async def _sicken_any(world: World) -> None:
         await injector.inject([(node_id, *_pick(rng, SICKNESSES, 1)) for node_id in sick])
         await asyncio.sleep(rng.uniform(1, 8))
         await injector.end(None)
+    await _recover(world)
+
+
+async def _stall_majority(world: World) -> None:
+    """Require nothing but safety while the disks of a majority of the voters stall, and then that all nodes recover."""
+    rng, voters = world.fork_rng(), sorted(world.voters)
+    world.progress.suspend()
+    stalled = rng.sample(voters, rng.randint(len(voters) // 2 + 1, len(voters)))
+    world.history.add(f"all syncs of these nodes stall: {stalled}")
+    with ExitStack() as stalls:
+        for node_id in stalled:
+            stalls.enter_context(world.cluster.stalled(node_id, LOG, STATE))
+        await asyncio.sleep(_MAJORITY_STALL_S)
+    world.history.add("the faults end")
     await _recover(world)
 
 

@@ -39,6 +39,7 @@ class Workload:
         self._clients: list[AsyncClient[bytes]] = []
         self._direct: dict[int, AsyncClient[bytes]] = {}
         self._numbers, self._lock_calls = itertools.count(), itertools.count()
+        self._is_lock_held = False
 
     def add_endpoint(self, endpoint: str) -> None:
         """Tell the clients of a new voter, as an operator must before removing the last node that they know."""
@@ -178,7 +179,7 @@ class Workload:
         lock = client.lock("lock", ttl=LOCK_TTL_S)
         lock._timeout_s *= 2  # one timeout covers a write and a read, each of which may need most of `CALL_TIMEOUT_S`
         async with lock:
-            await asyncio.sleep(self._rng.uniform(0.2, 1.2))
+            await self._hold_lock()
 
     async def _call_lock(self, client: AsyncClient[bytes]) -> None:
         """Wait in the server, as etcd's clients do, at each node in turn. Only a keepalive limits the wait."""
@@ -192,4 +193,14 @@ class Workload:
                 result = await result.call(request.SerializeToString(), _LOCK_WAIT_S)
             if isinstance(result, Failure):
                 raise to_error(result)
+            await self._hold_lock()
+
+    async def _hold_lock(self) -> None:
+        """Check that nobody else holds the lock for a while. The client cancels this if it may have lost its lease."""
+        if self._is_lock_held:
+            raise Violation("second holder", "a client got the lock while another held it")
+        self._is_lock_held = True
+        try:
             await asyncio.sleep(self._rng.uniform(0.2, 1.2))
+        finally:
+            self._is_lock_held = False

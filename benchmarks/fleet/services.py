@@ -158,7 +158,7 @@ class _Connection(asyncio.Protocol):
 
 
 class _Service:
-    """Registers a key under a lease, renews the lease and watches another key. It replaces a lease that it loses.
+    """Registers a key under a lease, renews the lease and watches another key. It replaces a lease that has ended.
 
     Attributes:
         renewed_at: When the latest renewal on the current connection was acknowledged.
@@ -170,6 +170,7 @@ class _Service:
         self._key = f"{MEMBERS_PREFIX}{number}".encode()
         self._random = Random(number)
         self._lease_id = 0
+        self._gives_up_at = math.inf  # a TTL after the lease's grant or latest renewal was answered, on any connection
         self._is_registered = False
         self._renewal = b""  # the frame for the current stream, if there is one
         self._next_revision = 0
@@ -215,6 +216,7 @@ class _Service:
         if not self._lease_id:
             response = await self.connection.call("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=self._fleet.ttl_s))
             self._lease_id = rpc.LeaseGrantResponse.FromString(response).ID
+            self._gives_up_at = time.monotonic() + self._fleet.ttl_s
             self._is_registered = False
         renewal = rpc.LeaseKeepAliveRequest(ID=self._lease_id)
         stream_id = self.connection.open_stream("Lease/LeaseKeepAlive", renewal, self._on_renewed)
@@ -234,8 +236,12 @@ class _Service:
     def _on_renewed(self, message: bytes) -> None:
         if rpc.LeaseKeepAliveResponse.FromString(message).TTL > 0:
             self.renewed_at = time.monotonic()
+            if self.renewed_at > self._gives_up_at:
+                self._fleet.lost_leases += 1
+            self._gives_up_at = self.renewed_at + self._fleet.ttl_s
         elif self._lease_id:
             self._fleet.lost_leases += 1
+            self._fleet.ended_leases += 1
             self._lease_id = 0
             self.connection.transport.abort()
 
@@ -253,7 +259,9 @@ class Fleet:
     """A context in which `size` services run. All start at once. A wait may raise `FleetTimeout`.
 
     Attributes:
-        lost_leases: How often a store has answered a renewal by saying that the lease is gone.
+        ended_leases: How often a store has answered a renewal by saying that the lease is gone.
+        lost_leases: Those, and how often a service has gone without an answered renewal for longer than its TTL.
+            A real client has given up by then, even if the store still has the lease.
     """
 
     def __init__(
@@ -271,6 +279,7 @@ class Fleet:
         self._tls = tls
         self._dialing = asyncio.Semaphore(_DIALS_MAX)
         self.login = login
+        self.ended_leases = 0
         self.lost_leases = 0
         self._services = [_Service(self, number) for number in range(size)]
 

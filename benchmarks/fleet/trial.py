@@ -136,9 +136,12 @@ async def _run_phases(cluster: Cluster, fleet: Fleet, faults: Iterable[str], sho
     async def change() -> Json:
         return {"reached_all_s": await fleet.broadcast()}
 
-    async def survive(fault: str) -> None:
+    async def survive(fault: str) -> Json:
+        ended_before = fleet.ended_leases
         await FAULTS[fault](cluster, fleet)
         await fleet.wait_renewed()
+        # The outage lasts a TTL, so every service waits too long on any store. Only the leases that end can differ.
+        return {"lost_leases": fleet.ended_leases - ended_before} if fault == "outage" else {}
 
     phases: dict[str, Callable[[], Awaitable[Json | None]]] = {
         "start": fleet.wait_renewed,

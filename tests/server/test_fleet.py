@@ -159,7 +159,24 @@ async def test_fleet_counts_and_replaces_a_lost_lease(virtual_cluster: VirtualCl
     async with running_fleet(virtual_cluster.endpoints, 3) as fleet:
         await virtual_cluster.client().revoke_lease(leases.all()[0].id)
         await fleet.wait_renewed()
-        assert (fleet.lost_leases, leases.count) == (1, 3)
+        assert (fleet.lost_leases, fleet.ended_leases, leases.count) == (1, 1, 3)
+
+
+@pytest.mark.parametrize(("down_s", "lost"), [(1, 0), (7, 3)])
+async def test_fleet_counts_a_wait_of_over_a_ttl_as_a_loss(
+    virtual_cluster: VirtualCluster, down_s: float, lost: int
+) -> None:
+    """The leases outlast the outage, but a real client gives up when it has had no answer for a TTL."""
+    async with running_fleet(virtual_cluster.endpoints, 3, ttl_s=6) as fleet:
+        leases = virtual_cluster.node(virtual_cluster.leader).store.leases.all()
+        await virtual_cluster.kill(*virtual_cluster.node_ids)
+        await asyncio.sleep(down_s)
+        await virtual_cluster.restart(*virtual_cluster.node_ids)
+        await fleet.wait_renewed()
+        await fleet.wait_renewed()  # each wait counts once
+
+        assert virtual_cluster.node(virtual_cluster.leader).store.leases.all() == leases
+        assert (fleet.lost_leases, fleet.ended_leases) == (lost, 0)
 
 
 @pytest.mark.parametrize("nodes", [1, 3])

@@ -139,13 +139,13 @@ def test_node_that_is_cut_off_answers_no_renewal(role: str) -> None:
 @pytest.mark.parametrize("is_granted_again", [False, True])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_node_that_has_missed_a_revocation_does_not_renew_the_lease(role: str, is_granted_again: bool) -> None:
-    """The node is paused, so it still believes in its leader, or that it leads, when the renewal arrives."""
+    """The node's clock is slow, so it still believes in its leader, or that it leads, when the renewal arrives."""
     world = start_world()
     leader = wait_for_election(world)
     stale = leader if role == "leader" else any_follower(world)
     call(world, leader, LeaseGrantRequest(ID=LONG_LEASE, TTL=60))
     renew_repeatedly(world, stale, LONG_LEASE)
-    world.pause(stale)
+    world.machines[stale].set_clock_rate(0.1)
     world.isolate(stale)
     other = next(node_id for node_id in world.machine_ids if node_id != stale)
     wait(world, lambda: any(node_id != stale for node_id in world.leaders()))
@@ -154,9 +154,9 @@ def test_node_that_has_missed_a_revocation_does_not_renew_the_lease(role: str, i
         assert isinstance(call(world, other, LeaseGrantRequest(ID=LONG_LEASE, TTL=30)), LeaseGrantResponse)
 
     renewal = send(world, stale, LeaseKeepAliveRequest(ID=LONG_LEASE))
-    world.run_for(0.1)
-    world.resume(stale)
-    world.run_for(0.2)
+    world.run_for(1.5)
+    assert world.machines[stale].status().leader == world.machines[leader].acceptor_id
+    world.machines[stale].set_clock_rate(1.0)
     world.heal()
     wait(world, lambda: bool(renewal.replies))
     assert renewal.reply == LeaseKeepAliveResponse(ID=LONG_LEASE, TTL=30 if is_granted_again else 0)

@@ -314,6 +314,7 @@ class Cluster(ScriptedCluster):
     def receive(self, packet: Packet) -> None:
         """Deliver a message now, ignoring holds and partitions."""
         self.consensus.on_receive(packet.to, packet.sender, packet.message)
+        self.state_checker.leases.on_receive(packet.to, packet.sender, packet.message)
         self[packet.to].replica.receive(packet.sender, packet.message, self.now)
 
     # The network interface that the simulator's nodes call, beside `send`

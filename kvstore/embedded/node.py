@@ -33,7 +33,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
 
-from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.embedded.settings import (
     OWN_SETTINGS,
     OpenError,
@@ -72,6 +71,7 @@ _SOCKET_PATH_BYTES_MAX: Final = 100  # the limit is 108 on Linux and 104 on macO
 # A socket goes here if its path in the data directory would be too long. $TMPDIR is not used, as it may be long too.
 _SOCKETS_PREFIX: Final = "/tmp/kvstore-"  # noqa: S108  # checked by `_try_to_make_private`
 _KEPT_SETTINGS: Final = "settings.toml"
+_RESTORE_MARKER: Final = "state-from-backup"  # importing it from `acceptor_log` would slow down every open
 _RELEASE_PREFIX: Final = "# release "
 # The store counts as deleted once none of these files exists.
 _STORE_FILES: Final = ("acceptor.db", "high-water", "state.db", _KEPT_SETTINGS)
@@ -272,7 +272,7 @@ class EmbeddedNode:
     def _may_precede_store(self, path: Path) -> bool:
         """Return whether a directory without an acceptor log can hold this file, and still become a store."""
         if path.name == "state.db":  # from a restore
-            return _is_state_database(path) or path.with_name(RESTORE_MARKER).exists()
+            return _is_state_database(path) or path.with_name(_RESTORE_MARKER).exists()
         if _OWN_FILE.fullmatch(path.name) or _EXPECTED_FILE.fullmatch(path.name):
             return True
         if path.name == _KEPT_SETTINGS and self._config.exists():

@@ -483,3 +483,11 @@ def test_frozen_program_is_refused(tmp_path, monkeypatch):
     with pytest.raises(kvstore.OpenError, match="frozen"):
         kvstore.open(tmp_path / "new")
     assert contents(tmp_path) == {}
+
+
+@pytest.mark.slow
+def test_opening_imports_no_storage_or_consensus_code() -> None:
+    """Those run in the node's process, and would more than double the time that every user spends on imports."""
+    code = "import sys, kvstore.embedded.node; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert not {"sqlite_utils", "kvstore.acceptor_log", "kvstore.paxos"} & set(modules)

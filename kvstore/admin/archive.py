@@ -577,7 +577,9 @@ class _BatchUpTo:
             yield from split_entry(entry)
         elif len(entry.update_leases.expire) > revisions:
             # Such an entry has no session, so its parts are not mistaken for retries of each other.
-            yield Entry(principal=entry.principal, update_leases={"renew": entry.update_leases.renew})
+            without_expiries = Entry(principal=entry.principal, update_leases=entry.update_leases)
+            without_expiries.update_leases.ClearField("expire")
+            yield without_expiries
             for lease_id in entry.update_leases.expire:
                 yield Entry(principal=entry.principal, update_leases={"expire": [lease_id]})
         else:

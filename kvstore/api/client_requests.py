@@ -30,6 +30,7 @@ from kvstore.replica.replica import Replica
 from kvstore.replica.requests.write_queue import Write
 from kvstore.replica.steps import (
     ClientResponse,
+    LeaseAgeResult,
     LeasesRenewed,
     MembershipResult,
     ReadAllowed,
@@ -89,6 +90,7 @@ class ClientRequests:
         self._writes: _PendingRequests[Result] = _PendingRequests()
         self._reads: _PendingRequests[None] = _PendingRequests()
         self._renewals: _PendingRequests[Mapping[int, int]] = _PendingRequests()
+        self._lease_ages: _PendingRequests[int | None] = _PendingRequests()
         self._session_opens: _PendingRequests[int] = _PendingRequests()
         self._member_changes: _PendingRequests[ChangeOutcome] = _PendingRequests()
         self._session_callbacks: dict[int, SessionResultsCallback] = {}
@@ -221,6 +223,16 @@ class ClientRequests:
         del self._renewals[request_id]
         self.replica.cancel_keep_alive(request_id)
 
+    async def lease_age_ms(self, lease_id: int) -> int | None:
+        """Ask the leader for the age of a delegated lease. The result is described at `Backend.lease_age_ms`.
+
+        Raises:
+            TooManyRequests: If the node is overloaded.
+        """
+        queries = self.replica.lease_ages
+        request_id = self._start_request(lambda: queries.add(lease_id))
+        return await self._lease_ages.wait(request_id, cancel=queries.cancel)
+
     async def change_members(self, change: Change) -> ChangeOutcome:
         """Send `change` to the leader, and wait until it is in effect or refused.
 
@@ -257,6 +269,8 @@ class ClientRequests:
                     self._reads.resolve(response.request_id, None)
                 case LeasesRenewed(request_id, ttls_s):
                     self._renewals.resolve(request_id, ttls_s)
+                case LeaseAgeResult(request_id, age_ms):
+                    self._lease_ages.resolve(request_id, age_ms)
                 case MembershipResult(request_id, outcome):
                     self._member_changes.resolve(request_id, outcome)
                 case SessionReady(request_id, session):

@@ -1,7 +1,7 @@
 """etcd's Lease service.
 
 Grants and revocations are ordinary writes, and time-to-live requests are linearizable reads. Keep-alives, also called
-renewals, bypass the write path and reach the log through `kvstore.replica.requests.leases`.
+renewals, bypass the write path and reach the leader through `kvstore.replica.requests.leases`.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from kvstore.api.pipeline.write_path import WritePath
 from kvstore.callers import Account
 from kvstore.replica.requests.leases import RENEWAL_INTERVAL_S
 from kvstore.state.auth.access_control import PermissionDenied
-from kvstore.state.leases import PAGE_LEASES
+from kvstore.state.leases import PAGE_LEASES, seconds_left
 from kvstore.state.resumable import Resumable
 
 PENDING_RENEWALS_MAX: Final = 4096
@@ -121,6 +121,11 @@ class LeaseService(Service):
         # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
         # much memory in total, the pacer discards this response and calls `_describe` again later.
         response = await self._pacer.run(lambda: self._describe(request, context), context.account)
+        if response.grantedTTL and self._backend.store.leases.delegated_ttl_s(request.ID) is not None:
+            with self._waits.deadlines.limit(context):
+                age_ms = await self._backend.lease_age_ms(request.ID)
+            if age_ms is not None:
+                response.TTL = seconds_left(response.grantedTTL, age_ms=age_ms)
         return fill_header(self._backend, response)
 
     def _describe(self, request: LeaseTimeToLiveRequest, context: Context) -> Resumable[LeaseTimeToLiveResponse]:
@@ -144,7 +149,10 @@ class LeaseService(Service):
         return response
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
-        """List all leases, ordered by expiry. As in etcd, the caller needs read permission for all their keys."""
+        """List all leases, ordered by expiry, with the delegated ones last.
+
+        As in etcd, the caller needs read permission for all their keys.
+        """
         await self._authorize_leases(self._leases_with_keys, context, read=True)
         await self._waits.wait_for_read_index(context)
         response = await self._pacer.run(self._list, context.account)

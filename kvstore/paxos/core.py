@@ -176,6 +176,25 @@ class Paxos:
         self._advance_clock(now)
         return self._proposer.confirm_leadership(asker, self._now)
 
+    def confirm_ballot(self, now: float) -> ReadId:
+        """Have a quorum confirm that no higher ballot had won phase 1 when this call was made.
+
+        Unlike `confirm_leadership`, this waits for no disk once the leader has recovered its slots, except during a
+        change of configuration. In return, its index covers only the values that other leaders proposed.
+
+        Returns:
+            An id that later appears in `Effects.reads_ready` or `Effects.reads_failed`.
+
+        Raises:
+            NotLeader: If this node is not the leader.
+        """
+        self._advance_clock(now)
+        return self._proposer.confirm_ballot(self._now)
+
+    def observe_ballot(self, ballot: Ballot) -> None:
+        """Campaign only in ballots above `ballot` from now on."""
+        self._election.observe_ballot(ballot)
+
     def transfer_leadership(self, target: AcceptorId, now: float, *, at_once: bool = False) -> None:
         """Stop proposing, and make `target` campaign once all slots in flight are decided, or now if `at_once`.
 

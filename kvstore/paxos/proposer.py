@@ -370,8 +370,7 @@ class Proposer:
         leader_state = self.leader_state
         if leader_state is None:
             raise NotLeader
-        read_id = ReadId(self._next_read_id)
-        self._next_read_id += 1
+        read_id = self._new_read_id()
         decided_end = self._learner.decided_end
         voucher = self._acceptor_id
         if asker is not None and asker.promised <= leader_state.ballot:
@@ -382,6 +381,20 @@ class Proposer:
         if asker is not None and leader_state.announced_end < decided_end:
             leader_state.schedule_announcement(now)  # the asker cannot serve its reads until it learns `decided_end`
         return read_id
+
+    def confirm_ballot(self, now: float) -> ReadId:
+        """Queue a check of the ballot. See `Paxos.confirm_ballot` for the result and errors."""
+        leader_state = self.leader_state
+        # A follower may have decided new voters before this leader has, and those may have elected another.
+        if leader_state is None or self.pending_configuration is not None:
+            return self.confirm_leadership(None, now)
+        read_id = self._new_read_id()
+        leader_state.reads.add_ballot_check(read_id, latest_heartbeat=leader_state.heartbeat_number)
+        return read_id
+
+    def _new_read_id(self) -> ReadId:
+        self._next_read_id += 1
+        return ReadId(self._next_read_id - 1)
 
     # Leadership transfer (Raft thesis, §3.10)
 

@@ -45,6 +45,10 @@ class PendingReads:
         index = max(decided_end, self._shared_end)
         self.waiting.append(WaitingRead(read_id, latest_heartbeat + 1, index, voucher))
 
+    def add_ballot_check(self, read_id: ReadId, *, latest_heartbeat: int) -> None:
+        """Queue a read that need not see this leader's own proposals. See `Paxos.confirm_ballot`."""
+        self.waiting.append(WaitingRead(read_id, latest_heartbeat + 1, Slot(0), self._phase_one.ballot.acceptor_id))
+
     def needs_heartbeat(self, latest_heartbeat: int) -> bool:
         """Return whether a read has arrived since the heartbeat with this number."""
         return bool(self.waiting) and self.waiting[-1].heartbeat_number > latest_heartbeat

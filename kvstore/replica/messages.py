@@ -69,6 +69,22 @@ class RenewLeasesReply:
 
 
 @immutable
+class LeaseAge:
+    """A question to the leader: how long ago did it renew this delegated lease? Any other node ignores it."""
+
+    message_id: int
+    lease_id: int
+
+
+@immutable
+class LeaseAgeReply:
+    """The time since the lease was renewed, or None if the leader has recalled it or has yet to inherit it."""
+
+    message_id: int
+    age_ms: int | None
+
+
+@immutable
 class StateDigest:
     """The sender's state hash after applying all slots below `end`. Replicas compare hashes to detect corruption."""
 
@@ -110,6 +126,8 @@ ReplicaMessage = (
     | ReadIndexReply
     | RenewLeases
     | RenewLeasesReply
+    | LeaseAge
+    | LeaseAgeReply
     | StateDigest
     | ChangeRequest
     | ChangeReply

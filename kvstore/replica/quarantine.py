@@ -63,7 +63,7 @@ class Quarantine:
         """Requeue the unanswered writes for the next leader. Skip reads and lease renewals."""
         self._router.redirect_writes()
 
-    def take_responses(self) -> list[ClientResponse]:
+    def take_responses(self, _now: float) -> list[ClientResponse]:
         """Return no responses, not even for slots that were applied just before the corruption was found."""
         return []
 

@@ -71,6 +71,8 @@ from kvstore.replica.messages import (
     ChangeRequest,
     Forward,
     ForwardRejected,
+    LeaseAge,
+    LeaseAgeReply,
     ReadIndex,
     ReadIndexReply,
     RenewLeases,
@@ -81,6 +83,7 @@ from kvstore.replica.messages import (
 from kvstore.replica.quarantine import Quarantine
 from kvstore.replica.requests.applier import Applier
 from kvstore.replica.requests.cluster_clock import ClusterClock
+from kvstore.replica.requests.delegation import AgeQueries, Delegation
 from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.linearizable_reads import LinearizableReads
 from kvstore.replica.requests.router import Router
@@ -107,6 +110,7 @@ class Replica:
     store: Store  # the state machine
     writes: WriteTracker  # takes the clients' writes
     membership: Membership  # takes membership changes
+    lease_ages: AgeQueries  # takes questions about delegated leases
     log_queue: LogQueue  # takes reads of the log, and holds its writes during a sync
     health: Health  # takes the impairments that the driver finds
     _messages: list[Envelope[Message | ReplicaMessage]]  # for the next `Send` step
@@ -153,7 +157,7 @@ class Replica:
                 self._applier.apply(effects.decided, now)
 
             # 6. Respond to clients.
-            if responses := self._dispatcher.take_responses():
+            if responses := self._dispatcher.take_responses(now):
                 yield Respond(responses)
 
             # 7. Commit the state, truncate the log and delete compacted rows.
@@ -287,6 +291,8 @@ class Replica:
                     self._paxos.receive(sender, message, now)
             case ReadIndex() | ReadIndexReply() | Forward() | ForwardRejected() | RenewLeases() | RenewLeasesReply():
                 self._router.receive(sender, message, now)
+            case LeaseAge() | LeaseAgeReply():
+                self._leases.receive_age(sender, message, now)
             case PreVote() if self.leader is not None and not self.health.is_leader_working:
                 # The leader cannot vote, but hands over only if it sees a quorum of working voters. The sender may
                 # reach such a quorum, so treat the leader as lost, which lets Paxos grant the pre-vote.
@@ -328,7 +334,7 @@ class Replica:
         """Report that a peer's host has stopped answering. Its connections stay in use, in case it is still there."""
         self._paxos.on_link_lost(acceptor_id, now)
 
-    # Inputs from clients, besides `writes` and `membership`
+    # Inputs from clients, besides `writes`, `membership` and `lease_ages`
 
     def read(self) -> int:
         """Start a linearizable read. The response is `ReadAllowed`."""
@@ -371,6 +377,12 @@ class Replica:
         self._applier.load_configurations(configurations)
         self.membership.adopt_newest_configuration()
         self._corruption_check.reload_alarms()
+        self._observe_ballot_of_state()
+
+    def _observe_ballot_of_state(self) -> None:
+        """Lead only in ballots that the state does not fence. A restored state has the ballot of its old cluster."""
+        clock = self.store.leases.clock
+        self._paxos.observe_ballot(Ballot(clock.round, AcceptorId(clock.acceptor_id)))
 
     def commit_state(self) -> None:
         """Commit the applied slots, and their log records that are not synced yet. Call this only between slots."""
@@ -490,6 +502,7 @@ class Replica:
         self._clock = clock
         self._paxos = paxos
         self.store = store
+        self._observe_ballot_of_state()
 
         self.writes = WriteTracker(config, window=store.limits.responses_per_session_max)
         self._reads = LinearizableReads(config)
@@ -549,9 +562,11 @@ class Replica:
             store,
             proposals=self._proposals,
             applier=applier,
+            delegation=Delegation(paxos, store, is_wanted=clock is None or clock.has_remote_clients),
             responses=self.writes.responses,
             send=self._send,
         )
+        self.lease_ages = self._leases.ages
         self._dispatcher = self._router = Router(
             config,
             paxos,

@@ -136,6 +136,14 @@ class LeasesRenewed:
 
 
 @dataclass(frozen=True, slots=True)
+class LeaseAgeResult:
+    """The time since a delegated lease was renewed, or None if the leader does not have it in memory."""
+
+    request_id: int
+    age_ms: int | None
+
+
+@dataclass(frozen=True, slots=True)
 class SessionReady:
     """A session was opened. `request_id` is the value that `WriteTracker.open_session` returned."""
 
@@ -159,7 +167,9 @@ class MembershipResult:
     outcome: ChangeOutcome
 
 
-ClientResponse = WriteApplied | ReadAllowed | LeasesRenewed | SessionReady | SessionResults | MembershipResult
+ClientResponse = (
+    WriteApplied | ReadAllowed | LeasesRenewed | LeaseAgeResult | SessionReady | SessionResults | MembershipResult
+)
 
 
 @dataclass(slots=True)

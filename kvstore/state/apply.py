@@ -271,9 +271,11 @@ class Executor:
         return response
 
     def _update_leases(self, command: UpdateLeases) -> Resumable[LeasesExpired]:
-        """Renew the leases in `command.renew`, then revoke the leases in `command.expire` that are still due."""
+        """End delegations, renew leases, and then revoke the leases in `command.expire` that are still due."""
         leases = self._keyspace.leases
-        yield from leases.renew(command.renew)
+        yield from leases.end_delegation(command.inherit, is_recall=False)
+        yield from leases.end_delegation(command.recall, is_recall=True)
+        yield from leases.renew(command.renew, delegates=command.delegates)
         self._stamps.set_author(LEASE_EXPIRY)
         expired = []
         for lease_id in command.expire:

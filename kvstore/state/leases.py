@@ -6,6 +6,8 @@ Leases are stored on disk behind a small cache, so the database size quota bound
 The lease clock advances only when a batch is applied, so an idle leader proposes batches just to advance it. A *tick*
 is the pause between two such batches.
 
+A lease that is *delegated* to the leader has no deadline here (`kvstore.replica.requests.delegation`).
+
 A key with a TTL has a lease of its own. That lease is granted with `ends_with_keys`, so it ends when it loses its last
 key. Otherwise each rewrite of the key would leave a lease behind.
 """
@@ -17,7 +19,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvproto.command_pb2 import Origin
+from kvproto.command_pb2 import CommandBatch, Origin
 
 from kvstore.state import work_units
 from kvstore.state.database.connection import Database
@@ -33,7 +35,11 @@ TICK_MS: Final = 400
 """While a lease is close to its deadline, the leader proposes a batch at least this often."""
 PAGE_LEASES: Final = 512
 """The number of leases that are listed in one step."""
+DELEGATION_VERSION: Final = 14
+"""The first cluster version in which leases are delegated, and batches fenced."""
 
+_DELEGATED: Final = 1 << 62  # stored as the deadline of a delegated lease; the clock never reaches it
+_DELEGATED_TTL_MAX_S: Final = 60  # bounds what an election adds to the lease of a dead holder
 _TICK_MAX_MS: Final = 20_000
 _DELETE: Final = "DELETE FROM leases WHERE id = ?"
 _CACHED_MAX: Final = 16_384  # leases in the read cache
@@ -58,7 +64,8 @@ class LeaseClock:
 
     Attributes:
         now_ms: The current time on this clock.
-        round: The round of the ballot in which the latest batch was first proposed.
+        round: The round of the ballot in which the latest batch was first proposed. Fenced batches do not count, so
+            from `DELEGATION_VERSION` on this is the highest such ballot.
         acceptor_id: The acceptor id of that ballot.
         batches_end: The slot after the latest batch.
         other_ballots_end: The slot after the latest batch of any other ballot.
@@ -69,6 +76,15 @@ class LeaseClock:
     acceptor_id: int = 0
     batches_end: int = 0
     other_ballots_end: int = 0
+
+    @property
+    def ballot(self) -> tuple[int, int]:
+        """The round and the acceptor id, which compare as ballots do."""
+        return self.round, self.acceptor_id
+
+    def skip(self, slot: int) -> None:
+        """Account for a fenced batch, whose interval never counts."""
+        self.batches_end = self.other_ballots_end = slot + 1
 
     def advance(self, slot: int, origin: Origin) -> None:
         """Account for a batch, before its commands are applied."""
@@ -108,6 +124,16 @@ def lifetime_ms(ttl_s: int) -> int:
     return ttl_s * 1000 + margin_ms
 
 
+def recall_age_ms(ttl_s: int) -> int:
+    """Return how long after its last renewal the leader recalls a delegated lease: two thirds of its lifetime."""
+    return lifetime_ms(ttl_s) * 2 // 3
+
+
+def seconds_left(ttl_s: int, *, age_ms: int) -> int:
+    """Return the whole seconds that are left of a TTL. As in etcd, that is less than the TTL from the first moment."""
+    return max(0, (ttl_s * 1000 - max(1, age_ms)) // 1000)
+
+
 def _tick_ms(left_ms: int) -> int:
     """Return the longest pause between batches while a lease has `left_ms` to live.
 
@@ -142,9 +168,14 @@ class Leases:
         self.earliest_expiry_ms = 0
 
     @property
+    def needs_ticks(self) -> bool:
+        """Whether any lease may have a deadline."""
+        return self.count > 0 and self.earliest_expiry_ms < _DELEGATED
+
+    @property
     def tick_ms(self) -> int:
         """How long an idle leader may wait before it advances the clock."""
-        left_ms = self.earliest_expiry_ms - self.clock.now_ms if self.count else 0
+        left_ms = self.earliest_expiry_ms - self.clock.now_ms if self.needs_ticks else 0
         return _tick_ms(left_ms)
 
     def all(self) -> list[Lease]:
@@ -176,6 +207,17 @@ class Leases:
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._cache or self._find(lease_id) is not None
 
+    def delegated_ttl_s(self, lease_id: int) -> int | None:
+        """Return a lease's TTL, or None unless the lease exists and is delegated."""
+        with self._database.translated_errors():
+            row = self._find(lease_id)
+        return row.ttl_s if row is not None and row.expires_at_ms == _DELEGATED else None
+
+    def delegated_ids(self) -> Iterator[int]:
+        """Yield the ids of the delegated leases, in ascending order."""
+        for id_, _, _ in self._read("WHERE expires_at_ms = ? ORDER BY id", _DELEGATED):
+            yield id_
+
     def ends_with_keys(self, lease_id: int) -> bool:
         """Return whether the lease exists, and is to end when it loses its last key."""
         row = self._cache.get(lease_id) or self._find(lease_id)
@@ -186,16 +228,19 @@ class Leases:
 
         The lease clock stands still between batches, so this also subtracts an estimate of the time since the latest
         batch. `since_batch_ms` is the time since this node saw that batch, or infinite if the node does not know.
+
+        Only the leader knows the age of a delegated lease. The result is then the least that a recall would leave.
         """
         with self._database.translated_errors():
             row = self._find(lease_id)
         assert row is not None, f"lease {lease_id} does not exist"
+        if row.expires_at_ms == _DELEGATED:
+            return seconds_left(row.ttl_s, age_ms=recall_age_ms(row.ttl_s))
 
         tick_ms = _tick_ms(row.expires_at_ms - self.clock.now_ms)
         clock_lag_ms = int(min(max(TICK_MS, since_batch_ms), tick_ms))
         renewed_at_ms = row.expires_at_ms - lifetime_ms(row.ttl_s)
-        age_ms = self.clock.now_ms + clock_lag_ms - renewed_at_ms
-        return max(0, (row.ttl_s * 1000 - age_ms) // 1000)
+        return seconds_left(row.ttl_s, age_ms=self.clock.now_ms + clock_lag_ms - renewed_at_ms)
 
     def due(self, clock_ms: int, *, count_max: int) -> list[int]:
         """Return the ids of the leases that will be due at `clock_ms`, earliest first."""
@@ -243,6 +288,20 @@ class LeaseTable(Leases):
     def __init__(self, database: Database, state_hash: StateHash, clock: LeaseClock) -> None:
         super().__init__(database, clock)
         self._hash = state_hash
+        self._is_fenced = False
+
+    def begin_batch(self, slot: int, batch: CommandBatch) -> None:
+        """Advance the clock, unless the batch is *fenced*: a batch in an earlier slot has a higher ballot.
+
+        Phase 1 can revive a deposed leader's batch in a slot that its successor never reached. That leader knew nothing
+        of the renewals in its successor's memory.
+        """
+        origin = batch.origin
+        self._is_fenced = batch.version >= DELEGATION_VERSION and (origin.round, origin.acceptor_id) < self.clock.ballot
+        if self._is_fenced:
+            self.clock.skip(slot)
+        else:
+            self.clock.advance(slot, origin)
 
     def is_due(self, lease_id: int) -> bool:
         """Return whether the lease exists and the clock has reached its deadline."""
@@ -271,21 +330,42 @@ class LeaseTable(Leases):
 
     def add(self, lease_id: int, ttl_s: int, ends_with_keys: bool) -> Lease:
         """Create a lease with the TTL that `check_grant` has returned."""
-        row = self._start(lease_id, -ttl_s if ends_with_keys else ttl_s)
+        row = self._write(lease_id, -ttl_s if ends_with_keys else ttl_s, self.clock.now_ms + lifetime_ms(ttl_s))
         if len(self._cache) < _CACHED_MAX:  # a put with a TTL looks up the lease of the key's previous put
             self._cache[lease_id] = row
         self.count += 1
-        self.earliest_expiry_ms = min(self.earliest_expiry_ms, row.expires_at_ms)
         self._hash.add_event("lease granted", *row)
         return Lease(lease_id, ttl_s)
 
-    def renew(self, lease_ids: Iterable[int]) -> Resumable[None]:
-        """Give each lease its full TTL again, even if it is overdue. Unknown ids are ignored."""
+    def renew(self, lease_ids: Iterable[int], *, delegates: bool = False) -> Resumable[None]:
+        """Give each lease its full TTL again, even if it is overdue. Unknown ids are ignored.
+
+        With `delegates`, a short lease is delegated instead, unless it ends with its keys. A delegated lease stays so,
+        because the proposer may have renewed it in memory since. A fenced batch gives deadlines to all.
+        """
         for lease_id in lease_ids:
             lease = self._find(lease_id)
             if lease is not None:
-                renewed = self._start(lease_id, lease.signed_ttl_s)
-                self._hash.add_event("lease renewed", lease_id, renewed.expires_at_ms)
+                is_short = 0 < lease.signed_ttl_s <= _DELEGATED_TTL_MAX_S
+                if not self._is_fenced and (lease.expires_at_ms == _DELEGATED or (delegates and is_short)):
+                    expires_at_ms = _DELEGATED
+                else:
+                    expires_at_ms = self.clock.now_ms + lifetime_ms(lease.ttl_s)
+                self._write(lease_id, lease.signed_ttl_s, expires_at_ms)
+                self._hash.add_event("lease renewed", lease_id, expires_at_ms)
+            yield work_units.LEASE_WRITE
+
+    def end_delegation(self, lease_ids: Iterable[int], *, is_recall: bool) -> Resumable[None]:
+        """Give each delegated lease a deadline, unless the batch is fenced. Other ids are ignored.
+
+        A recalled lease gets the last third of its lifetime, and an inherited one all of it.
+        """
+        for lease_id in lease_ids:
+            ttl_s = self.delegated_ttl_s(lease_id)
+            if ttl_s is not None and not self._is_fenced:
+                age_ms = recall_age_ms(ttl_s) if is_recall else 0
+                row = self._write(lease_id, ttl_s, self.clock.now_ms + lifetime_ms(ttl_s) - age_ms)
+                self._hash.add_event("lease renewed", lease_id, row.expires_at_ms)
             yield work_units.LEASE_WRITE
 
     def remove(self, lease_id: int) -> None:
@@ -296,9 +376,9 @@ class LeaseTable(Leases):
         self.count -= 1
         self._hash.add_event("lease ended", lease_id)
 
-    def _start(self, lease_id: int, signed_ttl_s: int) -> _LeaseRow:
-        """Set a lease's deadline to a full lifetime from now, buffer the write, and return the new row."""
-        expires_at_ms = self.clock.now_ms + lifetime_ms(abs(signed_ttl_s))
+    def _write(self, lease_id: int, signed_ttl_s: int, expires_at_ms: int) -> _LeaseRow:
+        """Set a lease's deadline, buffer the write, and return the new row."""
+        self.earliest_expiry_ms = min(self.earliest_expiry_ms, expires_at_ms)
         row = _LeaseRow(lease_id, signed_ttl_s, expires_at_ms)
         self._pending[lease_id] = row
         if lease_id in self._cache:

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-LATEST_CLUSTER_VERSION: Final = 13
+LATEST_CLUSTER_VERSION: Final = 14
 """The highest cluster version that this release supports.
 
 A new command, message or snapshot format needs a new version, and may be used only once the cluster version has
@@ -11,4 +11,4 @@ old and the new rule by `CommandBatch.version`.
 """
 
 FIRST_CLUSTER_VERSION: Final = 13
-"""The cluster version of release 1.0. Data of a lower version is refused (`kvstore.system.prerelease`)."""
+"""The oldest version that this release supports. Data of a lower version is refused (`kvstore.system.prerelease`)."""

@@ -137,12 +137,18 @@ class ExpireRetrySessions(_message.Message):
     def __init__(self, unused_since_slot: _Optional[int] = ...) -> None: ...
 
 class UpdateLeases(_message.Message):
-    __slots__ = ("renew", "expire")
+    __slots__ = ("renew", "expire", "delegates", "recall", "inherit")
     RENEW_FIELD_NUMBER: _ClassVar[int]
     EXPIRE_FIELD_NUMBER: _ClassVar[int]
+    DELEGATES_FIELD_NUMBER: _ClassVar[int]
+    RECALL_FIELD_NUMBER: _ClassVar[int]
+    INHERIT_FIELD_NUMBER: _ClassVar[int]
     renew: _containers.RepeatedScalarFieldContainer[int]
     expire: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, renew: _Optional[_Iterable[int]] = ..., expire: _Optional[_Iterable[int]] = ...) -> None: ...
+    delegates: bool
+    recall: _containers.RepeatedScalarFieldContainer[int]
+    inherit: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, renew: _Optional[_Iterable[int]] = ..., expire: _Optional[_Iterable[int]] = ..., delegates: bool = ..., recall: _Optional[_Iterable[int]] = ..., inherit: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class PutBatch(_message.Message):
     __slots__ = ("keys", "values", "leases")

@@ -304,6 +304,22 @@ class RenewLeasesReply(_message.Message):
     ttls_s: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, message_id: _Optional[int] = ..., lease_ids: _Optional[_Iterable[int]] = ..., ttls_s: _Optional[_Iterable[int]] = ...) -> None: ...
 
+class LeaseAge(_message.Message):
+    __slots__ = ("message_id", "lease_id")
+    MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
+    LEASE_ID_FIELD_NUMBER: _ClassVar[int]
+    message_id: int
+    lease_id: int
+    def __init__(self, message_id: _Optional[int] = ..., lease_id: _Optional[int] = ...) -> None: ...
+
+class LeaseAgeReply(_message.Message):
+    __slots__ = ("message_id", "age_ms")
+    MESSAGE_ID_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    message_id: int
+    age_ms: int
+    def __init__(self, message_id: _Optional[int] = ..., age_ms: _Optional[int] = ...) -> None: ...
+
 class StateDigest(_message.Message):
     __slots__ = ("end", "digest")
     END_FIELD_NUMBER: _ClassVar[int]
@@ -435,7 +451,7 @@ class ChangeReply(_message.Message):
     def __init__(self, change_id: _Optional[str] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., refusal: _Optional[_Union[Refusal, _Mapping]] = ..., progress: _Optional[_Iterable[_Union[MemberProgress, _Mapping]]] = ..., ballot: _Optional[_Union[Ballot, _Mapping]] = ...) -> None: ...
 
 class PeerMessage(_message.Message):
-    __slots__ = ("pre_vote", "pre_vote_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_rejected", "read_index", "read_index_reply", "renew_leases", "renew_leases_reply", "state_digest", "change_request", "change_reply", "receiving")
+    __slots__ = ("pre_vote", "pre_vote_reply", "prepare", "promise", "accept", "accepted", "nack", "heartbeat", "heartbeat_reply", "catch_up", "decided", "snapshot_offer", "transfer", "forward", "forward_rejected", "read_index", "read_index_reply", "renew_leases", "renew_leases_reply", "state_digest", "change_request", "change_reply", "receiving", "lease_age", "lease_age_reply")
     PRE_VOTE_FIELD_NUMBER: _ClassVar[int]
     PRE_VOTE_REPLY_FIELD_NUMBER: _ClassVar[int]
     PREPARE_FIELD_NUMBER: _ClassVar[int]
@@ -459,6 +475,8 @@ class PeerMessage(_message.Message):
     CHANGE_REQUEST_FIELD_NUMBER: _ClassVar[int]
     CHANGE_REPLY_FIELD_NUMBER: _ClassVar[int]
     RECEIVING_FIELD_NUMBER: _ClassVar[int]
+    LEASE_AGE_FIELD_NUMBER: _ClassVar[int]
+    LEASE_AGE_REPLY_FIELD_NUMBER: _ClassVar[int]
     pre_vote: PreVote
     pre_vote_reply: PreVoteReply
     prepare: Prepare
@@ -482,7 +500,9 @@ class PeerMessage(_message.Message):
     change_request: ChangeRequest
     change_reply: ChangeReply
     receiving: Receiving
-    def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., renew_leases: _Optional[_Union[RenewLeases, _Mapping]] = ..., renew_leases_reply: _Optional[_Union[RenewLeasesReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ..., receiving: _Optional[_Union[Receiving, _Mapping]] = ...) -> None: ...
+    lease_age: LeaseAge
+    lease_age_reply: LeaseAgeReply
+    def __init__(self, pre_vote: _Optional[_Union[PreVote, _Mapping]] = ..., pre_vote_reply: _Optional[_Union[PreVoteReply, _Mapping]] = ..., prepare: _Optional[_Union[Prepare, _Mapping]] = ..., promise: _Optional[_Union[Promise, _Mapping]] = ..., accept: _Optional[_Union[Accept, _Mapping]] = ..., accepted: _Optional[_Union[Accepted, _Mapping]] = ..., nack: _Optional[_Union[Nack, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., decided: _Optional[_Union[Decided, _Mapping]] = ..., snapshot_offer: _Optional[_Union[SnapshotOffer, _Mapping]] = ..., transfer: _Optional[_Union[Transfer, _Mapping]] = ..., forward: _Optional[_Union[Forward, _Mapping]] = ..., forward_rejected: _Optional[_Union[ForwardRejected, _Mapping]] = ..., read_index: _Optional[_Union[ReadIndex, _Mapping]] = ..., read_index_reply: _Optional[_Union[ReadIndexReply, _Mapping]] = ..., renew_leases: _Optional[_Union[RenewLeases, _Mapping]] = ..., renew_leases_reply: _Optional[_Union[RenewLeasesReply, _Mapping]] = ..., state_digest: _Optional[_Union[StateDigest, _Mapping]] = ..., change_request: _Optional[_Union[ChangeRequest, _Mapping]] = ..., change_reply: _Optional[_Union[ChangeReply, _Mapping]] = ..., receiving: _Optional[_Union[Receiving, _Mapping]] = ..., lease_age: _Optional[_Union[LeaseAge, _Mapping]] = ..., lease_age_reply: _Optional[_Union[LeaseAgeReply, _Mapping]] = ...) -> None: ...
 
 class Run(_message.Message):
     __slots__ = ("first_slot", "digest")

@@ -12,7 +12,11 @@ from kvstore.api import concurrency
 from kvstore.api.concurrency import WaitQueues
 from kvstore.api.frontend import Frontend
 from kvstore.api.lease import _RenewalStream
+from kvstore.paxos.proposer import Proposer
+from kvstore.paxos.read_index import PendingReads
+from kvstore.replica.replica import Replica
 from kvstore.replica.requests.cluster_clock import ClusterClock
+from kvstore.replica.requests.delegation import Delegation
 from kvstore.replica.requests.leases import LeaseManager, Renewals
 from kvstore.replica.requests.stopwatch import Stopwatch
 from kvstore.state import leases
@@ -26,6 +30,9 @@ from tests.mutants.mutant import Edit, Mutant
 
 _TESTS: Final = "tests/replica/requests/test_leases.py"
 _SIMULATED: Final = "tests/sim/test_leases_and_locks.py"
+_MANY_ELECTIONS: Final = f"{_SIMULATED}::test_lease_of_a_dead_holder_gains_at_most_one_lifetime_from_many_elections"
+_DELEGATION: Final = "tests/replica/requests/test_delegation.py"
+_MANAGER: Final = "tests/replica/requests/test_lease_manager.py"
 _DOWNTIME: Final = "tests/sim/test_downtime.py"
 
 
@@ -77,12 +84,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not advance the lease clock on an idle cluster",
-        Edit(LeaseManager._next_tick_at, "self._store.leases.count", "False"),
+        Edit(LeaseManager._next_tick_at, "leases.needs_ticks", "False"),
         test=f"{_TESTS}::test_lease_and_keys_expire_after_ttl",
     ),
     Mutant(
         "advances the lease clock without leases",
-        Edit(LeaseManager._next_tick_at, "self._store.leases.count", "True"),
+        Edit(LeaseManager._next_tick_at, "leases.needs_ticks", "True"),
         Edit(LeaseManager.next_proposal_at, "self._store.leases.count", "True"),
         test=f"{_TESTS}::test_revoked_lease_is_neither_renewed_nor_expired",
     ),
@@ -125,12 +132,17 @@ MUTANTS: Final = (
     Mutant(
         "adds half a second to all leases at each election",
         Edit(LeaseClock.advance, "self.other_ballots_end =", "self.now_ms -= 500; self.other_ballots_end ="),
-        test=f"{_SIMULATED}::test_lease_of_a_dead_holder_gains_at_most_one_lifetime_from_many_elections[transfer-0.3]",
+        test=f"{_MANY_ELECTIONS}[transfer-0.3]",
     ),
     Mutant(
         "expires leases right after an outage",
         Edit(LeaseManager.on_leadership_changed, "now + _GRACE_S", "now"),
         test=f"{_TESTS}::test_renewing_holder_keeps_the_shortest_lease[isolate_leader]",
+    ),
+    Mutant(
+        "keeps a dead holder's lease while each leader lasts less than its grace period",
+        Edit(LeaseManager._next_expiry_at, "min(self._grace_end, overdue_at)", "self._grace_end"),
+        test=f"{_MANY_ELECTIONS}[power loss-0.5]",
     ),
     Mutant(
         "ignores clock drift in lease expiry",
@@ -147,8 +159,8 @@ MUTANTS: Final = (
         "acknowledges a renewal before it is decided",
         Edit(
             LeaseManager.propose_due,
-            "    if renew or expire or",
-            "    received = self._reply(received, is_applied=False)\n    if renew or expire or",
+            "    if command.ByteSize():",
+            "    received = self._reply(received, is_applied=False)\n    if command.ByteSize():",
         ),
         test=f"{_TESTS}::test_renewal_is_answered_only_once_it_is_decided",
     ),
@@ -169,7 +181,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "acknowledges a renewal without extending the lease",
-        Edit(Executor._update_leases, "leases.renew(command.renew)", "()"),
+        Edit(Executor._update_leases, "leases.renew(command.renew, delegates=command.delegates)", "()"),
     ),
     Mutant(
         "answers a renewal with the reply to an earlier one",
@@ -217,6 +229,136 @@ MUTANTS: Final = (
         test="tests/server/test_fleet.py::test_loop_with_a_new_stream_for_each_renewal_keeps_its_leases[3-True]",
     ),
     Mutant("does not retry renewals", Edit(Renewals._requeue, "lease_ids & self._waiting.keys()", "()")),
+    # Delegation
+    Mutant(
+        "leaves a delegated lease its deadline",
+        Edit(LeaseTable.renew, "expires_at_ms = _DELEGATED", "expires_at_ms = lease.expires_at_ms"),
+        test=f"{_DELEGATION}::test_renewals_take_no_slot_and_the_lease_ends_on_time[follower]",
+    ),
+    Mutant(
+        "delegates a long lease",
+        Edit(LeaseTable.renew, "delegates and is_short", "delegates"),
+        test=f"{_DELEGATION}::test_renewal_of_a_long_lease_is_logged",
+    ),
+    Mutant(
+        "delegates leases before the upgrade is finalized",
+        Edit(Delegation.complete, "version >= DELEGATION_VERSION", "True"),
+        test="tests/replica/membership/test_upgrades.py::test_leases_are_delegated_only_once_the_upgrade_is_finalized",
+    ),
+    Mutant(
+        "gives a deadline to a lease that the leader still renews in memory",
+        Edit(LeaseTable.renew, "lease.expires_at_ms == _DELEGATED or ", ""),
+        test="tests/state/test_leases.py::test_delegated_lease_has_no_deadline_until_it_is_recalled_or_inherited",
+    ),
+    Mutant(
+        "renews in memory without a quorum",
+        Edit(LeaseManager._admit, "self._confirming[self._paxos.confirm_ballot(now)] = ", "renewal = "),
+        Edit(
+            LeaseManager._admit,
+            "self._confirming_count += ",
+            "self._confirmed.append((0, renewal)); self._confirming_count += ",
+        ),
+        test=f"{_DELEGATION}::test_leader_that_is_cut_off_renews_nothing",
+    ),
+    Mutant(
+        "confirms a renewal with an earlier heartbeat",
+        Edit(PendingReads.add_ballot_check, "latest_heartbeat + 1", "latest_heartbeat"),
+        test=f"{_DELEGATION}::test_heartbeat_from_before_a_renewal_does_not_confirm_it",
+    ),
+    Mutant(
+        "makes a renewal in memory wait for shared votes",
+        Edit(PendingReads.add_ballot_check, "Slot(0)", "self._shared_end"),
+        test=f"{_DELEGATION}::test_renewals_pass_a_write_that_waits_for_stalled_disks[followers]",
+    ),
+    Mutant(
+        "confirms a ballot with voters that a follower may have replaced",
+        Edit(Proposer.confirm_ballot, " or self.pending_configuration is not None", ""),
+        test="tests/paxos/test_shared_votes.py::test_ballot_check_waits_for_shared_votes_only_during_a_change_of_voters[True]",
+    ),
+    Mutant(
+        "renews in memory a lease whose revocation is in flight",
+        Edit(LeaseManager._renew_confirmed, "lease_id in revoked", "False"),
+        test=f"{_DELEGATION}::test_lease_whose_revocation_only_a_follower_has_decided_is_not_renewed",
+    ),
+    Mutant(
+        "renews in memory a lease whose revocation waits to be applied",
+        Edit(LeaseManager._renew_confirmed, "self._applier.may_end_lease(lease_id)", "False"),
+        test=f"{_MANAGER}::test_renewal_is_logged_if_an_unapplied_slot_may_end_the_lease[revocation]",
+    ),
+    Mutant(
+        "renews in memory before it has applied the slots of other leaders",
+        Edit(LeaseManager._renew_confirmed, "index > self._store.applied_end", "False"),
+        test=f"{_MANAGER}::test_renewal_is_logged_if_an_unapplied_slot_may_end_the_lease[other leader]",
+    ),
+    Mutant(
+        "renews in memory a lease whose recall is in flight",
+        Edit(LeaseManager._renew_confirmed, "lease_id in self._delegation and ", ""),
+        test=f"{_DELEGATION}::test_renewal_is_logged_once_a_recall_is_proposed",
+    ),
+    Mutant(
+        "recalls a lease too early",
+        Edit(Delegation.renew, "recall_age_ms(ttl_s) / 1000", "recall_age_ms(ttl_s) / 2000"),
+    ),
+    Mutant(
+        "never recalls a lease",
+        Edit(Delegation._take_recalled, "times.recall_at <= now", "False"),
+    ),
+    Mutant(
+        "gives a recalled lease a whole lifetime",
+        Edit(Executor._update_leases, "is_recall=True", "is_recall=False"),
+        test=f"{_DELEGATION}::test_renewals_take_no_slot_and_the_lease_ends_on_time[leader]",
+    ),
+    Mutant(
+        "gives an inherited lease a third of its lifetime",
+        Edit(Executor._update_leases, "is_recall=False", "is_recall=True"),
+    ),
+    Mutant(
+        "inherits no lease",
+        Edit(Delegation._find_inherited, "id_ not in self", "False"),
+    ),
+    Mutant(
+        "stops looking for leases to inherit before its own batch is applied",
+        Edit(Delegation._find_inherited, "inf if has_fenced else self._store.applied_end", "inf"),
+        test=f"{_DELEGATION}::test_lease_that_is_delegated_in_a_recovered_slot_is_inherited",
+    ),
+    Mutant(
+        "remembers the leases of an earlier ballot",
+        Edit(LeaseManager.on_leadership_changed, "self._delegation.reset()", "self._delegation._inherited_end = -1"),
+        test=f"{_DELEGATION}::test_leader_forgets_its_leases_when_it_steps_down",
+    ),
+    Mutant(
+        "delegates an inherited lease again",
+        Edit(
+            Delegation.complete,
+            "command.recall.extend(",
+            "command.renew.extend(command.inherit); command.delegates = True; command.recall.extend(",
+        ),
+        test=f"{_DELEGATION}::test_only_the_first_election_prolongs_a_lease[transfer]",
+    ),
+    Mutant(
+        "fences no batch",
+        Edit(LeaseTable.begin_batch, "batch.version >= DELEGATION_VERSION", "False"),
+        test=f"{_DELEGATION}::test_recall_that_only_an_old_leader_accepted_is_ignored",
+    ),
+    Mutant(
+        "does not fence a lower ballot that has seen the higher one",
+        Edit(
+            LeaseTable.begin_batch,
+            "< self.clock.ballot",
+            "< self.clock.ballot and origin.decided_end < self.clock.batches_end",
+        ),
+        test=f"{_DELEGATION}::test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced",
+    ),
+    Mutant(
+        "lets a fenced batch delegate",
+        Edit(LeaseTable.renew, "not self._is_fenced and ", ""),
+        test="tests/state/test_leases.py::test_fenced_batch_neither_starts_nor_shortens_a_delegation",
+    ),
+    Mutant(
+        "leads a restored cluster in a ballot that its state fences",
+        Edit(Replica._observe_ballot_of_state, "clock.round", "0"),
+        test=f"{_DELEGATION}::test_leader_takes_a_ballot_that_its_state_does_not_fence",
+    ),
     # Attached keys
     Mutant(
         "deletes each key of a lease in a separate revision",

@@ -31,7 +31,7 @@ _EDITS: Final = {
     ),
     "forgets the last principal at a restart": Edit(Auth._write_status, "self._last_principal", "INTERNAL_PRINCIPAL"),
     "keeps dropped tokens on disk": Edit(Auth._drop_tokens, 'self._write("token", digest, None)', "pass"),
-    "remembers a lease's old deadline": Edit(LeaseTable._start, "self._cache[lease_id] = row", "pass"),
+    "remembers a lease's old deadline": Edit(LeaseTable._write, "self._cache[lease_id] = row", "pass"),
     "remembers a lease that has ended": Edit(LeaseTable.remove, "self._cache.pop(lease_id, None)", "pass"),
     "keeps a lease for a TTL that has lost its keys": Edit(
         Executor._end_leases_without_keys, "leases.remove(lease_id)", "pass"

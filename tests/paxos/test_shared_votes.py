@@ -128,6 +128,18 @@ def test_read_waits_for_shared_votes() -> None:
     assert leader.receive_vote(2, own, 0).reads_ready == (ReadReady(read_id, slot(1)),)
 
 
+@pytest.mark.parametrize("changes_voters", [False, True])
+def test_ballot_check_waits_for_shared_votes_only_during_a_change_of_voters(changes_voters: bool) -> None:
+    leader = SingleNode(1)
+    leader.become_leader()
+    if changes_voters:
+        leader.paxos.propose(configuration_of(2, 3, 4, epoch=9), leader.now)
+    share_vote(leader)
+    read_id = leader.paxos.confirm_ballot(leader.now)
+    (heartbeat, *_) = messages_of(leader.take_effects(), Heartbeat)
+    assert leader.ack_heartbeat(3, heartbeat).reads_ready == (() if changes_voters else (ReadReady(read_id, slot(0)),))
+
+
 def test_read_that_waits_for_a_shared_vote_fails_with_the_leader() -> None:
     leader = SingleNode(1)
     own = leader.become_leader()

@@ -27,6 +27,7 @@ from kvstore.replica.messages import Forward
 from kvstore.replica.requests.write_queue import Write
 from kvstore.replica.steps import (
     ClientResponse,
+    LeaseAgeResult,
     LeasesRenewed,
     MembershipChanged,
     MembershipResult,
@@ -123,6 +124,8 @@ class Member(Machine):
         """The number of applied slots (`applied_end`) when each read was allowed, by request id."""
         self.lease_ttls: dict[int, Mapping[int, int]] = {}
         """The TTLs of renewed leases, by request id."""
+        self.lease_ages_ms: dict[int, int | None] = {}
+        """The ages of delegated leases, by request id."""
         self.opened_sessions: dict[int, int] = {}
         """Sessions opened through this node, by request number."""
         self.session_results: dict[tuple[int, int], list[Result]] = {}
@@ -184,6 +187,9 @@ class Member(Machine):
             case LeasesRenewed(request_id, ttls_s):
                 assert request_id not in self.lease_ttls, "duplicate response"
                 self.lease_ttls[request_id] = ttls_s
+            case LeaseAgeResult(request_id, age_ms):
+                assert request_id not in self.lease_ages_ms, "duplicate response"
+                self.lease_ages_ms[request_id] = age_ms
             case SessionReady(number, session):
                 assert number not in self.opened_sessions, "duplicate response"
                 self.opened_sessions[number] = session
@@ -246,6 +252,8 @@ class Cluster(ScriptedCluster):
         self.scheduler = Scheduler()
         self.stalled_disks: set[NodeId] = set()
         """Nodes whose disk writes do not complete."""
+        self.paused: set[NodeId] = set()
+        """Nodes that run no iterations, and so fire no timers. They do not count as `up`."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
         super().__init__(nodes)
         paxos_config = PaxosConfig(acceptor_id=nodes[0], **(paxos or {}))  # type: ignore[arg-type]
@@ -335,7 +343,7 @@ class Cluster(ScriptedCluster):
 
     @property
     def up(self) -> list[Member]:
-        return [member for member in self.members.values() if member.is_up]
+        return [member for member in self.members.values() if member.is_up and member.node_id not in self.paused]
 
     def run_until_idle(self) -> None:
         """Deliver messages and run iterations until the cluster is idle, without advancing time."""

@@ -68,3 +68,16 @@ async def test_first_call_sees_no_lease_that_ran_out_while_the_only_voter_was_do
     assert not (await reading).count
     await asyncio.sleep(15)  # less than a tick
     assert 3490 <= (await client.get_lease(lease.lease_id)).ttl_s < 3495
+
+
+@pytest.mark.slow
+async def test_every_node_counts_down_a_lease_that_the_leader_renews_in_memory(virtual_cluster: VirtualCluster) -> None:
+    clients = [virtual_cluster.client(node_id) for node_id in virtual_cluster.node_ids]
+    lease = await clients[0].grant_lease(30)
+    for _ in range(2):
+        await clients[1].renew_lease(lease.lease_id)
+        for left_s in (29, 24, 19):
+            assert [(await client.get_lease(lease.lease_id)).ttl_s for client in clients] == [left_s] * 3
+            await asyncio.sleep(5)
+    await asyncio.sleep(10)  # the lease has been recalled
+    assert {(await client.get_lease(lease.lease_id)).ttl_s for client in clients} <= {4, 5}

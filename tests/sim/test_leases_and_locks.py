@@ -98,7 +98,9 @@ def test_lease_ends_on_time_although_leaders_keep_crashing(power_lost: bool) -> 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("cause", "term_s"), [("transfer", 0.3), ("crash", 0.5), ("power loss", 1.2)])
+@pytest.mark.parametrize(
+    ("cause", "term_s"), [("transfer", 0.3), ("crash", 0.5), ("power loss", 1.2), ("power loss", 0.5)]
+)
 def test_lease_of_a_dead_holder_gains_at_most_one_lifetime_from_many_elections(cause: str, term_s: float) -> None:
     """Each leader lasts for `term_s`. Only the time with a leader counts towards the bound."""
     world, ttl_s = start_world(), 6

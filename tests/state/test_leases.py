@@ -18,7 +18,7 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.auth.permissions import Permissions
-from kvstore.state.leases import Lease, restart_leases
+from kvstore.state.leases import DELEGATION_VERSION, Lease, restart_leases
 from kvstore.state.results import LeasesExpired, Rejection
 from tests.state.helpers import (
     apply_batches,
@@ -153,11 +153,11 @@ def test_compare_on_lease(store):
     assert run(store, request).succeeded
 
 
-def tick(store, elapsed_ms, *commands, ballot=(1, 1), decided_end=None):
+def tick(store, elapsed_ms, *commands, ballot=(1, 1), decided_end=None, version=DELEGATION_VERSION):
     """Apply a batch whose interval began when the slots below `decided_end`, by default all, were decided."""
     origin = {"round": ballot[0], "acceptor_id": ballot[1], "elapsed_ms": elapsed_ms}
     origin["decided_end"] = store.applied_end if decided_end is None else decided_end
-    return apply_batches(store, CommandBatch(entries=map(entry, commands), origin=origin))
+    return apply_batches(store, CommandBatch(entries=map(entry, commands), origin=origin, version=version))
 
 
 @pytest.mark.parametrize(("ttl_s", "lifetime_ms"), [(2, 2224), (9, 10_000), (86_400, 86_401_000)])
@@ -205,6 +205,70 @@ def test_clock_ignores_intervals_that_may_overlap_another_leader(store):
     tick(store, 4, ballot=(2, 2), decided_end=3)
     tick(store, 8, ballot=(3, 1))  # a new leader that had seen all earlier batches
     assert store.leases.clock.now_ms == 1 + 2 + 4 + 8
+
+
+def ends_after_ms(store, *, ballot=(1, 1)):
+    """Advance the clock in steps of 100 ms until lease 7 can be expired. Return None if 20 s do not suffice."""
+    for step in range(1, 201):
+        if tick(store, 100, UpdateLeases(expire=[7]), ballot=ballot) == [LeasesExpired((7,))]:
+            return step * 100
+    return None
+
+
+@pytest.mark.parametrize(
+    ("command", "expected_ms"),
+    [
+        (UpdateLeases(), None),
+        (UpdateLeases(renew=[7]), None),
+        (UpdateLeases(recall=[7, 8]), 3400),
+        (UpdateLeases(inherit=[7, 8]), 10_000),
+        (UpdateLeases(recall=[7], renew=[7]), 10_000),
+        (UpdateLeases(inherit=[7], renew=[7], delegates=True), None),
+    ],
+    ids=["idle", "renew", "recall", "inherit", "recall and renew", "inherit and delegate"],
+)
+def test_delegated_lease_has_no_deadline_until_it_is_recalled_or_inherited(store, command, expected_ms):
+    tick(store, 0, grant(7, 9), UpdateLeases(renew=[7], delegates=True))
+    store = crash_and_reopen(store)
+    tick(store, 60_000, command)
+    assert ends_after_ms(store) == expected_ms
+
+
+@pytest.mark.parametrize("command", [UpdateLeases(recall=[7]), UpdateLeases(inherit=[7])], ids=["recall", "inherit"])
+def test_lease_with_a_deadline_is_neither_recalled_nor_inherited(store, command):
+    tick(store, 0, grant(7, 9))
+    tick(store, 1000, command)
+    assert ends_after_ms(store) == 9000
+
+
+def test_lease_that_ends_with_its_keys_is_not_delegated(store):
+    tick(store, 0, txn(success=[LeaseGrantRequest(ID=7, TTL=9, ends_with_keys=True), put(b"a", lease=7)]))
+    tick(store, 0, UpdateLeases(renew=[7], delegates=True))
+    assert ends_after_ms(store) == 10_000
+
+
+@pytest.mark.parametrize(
+    ("command", "expected_ms"),
+    [
+        (UpdateLeases(recall=[7]), None),
+        (UpdateLeases(inherit=[7]), None),
+        (UpdateLeases(renew=[7], delegates=True), 10_000),
+    ],
+    ids=["recall", "inherit", "renew"],
+)
+def test_fenced_batch_neither_starts_nor_shortens_a_delegation(store, command, expected_ms):
+    tick(store, 0, grant(7, 9), UpdateLeases(renew=[7], delegates=True), ballot=(2, 2))
+    tick(store, 5000, ballot=(2, 1))  # must not make its ballot the one that counts
+    store = crash_and_reopen(store)
+    tick(store, 5000, command, ballot=(2, 1))
+    assert store.leases.clock.now_ms == 0
+    assert ends_after_ms(store, ballot=(3, 1)) == expected_ms
+
+
+def test_batch_of_an_older_cluster_version_is_not_fenced(store):
+    tick(store, 1, ballot=(2, 2), version=DELEGATION_VERSION - 1)
+    tick(store, 2, ballot=(1, 1), version=DELEGATION_VERSION - 1)
+    assert (store.leases.clock.now_ms, store.leases.clock.ballot) == (3, (1, 1))
 
 
 def test_transaction_grants_only_the_leases_of_the_branch_that_runs(store):

@@ -252,6 +252,7 @@ _SLOT: Final = Field(setattr, _decode_slot)
 # The default converter for each type hint.
 _FIELD_TYPES: Final[dict[object, Field]] = {
     **dict.fromkeys((bool, int, bytes, str), Field(setattr, getattr)),
+    int | None: _optional(Field(setattr, getattr)),
     float: Field(setattr, _decode_seconds),
     Slot: _SLOT,
     Slot | None: _optional(_SLOT),

@@ -219,7 +219,7 @@ class Applier:
         """For each backlog slot not scanned yet, record the leases that it may end."""
         while len(self._ending_leases_by_slot) < len(self._backlog):
             batch = self._backlog[len(self._ending_leases_by_slot)].batch
-            lease_ids = [] if batch is None else _leases_ended_by(batch)
+            lease_ids = [] if batch is None else leases_ended_by(batch)
             self._ending_leases_by_slot.append(lease_ids)
             self._ending_leases.update(lease_ids)
 
@@ -231,7 +231,7 @@ def _only_keeps_leases(batch: CommandBatch | None) -> bool:
     return all(entry.HasField("update_leases") and not entry.update_leases.expire for entry in batch.entries)
 
 
-def _leases_ended_by(batch: CommandBatch) -> list[int]:
+def leases_ended_by(batch: CommandBatch) -> list[int]:
     """Return the ids of the leases that a batch revokes or expires."""
     lease_ids: list[int] = []
     for entry in batch.entries:

@@ -41,7 +41,7 @@ class ClusterClock:
         has_remote_clients: bool = True,
     ) -> None:
         self._boot_id = boot_id
-        self._has_remote_clients = has_remote_clients
+        self.has_remote_clients = has_remote_clients
         self._wall = wall
         self._monotonic = monotonic
         # Each peer's time minus the local monotonic time, so that setting the local wall clock changes no offset.
@@ -89,7 +89,7 @@ class ClusterClock:
             return uptime_ms - origin.uptime_ms
         wall_ms = max(0, self.local_ms() - origin.time_ms)
         was_clock_unset = origin.time_ms < _PLAUSIBLE_FROM_MS
-        return min(wall_ms, uptime_ms) if self._has_remote_clients or was_clock_unset else wall_ms
+        return min(wall_ms, uptime_ms) if self.has_remote_clients or was_clock_unset else wall_ms
 
     def agreed_ms(self, configuration: Configuration) -> int | None:
         """Return the cluster's Unix time, or None while fewer than a majority of the clocks are known."""

@@ -2,7 +2,8 @@
 
 Every node sends its clients' renewals to the leader, which logs them in batches, together with the expiry of the leases
 that are due. Deadlines and the clock that they refer to are replicated state (`kvstore.state.leases`), so a new leader
-simply carries on.
+simply carries on. Once logged, a short lease is *delegated* to the leader, which then renews it in memory
+(`kvstore.replica.requests.delegation`).
 
 Renewals do not travel with the writes, because a holder must not lose its lease to another client's load. They skip the
 write queues, and are answered without waiting for the apply backlog unless a slot in it could change the answer.
@@ -12,8 +13,8 @@ Messages and slots cost far more than the renewals in them. Each node therefore 
 renewal do not wait: the first after a quiet interval, and an *urgent* renewal, whose client can do nothing until it has
 the answer.
 
-Only batches advance the lease clock. While leases exist, an idle leader therefore proposes an empty batch at intervals,
-which is called a *tick*.
+Only batches advance the lease clock. While a lease has a deadline, an idle leader therefore proposes an empty batch at
+intervals, which is called a *tick*.
 """
 
 from collections import deque
@@ -26,11 +27,12 @@ from typing import Final
 from kvproto.command_pb2 import Entry, UpdateLeases
 
 from kvstore.paxos.core import Paxos
-from kvstore.paxos.types import AcceptorId
+from kvstore.paxos.types import AcceptorId, ReadId, Slot
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.leader_requests import LeaderRequests
-from kvstore.replica.messages import RenewLeases, RenewLeasesReply
-from kvstore.replica.requests.applier import Applier
+from kvstore.replica.messages import LeaseAge, LeaseAgeReply, RenewLeases, RenewLeasesReply
+from kvstore.replica.requests.applier import Applier, leases_ended_by
+from kvstore.replica.requests.delegation import AgeQueries, Delegation
 from kvstore.replica.requests.write_queue import ProposedBatch
 from kvstore.replica.requests.writes import Proposals
 from kvstore.replica.steps import ClientResponse, LeasesRenewed
@@ -47,6 +49,9 @@ _EXPIRIES_MAX: Final = 256  # per batch
 # An election that comes this long after the last batch counts as an outage, which has held up renewals.
 _OUTAGE_MS: Final = TICK_MS + 100
 _GRACE_S: Final = 1.0  # how long no lease expires after such an election
+# A grace period does not cover a lease that is overdue by more than one outage and its grace period can cause. If it
+# did, a series of leaders that each last less than a grace period would end no lease.
+_OVERDUE_MAX_MS: Final = 2000
 
 
 def _batch_due_at(lease_count: int, *, has_urgent: bool, previous_at: float) -> float:
@@ -178,6 +183,8 @@ class LeaseManager:
     Only one such batch is in flight at a time. A leader that is cut off from its quorum and from the holders thus
     cannot pile up expiries that a later leader would have to adopt. A batch with expiries also carries the queued
     renewals, even if they are not due. The renewals are applied before the expiries.
+
+    The renewal of a lease in `delegation` is not proposed. It only waits for a quorum to confirm the leader's ballot.
     """
 
     def __init__(
@@ -188,19 +195,27 @@ class LeaseManager:
         *,
         proposals: Proposals,
         applier: Applier,
+        delegation: Delegation,
         responses: list[ClientResponse],
-        send: Callable[[AcceptorId, RenewLeases | RenewLeasesReply], None],
+        send: Callable[[AcceptorId, RenewLeases | RenewLeasesReply | LeaseAge | LeaseAgeReply], None],
     ) -> None:
         self.renewals = Renewals(config, responses)
+        self.ages = AgeQueries(config, responses)
         self._config = config
         self._paxos = paxos
         self._store = store
         self._proposals = proposals
         self._stopwatch = proposals.stopwatch
         self._applier = applier
+        self._delegation = delegation
         self._send = send
 
-        # On the leader, a renewal moves from `_queued` through `_in_flight` to `_decided`.
+        # On the leader, the renewal of a delegated lease moves from `_confirming` to `_confirmed`.
+        self._confirming: dict[ReadId, _ReceivedRenewal] = {}
+        self._confirming_count = 0  # the number of leases in `_confirming` and `_confirmed`
+        self._confirmed: list[tuple[Slot, _ReceivedRenewal]] = []  # with the index from `Paxos.confirm_ballot`
+
+        # Any other renewal moves from `_queued` through `_in_flight` to `_decided`.
         self._queued: deque[_ReceivedRenewal] = deque()
         self._queued_count = 0  # the number of leases in `_queued`
         self._has_urgent = False
@@ -213,19 +228,47 @@ class LeaseManager:
         """Send the queued renewals to `leader`, which may be this node."""
         for message in self.renewals.take_messages(now):
             if leader == self._config.acceptor_id:
-                self._enqueue(leader, message)
+                self._admit(leader, message, now)
             else:
                 self._send(leader, message)
 
-    def receive(self, sender: AcceptorId, message: RenewLeases) -> None:
+    def receive(self, sender: AcceptorId, message: RenewLeases, now: float) -> None:
         """Queue a follower's renewals, or reject them if this node is overloaded or not the leader."""
-        is_queued = self._paxos.is_leader and self._enqueue(sender, message)
+        is_queued = self._paxos.is_leader and self._admit(sender, message, now)
         if not is_queued:
             self._send(sender, RenewLeasesReply(message.message_id, {}))
+
+    def dispatch_age_queries(self, leader: AcceptorId, now: float, *, timeout_s: float) -> None:
+        """Send `leader`, which may be this node, the questions in `ages` that are new or have timed out."""
+        for message in self.ages.take_messages(now, timeout_s):
+            if leader == self._config.acceptor_id:
+                self.ages.on_reply(self._tell_age(message, now))
+            else:
+                self._send(leader, message)
+
+    def receive_age(self, sender: AcceptorId, message: LeaseAge | LeaseAgeReply, now: float) -> None:
+        """Handle a follower's question about a delegated lease, or the leader's answer."""
+        if isinstance(message, LeaseAgeReply):
+            self.ages.on_reply(message)
+        elif self._paxos.is_leader:
+            self._send(sender, self._tell_age(message, now))
+
+    def is_confirming(self, read_id: ReadId) -> bool:
+        """Return whether a renewal, and not a read, waits for this confirmation."""
+        return read_id in self._confirming
+
+    def on_confirmation(self, read_id: ReadId, *, confirmed: bool, index: Slot) -> None:
+        """Record the result of `Paxos.confirm_ballot`. If it has failed, the renewal goes to the next leader."""
+        renewal = self._confirming.pop(read_id)
+        if confirmed:
+            self._confirmed.append((index, renewal))
+        else:
+            self._confirming_count -= len(renewal.lease_ids)
 
     def on_leadership_changed(self, now: float) -> None:
         """Drop the undecided renewals, which every node sends again. After an outage, start a grace period."""
         self._in_flight = None
+        self._delegation.reset()
         if not self._paxos.is_leader:
             self._queued = deque()
             self._queued_count = 0
@@ -260,10 +303,10 @@ class LeaseManager:
         renew_at = _batch_due_at(self._queued_count, has_urgent=self._has_urgent, previous_at=self._renewed_at)
         if not self._store.leases.count:
             return renew_at
-        return min(renew_at, self._next_tick_at(), self._next_expiry_at())
+        return min(renew_at, self._next_tick_at(), self._next_expiry_at(), self._delegation.due_at)
 
     def propose_due(self, now: float) -> None:
-        """Propose the queued renewals and the due expiries or, if the clock needs a tick, an empty batch."""
+        """Propose the queued renewals and whatever else is due or, if the clock needs a tick, an empty batch."""
         received: list[_ReceivedRenewal] = []
         renew: dict[int, None] = {}
         while self._queued and len(renew) < _RENEWALS_MAX:
@@ -278,13 +321,24 @@ class LeaseManager:
         expire: list[int] = []
         if now >= self._next_expiry_at():
             clock_ms = self._store.leases.clock.now_ms + self._stopwatch.elapsed_ms(now)
-            expire = self._store.leases.due(clock_ms, count_max=_EXPIRIES_MAX)
-        if renew or expire or now >= min(self._next_tick_at(), self._next_expiry_at()):
-            entries = [Entry(update_leases=UpdateLeases(renew=renew, expire=expire))] if renew or expire else []
-            self._in_flight = self._proposals.propose_entries(entries, now), received
+            grace_ms = _OVERDUE_MAX_MS if now < self._grace_end else 0
+            expire = self._store.leases.due(clock_ms - grace_ms, count_max=_EXPIRIES_MAX)
+        elif now >= self._next_tick_at():  # refresh the earliest deadline, whose lease may have been delegated
+            self._store.leases.due(0, count_max=1)
+        command = UpdateLeases(renew=renew, expire=expire)
+        self._delegation.complete(command, now)
+        if command.ByteSize():
+            proposal = self._proposals.propose_entries([Entry(update_leases=command)], now)
+            self._delegation.on_proposed(proposal)
+            self._in_flight = proposal, received
+        elif now >= min(self._next_tick_at(), self._next_expiry_at()):
+            self._in_flight = self._proposals.propose_entries([], now), received
 
-    def send_replies(self) -> None:
-        """Answer the renewals that are decided. Call this after applying."""
+    def send_replies(self, now: float) -> None:
+        """Answer the renewals that are confirmed or decided. Call this after applying."""
+        self._delegation.on_applied(now)
+        if self._confirmed:
+            self._renew_confirmed(now)
         if self._in_flight is not None:
             batch, received = self._in_flight
             slot = batch.decided_in
@@ -299,6 +353,37 @@ class LeaseManager:
                 break
             self._decided.popleft()
             self._reply(unanswered, is_applied=True)
+
+    def _admit(self, sender: AcceptorId, message: RenewLeases, now: float) -> bool:
+        """Have the ballot confirmed for the delegated leases, and queue the others. Return False if overloaded."""
+        if delegated := tuple(lease_id for lease_id in message.lease_ids if lease_id in self._delegation):
+            if self._confirming_count >= self._config.pending_requests_max:
+                return False
+            self._confirming[self._paxos.confirm_ballot(now)] = _ReceivedRenewal(sender, message.message_id, delegated)
+            self._confirming_count += len(delegated)
+        logged = tuple(lease_id for lease_id in message.lease_ids if lease_id not in self._delegation)
+        return not logged or self._enqueue(sender, replace(message, lease_ids=logged))
+
+    def _renew_confirmed(self, now: float) -> None:
+        """Renew leases in memory. Queue for the log those that were recalled meanwhile, or that the log may end."""
+        # A follower can decide a revocation, and answer its client, while this node still has it in flight.
+        revoked = {id_ for proposal in self._proposals.in_flight.values() for id_ in leases_ended_by(proposal.batch)}
+        for index, renewal in self._confirmed:
+            self._confirming_count -= len(renewal.lease_ids)
+            ttls_s = {}
+            for lease_id in renewal.lease_ids:
+                may_end = (
+                    index > self._store.applied_end or lease_id in revoked or self._applier.may_end_lease(lease_id)
+                )
+                if lease_id in self._delegation and not may_end and (ttl_s := self._delegation.renew(lease_id, now)):
+                    ttls_s[lease_id] = ttl_s
+            self._answer(renewal, ttls_s)
+            if renewal.lease_ids and self._paxos.is_leader:
+                self._enqueue(renewal.sender, RenewLeases(renewal.message_id, renewal.lease_ids, is_urgent=True))
+        self._confirmed = []
+
+    def _tell_age(self, message: LeaseAge, now: float) -> LeaseAgeReply:
+        return LeaseAgeReply(message.message_id, self._delegation.age_ms(message.lease_id, now))
 
     def _enqueue(self, sender: AcceptorId, message: RenewLeases) -> bool:
         """Queue a message's renewals on the leader. Return False if the queue is full."""
@@ -324,15 +409,18 @@ class LeaseManager:
         return taken
 
     def _next_tick_at(self) -> float:
-        """Return the local time at which the lease clock needs its next tick, or inf if there are no leases."""
-        return (self._stopwatch.started_ms + self._store.leases.tick_ms) / 1000 if self._store.leases.count else inf
+        """Return the local time at which the lease clock needs its next tick, or inf if it needs none."""
+        leases = self._store.leases
+        return (self._stopwatch.started_ms + leases.tick_ms) / 1000 if leases.needs_ticks else inf
 
     def _next_expiry_at(self) -> float:
         """Return the local time at which to propose the next expiry, or inf if none can be proposed yet."""
-        if self._applier.has_backlog or not self._store.leases.count:  # the backlog may hold the same expiries
+        if self._applier.has_backlog or not self._store.leases.needs_ticks:  # the backlog may hold the same expiries
             return inf
         wait_ms = self._store.leases.earliest_expiry_ms - self._store.leases.clock.now_ms + 1  # 1 for rounding
-        return max((self._stopwatch.started_ms + wait_ms) / 1000, self._grace_end)
+        due_at = (self._stopwatch.started_ms + wait_ms) / 1000
+        overdue_at = due_at + _OVERDUE_MAX_MS / 1000
+        return max(due_at, min(self._grace_end, overdue_at))
 
     def _reply(self, received: list[_ReceivedRenewal], *, is_applied: bool) -> list[_ReceivedRenewal]:
         """Reply for each lease whose outcome is certain, and return the renewals that still have unanswered leases.
@@ -346,9 +434,13 @@ class LeaseManager:
                 lease = self._store.leases.get(lease_id)
                 if is_applied or (lease is not None and not self._applier.may_end_lease(lease_id)):
                     ttls_s[lease_id] = _NO_LEASE if lease is None else lease.ttl_s
-            renewal.lease_ids = tuple(lease_id for lease_id in renewal.lease_ids if lease_id not in ttls_s)
-            if ttls_s and renewal.sender == self._config.acceptor_id:
-                self.renewals.on_reply(RenewLeasesReply(renewal.message_id, ttls_s))
-            elif ttls_s:
-                self._send(renewal.sender, RenewLeasesReply(renewal.message_id, ttls_s))
+            self._answer(renewal, ttls_s)
         return [renewal for renewal in received if renewal.lease_ids]
+
+    def _answer(self, renewal: _ReceivedRenewal, ttls_s: dict[int, int]) -> None:
+        """Send the TTLs, if there are any, and remove their leases from `renewal`."""
+        renewal.lease_ids = tuple(lease_id for lease_id in renewal.lease_ids if lease_id not in ttls_s)
+        if ttls_s and renewal.sender == self._config.acceptor_id:
+            self.renewals.on_reply(RenewLeasesReply(renewal.message_id, ttls_s))
+        elif ttls_s:
+            self._send(renewal.sender, RenewLeasesReply(renewal.message_id, ttls_s))

@@ -85,7 +85,7 @@ class Router:
                 if not message.confirmed:
                     self._back_off(now)
             case RenewLeases():
-                self._leases.receive(sender, message)
+                self._leases.receive(sender, message, now)
             case RenewLeasesReply():
                 self._leases.renewals.on_reply(message)
                 if not message.ttls_s:
@@ -143,6 +143,8 @@ class Router:
 
         if self._renewals.has_queued and self._renewals.send_at <= now:
             self._dispatch_renewals(now)
+        if self._leases.ages.pending:  # heartbeats wake the node often enough for their retries
+            self._dispatch_age_queries(now)
         if self._reads.needs_attempt:
             self._dispatch_reads(now)
         if self._paxos.is_leader:
@@ -150,9 +152,9 @@ class Router:
         elif self._writes.queue.request_count:
             self._forward(is_due=self._next_forward_at() <= now, now=now)
 
-    def take_responses(self) -> list[ClientResponse]:
+    def take_responses(self, now: float) -> list[ClientResponse]:
         """Return the results of the applied writes, and the reads and renewals that no longer wait for a slot."""
-        self._leases.send_replies()
+        self._leases.send_replies(now)
         responses = self._writes.responses
         for request_id in self._reads.take_ready_to_serve(Slot(self._store.applied_end)):
             responses.append(ReadAllowed(request_id))
@@ -174,6 +176,11 @@ class Router:
         leader = self._config.acceptor_id if self._paxos.is_leader else self._available_leader()
         if leader is not None:
             self._leases.dispatch(leader, now)
+
+    def _dispatch_age_queries(self, now: float) -> None:
+        leader = self._config.acceptor_id if self._paxos.is_leader else self._available_leader()
+        if leader is not None:
+            self._leases.dispatch_age_queries(leader, now, timeout_s=self._retry_timeout_s)
 
     def _propose(self, now: float) -> None:
         """As leader, propose the lease updates that are due, and then the queued writes."""
@@ -208,6 +215,9 @@ class Router:
             self._answer_read(read_id, confirmed=False, index=Slot(0))
 
     def _answer_read(self, read_id: ReadId, *, confirmed: bool, index: Slot) -> None:
+        if self._leases.is_confirming(read_id):
+            self._leases.on_confirmation(read_id, confirmed=confirmed, index=index)
+            return
         asker = self._reads.pop_asker(read_id)
         if isinstance(asker, RemoteReader):
             self._send(asker.acceptor_id, ReadIndexReply(asker.message_id, confirmed=confirmed, index=index))

@@ -273,6 +273,11 @@ class ConsensusChecker:
             voucher = asker if promised <= node.promised else None
         node.reads[read_id] = _PendingRead(node.newest_round, required, voucher)
 
+    def on_ballot_check_requested(self, acceptor_id: AcceptorId, read_id: ReadId) -> None:
+        """Record a call of `Paxos.confirm_ballot`. It needs the same quorum as a read, but may have any index."""
+        node = self._nodes[acceptor_id]
+        node.reads[read_id] = _PendingRead(node.newest_round, Slot(0), None)
+
     def on_read_ready(
         self, acceptor_id: AcceptorId, ready: ReadReady, *, decided_end_before_paxos_output: Slot
     ) -> None:

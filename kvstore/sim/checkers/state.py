@@ -274,7 +274,7 @@ class StateChecker:
 
     def on_read_index_confirmed(self, machine_id: MachineId, read_id: ReadId) -> None:
         """Record a successful leadership confirmation, which `ConsensusChecker` validates."""
-        number = self._nodes[machine_id].pending_confirmations.pop(read_id)
+        number = self._nodes[machine_id].pending_confirmations.pop(read_id, 0)  # 0 for a renewal, which allows no read
         self._latest_successful_confirmation = max(self._latest_successful_confirmation, number)
 
     def on_read_allowed(self, machine_id: MachineId, request_id: object, *, applied_end: int) -> None:

@@ -33,10 +33,12 @@ class InstrumentedPaxos(Paxos):
         now: float,
         on_read_index_requested: Callable[[ReadId, AcceptorId | None], None],
         on_effects: Callable[[Effects], None],
+        on_ballot_check_requested: Callable[[ReadId], None] = lambda _: None,
         on_proposed: Callable[[Value], None] = lambda _: None,
     ) -> None:
         super().__init__(config, recovered, rng=rng, now=now)
         self._on_read_index_requested = on_read_index_requested
+        self._on_ballot_check_requested = on_ballot_check_requested
         self._on_effects = on_effects
         self._on_proposed = on_proposed
         # The proposals that Paxos has not yet reported as decided or lost.
@@ -55,6 +57,12 @@ class InstrumentedPaxos(Paxos):
         """Start the heartbeat round that confirms leadership for a read index request, and report the request."""
         read_id = super().confirm_leadership(now, asker)
         self._on_read_index_requested(read_id, None if asker is None else asker.acceptor_id)
+        return read_id
+
+    def confirm_ballot(self, now: float) -> ReadId:
+        """Start the heartbeat round that confirms the ballot for a renewal, and report the request."""
+        read_id = super().confirm_ballot(now)
+        self._on_ballot_check_requested(read_id)
         return read_id
 
     def take_effects(self) -> Effects:

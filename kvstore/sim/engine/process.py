@@ -249,6 +249,7 @@ class SimulatedProcess:
             now=now,
             on_read_index_requested=self._on_read_index_requested,
             on_effects=self._on_effects,
+            on_ballot_check_requested=self._on_ballot_check_requested,
             on_proposed=self._state_checker.leases.on_proposed,
         )
         return self.paxos
@@ -502,6 +503,9 @@ class SimulatedProcess:
     def _on_read_index_requested(self, read_id: ReadId, asker: AcceptorId | None) -> None:
         self._consensus.on_read_index_requested(self._acceptor_id, read_id, asker)
         self._state_checker.on_read_index_requested(self._machine.id, read_id)
+
+    def _on_ballot_check_requested(self, read_id: ReadId) -> None:
+        self._consensus.on_ballot_check_requested(self._acceptor_id, read_id)
 
     def _report_applied_slots(self) -> None:
         """Trace the slots applied since the last report, and check the resulting state hash."""

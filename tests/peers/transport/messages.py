@@ -47,6 +47,8 @@ from kvstore.replica.messages import (
     ChangeRequest,
     Forward,
     ForwardRejected,
+    LeaseAge,
+    LeaseAgeReply,
     ReadIndex,
     ReadIndexReply,
     RenewLeases,
@@ -188,6 +190,8 @@ STRATEGY_BY_TYPE: dict[Callable[..., PeerMessage], st.SearchStrategy[PeerMessage
     RenewLeases: st.builds(RenewLeases, UINT64S, st.lists(LEASE_IDS, max_size=5).map(tuple), st.booleans()),
     # Maps each lease to its TTL, or to -1 if it is unknown.
     RenewLeasesReply: st.builds(RenewLeasesReply, UINT64S, st.dictionaries(LEASE_IDS, st.integers(-1, 10**10))),
+    LeaseAge: st.builds(LeaseAge, UINT64S, LEASE_IDS),
+    LeaseAgeReply: st.builds(LeaseAgeReply, UINT64S, st.none() | UINT64S),
     ChangeRequest: st.builds(ChangeRequest, CHANGE_IDS, UINT64S, CHANGES, BALLOTS, st.booleans()),
     ChangeReply: st.builds(ChangeReply, CHANGE_IDS, OUTCOMES, BALLOTS),
 }

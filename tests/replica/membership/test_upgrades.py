@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import PutRequest
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest
 
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.types import Payload
@@ -15,7 +15,7 @@ from kvstore.sim import World
 from kvstore.sim.engine.machine import Machine
 from kvstore.state.apply import decode_batch
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
-from tests.sim.helpers import wait
+from tests.sim.helpers import call, wait
 from tests.sim.membership import (
     add_node,
     power_off,
@@ -86,6 +86,21 @@ def test_up_back_and_up_again_under_writes(world: World) -> None:
     assert batch_versions(world).popitem()[1] == NEW
     with pytest.raises(JoinFailed, match=f"version {OLD}, .* version {NEW}"):
         add_node(world, 4, version=OLD)
+
+
+@pytest.mark.slow
+def test_leases_are_delegated_only_once_the_upgrade_is_finalized(world: World) -> None:
+    def renew_and_list_delegated() -> list[int]:
+        leader = wait_for_leader(world)
+        assert call(world, leader.id, LeaseKeepAliveRequest(ID=7)).TTL == 30
+        return list(leader.store.leases.delegated_ids())
+
+    for node in NODES:
+        restart(world, node, NEW)
+    call(world, wait_for_leader(world).id, LeaseGrantRequest(ID=7, TTL=30))
+    assert renew_and_list_delegated() == []
+    assert request_change(world, RaiseVersion(NEW)).refusal is None
+    assert renew_and_list_delegated() == [7]
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """The leader's rules for renewals and expiries, in states that a cluster passes through only briefly."""
 
 from math import inf
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from kvproto.command_pb2 import Entry
@@ -27,6 +27,7 @@ class Leader:
         self.stopwatch = Mock(started_ms=0, downtime=None, elapsed_ms=lambda now: int(now * 1000))
         self.proposals = Mock(stopwatch=self.stopwatch, in_flight={})
         self.applier = Mock(has_backlog=False, may_end_lease=lambda _id: False)
+        self.delegation = MagicMock(due_at=inf)  # contains no lease
         self.replies: list[RenewLeasesReply] = []
         self.manager = LeaseManager(
             replica_config(**settings),
@@ -34,6 +35,7 @@ class Leader:
             self.store,
             proposals=self.proposals,
             applier=self.applier,
+            delegation=self.delegation,
             responses=[],
             send=lambda _to, reply: self.replies.append(reply),
         )
@@ -42,7 +44,7 @@ class Leader:
         self.proposals.propose_entries = Mock(return_value=Mock(decided_in=slot))
         self.manager.propose_due(now)
         assert self.manager.next_proposal_at() == inf, "only one batch may be in flight"
-        self.manager.send_replies()
+        self.manager.send_replies(0.0)
         return self.proposals.propose_entries.call_args.args[0]
 
 
@@ -52,21 +54,21 @@ def test_renewal_is_answered_before_its_slot_is_applied_only_if_the_answer_is_ce
     leases = dict.fromkeys((lasting, ending), Mock(ttl_s=TTL_S))
     leader.leases.get = leases.get
     leader.applier.may_end_lease = lambda lease_id: lease_id == ending
-    leader.manager.receive(2, RenewLeases(1, (lasting, ending)))
-    leader.manager.receive(2, RenewLeases(2, (new,)))
+    leader.manager.receive(2, RenewLeases(1, (lasting, ending)), 0.0)
+    leader.manager.receive(2, RenewLeases(2, (new,)), 0.0)
     leader.decide_next_batch(slot=1)
     assert leader.replies == [RenewLeasesReply(1, {lasting: TTL_S})]
     leases[new] = leases.pop(ending)
     leader.store.applied_end = 2
-    leader.manager.send_replies()
+    leader.manager.send_replies(0.0)
     assert leader.replies[1:] == [RenewLeasesReply(1, {ending: -1}), RenewLeasesReply(2, {new: TTL_S})]
 
 
 def test_full_batch_answers_exactly_the_leases_that_it_renews(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.replica.requests.leases._RENEWALS_MAX", 1)
     leader = Leader()
-    leader.manager.receive(2, RenewLeases(1, (7,)))
-    leader.manager.receive(2, RenewLeases(2, (7, 8)))
+    leader.manager.receive(2, RenewLeases(1, (7,)), 0.0)
+    leader.manager.receive(2, RenewLeases(2, (7, 8)), 0.0)
     for lease_id, message_ids in ((7, [1, 2]), (8, [2])):
         leader.replies.clear()
         (entry,) = leader.decide_next_batch()
@@ -79,7 +81,7 @@ def test_renewals_are_rejected_by_a_follower_and_by_a_full_queue(is_leader: bool
     leader = Leader(pending_requests_max=1)
     leader.paxos.is_leader = is_leader
     for number in (1, 2):
-        leader.manager.receive(2, RenewLeases(number, (7,)))
+        leader.manager.receive(2, RenewLeases(number, (7,)), 0.0)
     assert leader.replies == [RenewLeasesReply(number, {}) for number in rejected]
 
 
@@ -92,6 +94,8 @@ def test_holders_get_a_grace_period_only_after_an_outage(
 ) -> None:
     leader = Leader()
     leader.leases.earliest_expiry_ms = 0
+    leader.leases.due = lambda clock_ms, **_: [7] if clock_ms >= 0 else []
+    leader.stopwatch.elapsed_ms = lambda _now: 1000
     leader.stopwatch.started_ms = last_batch_ms
     leader.stopwatch.downtime = Downtime(0, lambda: 0) if was_sole_voter else None
     leader.manager.on_leadership_changed(10.0)
@@ -141,3 +145,18 @@ def test_new_leader_refreshes_the_earliest_deadline_before_its_first_batch() -> 
     leader = Leader()
     leader.manager.on_leadership_changed(0.0)
     leader.leases.due.assert_called_once()
+
+
+@pytest.mark.parametrize("obstacle", [None, "other leader", "revocation"])
+def test_renewal_is_logged_if_an_unapplied_slot_may_end_the_lease(obstacle: str | None) -> None:
+    leader = Leader()
+    leader.delegation.__contains__.return_value = True
+    leader.delegation.renew.return_value = TTL_S
+    leader.applier.may_end_lease = lambda _id: obstacle == "revocation"
+    leader.manager.receive(2, RenewLeases(1, (7,)), 0.0)
+    index = leader.store.applied_end + (obstacle == "other leader")
+    leader.manager.on_confirmation(leader.paxos.confirm_ballot.return_value, confirmed=True, index=index)
+    leader.manager.send_replies(0.0)
+    assert leader.replies == ([] if obstacle else [RenewLeasesReply(1, {7: TTL_S})])
+    if obstacle:
+        assert leader.decide_next_batch()[0].update_leases.renew == [7]

@@ -146,8 +146,8 @@ def test_consecutive_writes_share_one_delayed_sqlite_commit() -> None:
     assert cluster.now - started_at <= 0.2
 
 
-def hold_lease(cluster: Cluster, *, ttl_s: int = 10) -> None:
-    """Grant lease 7, let that be committed, and renew the lease."""
+def hold_lease(cluster: Cluster, *, ttl_s: int = 61) -> None:
+    """Grant lease 7, let that be committed, and renew the lease. By default it is too long to be delegated."""
     leader, *_ = cluster.elect_and_put_via_each_member()
     cluster.write(leader, Entry(lease_grant={"ID": 7, "TTL": ttl_s}))
     cluster.run(0.5)
@@ -202,7 +202,7 @@ def test_uncommitted_renewals_and_ticks_survive_a_crash_of_all_nodes(cluster: Cl
     hold_lease(cluster)
     cluster.run(2.0)
     cluster.leader().replica.keep_alive([7])
-    cluster.run(1.5)
+    cluster.run(2.0)
     store = cluster.leader().store
     assert store.applied_end - store.sqlite_committed_end > 5
     end = store.applied_end

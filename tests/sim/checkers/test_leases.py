@@ -63,8 +63,8 @@ def test_checker_detects_early_expiry(harness: LeaseHarness) -> None:
 def test_checker_detects_late_expiry(harness: LeaseHarness) -> None:
     harness.tick_until(3)
     harness.checker.on_apply(Entry(update_leases=UpdateLeases(renew=[LEASE_ID])), LeasesExpired(()))
-    harness.now += 10.25  # with the next quarter of a second, half a second and 10 s without a quorum
-    harness.tick_until(3 + LEASE_TTL_S + 2 + 10 + 1, ballot_round=1)
+    harness.now += 10.25  # with the next quarter of a second, 10.5 s without a quorum
+    harness.tick_until(3 + LEASE_TTL_S + 2 + 10.5 + 1, ballot_round=1)
     with pytest.raises(CheckFailed, match=r"outlived its TTL by 2\.25"):
         harness.tick_until(harness.now + 0.25, ballot_round=1)
 
@@ -140,6 +140,14 @@ def test_checker_excuses_one_ttl_for_any_number_of_quick_elections(harness: Leas
         harness.tick_until(harness.now + 1, ballot_round=ballot_round)
     with pytest.raises(CheckFailed, match=r"outlived its TTL by 2\.25"):
         harness.tick_until(harness.now + 0.25, ballot_round=100)
+
+
+def test_checker_excuses_one_ttl_however_often_a_lease_is_inherited(harness: LeaseHarness) -> None:
+    for _ in range(2 * LEASE_TTL_S + 2):
+        harness.tick_until(harness.now + 1)
+        harness.checker.on_apply(Entry(update_leases=UpdateLeases(inherit=[LEASE_ID])), LeasesExpired(()))
+    with pytest.raises(CheckFailed, match=r"outlived its TTL by 2\.25"):
+        harness.tick_until(harness.now + 0.25)
 
 
 @pytest.mark.parametrize("is_logged", [False, True])

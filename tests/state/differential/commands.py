@@ -218,7 +218,7 @@ class Generator:
                 return rng.choice(_RANGE_ENDS)
             case _, "value" | "values":
                 return self._value()
-            case _, "ID" | "lease" | "leases" | "renew" | "expire":
+            case _, "ID" | "lease" | "leases" | "renew" | "expire" | "recall" | "inherit":
                 return rng.choice(self._leases)
             case _, "TTL":
                 return rng.choice((1, 3, 5, 60))

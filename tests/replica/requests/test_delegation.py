@@ -1,0 +1,368 @@
+"""Short leases that the leader renews in memory. The simulator's lease checker runs in all these tests."""
+
+from collections.abc import Callable
+
+import pytest
+from kvproto.command_pb2 import Entry, UpdateLeases
+from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest
+
+from kvstore.paxos.messages import Accepted, CatchUp, HeartbeatReply, PreVote, Promise
+from kvstore.replica.config import Overloaded
+from kvstore.replica.messages import LeaseAgeReply, RenewLeases, RenewLeasesReply
+from tests.replica.cluster import Cluster, Member, proposed_batches, put
+from tests.replica.requests.test_leases import (
+    DISTURBANCES,
+    LEASE_ID,
+    LIFETIME_S,
+    NOT_FOUND,
+    OTHER_ID,
+    TTL_S,
+    grant,
+    is_removed,
+    keep_alive,
+    transfer,
+)
+
+RECALL_S = LIFETIME_S * 2 / 3
+REVOKE = LeaseRevokeRequest(ID=LEASE_ID)
+
+
+def delegate(cluster: Cluster) -> tuple[Member, ...]:
+    """Grant and renew a lease. Return the members, leader first."""
+    members = cluster.elect_and_put_via_each_member()
+    grant(cluster, members[0], LEASE_ID)
+    keep_alive(cluster, members[0], LEASE_ID)
+    return members
+
+
+def renew_for_two_ttls(cluster: Cluster, member: Member) -> None:
+    for _ in range(6):
+        cluster.run(TTL_S / 3)
+        assert keep_alive(cluster, member, LEASE_ID) == TTL_S
+
+
+def age_ms(cluster: Cluster, member: Member) -> int | None:
+    request_id = member.replica.lease_ages.add(LEASE_ID)
+    cluster.run_until(lambda: request_id in member.lease_ages_ms)
+    return member.lease_ages_ms[request_id]
+
+
+def proposed_updates(cluster: Cluster) -> list[UpdateLeases]:
+    entries = (entry for batch in proposed_batches(cluster) for entry in batch.entries)
+    return [entry.update_leases for entry in entries if entry.HasField("update_leases")]
+
+
+def fill_slots(cluster: Cluster, isolated: Member) -> None:
+    """Have a leader use more slots than its successor will, so that its next batch survives in its own log."""
+    for number in range(8):
+        isolated.replica.writes.add(put(f"key{number}"))
+        cluster.run(0.03)
+
+
+def revive_batches(cluster: Cluster, old: Member, *, successor: Member) -> None:
+    """Kill the successor, and let `old` be elected with the batches that only it has accepted."""
+    cluster.crash(successor.node_id)
+    cluster.sent.clear()
+    cluster.heal()
+    cluster.hold_if = lambda packet: packet.sender != old.node_id and isinstance(packet.message, PreVote)
+
+
+# Delegate and renew
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("index", [0, 1], ids=["leader", "follower"])
+def test_renewals_take_no_slot_and_the_lease_ends_on_time(cluster: Cluster, index: int) -> None:
+    members = delegate(cluster)
+    applied_end = members[0].store.applied_end
+    renew_for_two_ttls(cluster, members[index])
+    assert members[0].store.applied_end == applied_end
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) == pytest.approx(LIFETIME_S, abs=0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stalled", [(1, 2), (0, 1, 2)], ids=["followers", "all"])
+def test_renewals_pass_a_write_that_waits_for_stalled_disks(cluster: Cluster, stalled: tuple[int, ...]) -> None:
+    members = delegate(cluster)
+    cluster.stalled_disks |= {members[index].node_id for index in stalled}
+    members[1].replica.writes.add(put("a"))
+    renew_for_two_ttls(cluster, members[1])
+    cluster.stalled_disks.clear()
+    cluster.run(2)
+    assert keep_alive(cluster, members[1], LEASE_ID) == TTL_S
+
+
+def test_renewal_of_a_long_lease_is_logged(cluster: Cluster) -> None:
+    leader, *_ = cluster.elect_and_put_via_each_member()
+    grant(cluster, leader, LEASE_ID, ttl_s=60)
+    grant(cluster, leader, OTHER_ID, ttl_s=61)
+    for _ in range(3):
+        request_id = leader.replica.keep_alive([LEASE_ID, OTHER_ID])
+        cluster.run(0.2)
+        assert request_id in leader.lease_ttls
+    assert [update.renew for update in proposed_updates(cluster)] == [[LEASE_ID, OTHER_ID], [OTHER_ID], [OTHER_ID]]
+
+
+def test_leader_that_is_cut_off_renews_nothing(cluster: Cluster) -> None:
+    leader, *_ = delegate(cluster)
+    cluster.isolate(leader.node_id)
+    request_id = leader.replica.keep_alive([LEASE_ID])
+    cluster.run(3)
+    assert request_id not in leader.lease_ttls
+
+
+def test_heartbeat_from_before_a_renewal_does_not_confirm_it(cluster: Cluster) -> None:
+    leader, *_ = delegate(cluster)
+    cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
+    cluster.run(0.15)
+    early = list(cluster.held)
+    request_id = leader.replica.keep_alive([LEASE_ID], is_urgent=True)
+    cluster.run_until_idle()
+    for packet in early:
+        cluster.receive(packet)
+    cluster.run_until_idle()
+    assert early
+    assert request_id not in leader.lease_ttls
+
+
+def test_lease_whose_revocation_only_a_follower_has_decided_is_not_renewed(cluster: Cluster) -> None:
+    leader, follower, _ = delegate(cluster)
+    cluster.hold_if = lambda packet: (
+        (packet.to == leader.node_id and isinstance(packet.message, Accepted)) or isinstance(packet.message, CatchUp)
+    )
+    cluster.write(follower, Entry(lease_revoke=REVOKE))
+    request_id = follower.replica.keep_alive([LEASE_ID])
+    cluster.run(0.2)
+    assert LEASE_ID in leader.store.leases
+    assert request_id not in follower.lease_ttls
+    cluster.release_held_messages()
+    cluster.run(0.2)
+    assert follower.lease_ttls[request_id] == {LEASE_ID: NOT_FOUND}
+
+
+@pytest.mark.slow
+def test_id_that_is_granted_again_starts_afresh(cluster: Cluster) -> None:
+    leader, *_ = delegate(cluster)
+    cluster.run(RECALL_S - 1)
+    cluster.write(leader, Entry(lease_revoke=REVOKE))
+    grant(cluster, leader, LEASE_ID, ttl_s=20)
+    cluster.run(0.5)
+    assert keep_alive(cluster, leader, LEASE_ID) == 20
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=30) == pytest.approx(21, abs=0.05)
+
+
+def test_renewals_that_wait_for_a_quorum_are_bounded() -> None:
+    cluster = Cluster(pending_requests_max=3)
+    leader, follower, _ = delegate(cluster)
+    cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply | RenewLeasesReply)
+    for _ in range(2):  # the second round shows that answered renewals leave room
+        cluster.sent.clear()
+        for message_id in range(5):
+            cluster.send(follower.node_id, leader.node_id, RenewLeases(message_id, (LEASE_ID,)))
+        cluster.run_until_idle()
+        assert [reply.message_id for reply in cluster.sent_by(leader.node_id, RenewLeasesReply)] == [3, 4]
+        hold_if = cluster.hold_if
+        cluster.release_held_messages()
+        cluster.run_until_idle()
+        cluster.hold_if = hold_if
+
+
+def test_leases_beyond_the_leaders_limit_are_logged(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.replica.requests.delegation._DELEGATED_MAX", 1)
+    leader, *_ = delegate(cluster)
+    grant(cluster, leader, OTHER_ID)
+    assert keep_alive(cluster, leader, OTHER_ID) == TTL_S
+    assert list(leader.store.leases.delegated_ids()) == [LEASE_ID]
+
+
+# Recall
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("late_s", [-0.01, 0.01, 3.0])
+def test_late_renewal_gives_a_whole_lifetime(cluster: Cluster, late_s: float) -> None:
+    _, follower, _ = delegate(cluster)
+    cluster.run(RECALL_S + late_s)
+    assert keep_alive(cluster, follower, LEASE_ID) == TTL_S
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) == pytest.approx(LIFETIME_S, abs=0.05)
+
+
+@pytest.mark.slow
+def test_renewal_is_logged_once_a_recall_is_proposed(cluster: Cluster) -> None:
+    """The renewal arrives before the recall, but its confirmation afterwards."""
+    leader, *_ = delegate(cluster)
+    cluster.run(RECALL_S - 0.05)
+    cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply | Accepted)
+    request_id = leader.replica.keep_alive([LEASE_ID])
+    cluster.run(0.1)
+    assert proposed_updates(cluster)[-1].recall == [LEASE_ID]
+    cluster.hold_if = lambda packet: isinstance(packet.message, Accepted)
+    cluster.run(0.2)
+    assert request_id not in leader.lease_ttls
+    cluster.release_held_messages()
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= TTL_S
+    assert leader.lease_ttls[request_id] == {LEASE_ID: TTL_S}
+
+
+# Inherit
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("disturb", DISTURBANCES)
+def test_renewals_in_memory_outlast_their_leader(cluster: Cluster, disturb: Callable[[Cluster], None]) -> None:
+    renew_for_two_ttls(cluster, delegate(cluster)[1])
+    renewed_at = cluster.now
+    disturb(cluster)
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) < LIFETIME_S + 0.5
+    assert cluster.now - renewed_at >= TTL_S
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("disturb", DISTURBANCES)
+def test_only_the_first_election_prolongs_a_lease(cluster: Cluster, disturb: Callable[[Cluster], None]) -> None:
+    delegate(cluster)
+    served_s = 0
+    while not is_removed(cluster, LEASE_ID)():
+        disturb(cluster)
+        cluster.run(2)
+        served_s += 2
+        assert served_s <= LIFETIME_S + 5
+
+
+@pytest.mark.slow
+def test_leader_forgets_its_leases_when_it_steps_down(cluster: Cluster) -> None:
+    first, second, _ = delegate(cluster)
+    first.replica.transfer_leadership(cluster.now, to=second.node_id)
+    renew_for_two_ttls(cluster, second)
+    second.replica.transfer_leadership(cluster.now, to=first.node_id)
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= TTL_S
+    assert cluster.leader() is first
+
+
+@pytest.mark.slow
+def test_lease_that_is_delegated_in_a_recovered_slot_is_inherited(cluster: Cluster) -> None:
+    """The new leader first looks for leases to inherit while its state does not show this one as delegated."""
+    old, *_ = cluster.elect_and_put_via_each_member()
+    grant(cluster, old, LEASE_ID)
+    cluster.hold_if = lambda packet: isinstance(packet.message, Accepted)
+    old.replica.keep_alive([LEASE_ID])
+    cluster.run_until_idle()
+    cluster.crash(old.node_id)
+    cluster.run_until(lambda: cluster.has_leader_other_than(old))
+    cluster.run(0.1)
+    assert not list(cluster.leader().store.leases.delegated_ids())
+    cluster.release_held_messages()
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) == pytest.approx(LIFETIME_S, abs=0.5)
+    assert any(update.inherit for update in proposed_updates(cluster))
+
+
+@pytest.mark.slow
+def test_more_leases_than_a_batch_holds_are_inherited_and_recalled(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.replica.requests.delegation._RECALLS_MAX", 2)
+    cluster = Cluster(apply_work_max=1)  # so that slots are applied in many steps
+    leader, *_ = cluster.elect_and_put_via_each_member()
+    lease_ids = range(1, 8)
+    for lease_id in lease_ids:
+        cluster.write(leader, Entry(lease_grant=LeaseGrantRequest(ID=lease_id, TTL=TTL_S)))
+    leader.replica.keep_alive(lease_ids)
+    cluster.run(0.2)
+    transfer(cluster)
+    cluster.run(0.5)
+    assert not list(leader.store.leases.delegated_ids())
+    leader.replica.keep_alive(lease_ids)
+    cluster.run(LIFETIME_S + 0.5)
+    assert leader.store.leases.count == 0
+    assert max(len(update.recall) + len(update.inherit) for update in proposed_updates(cluster)) == 2
+
+
+# Fence
+
+
+@pytest.mark.slow
+def test_recall_that_only_an_old_leader_accepted_is_ignored(cluster: Cluster) -> None:
+    old, *_ = delegate(cluster)
+    cluster.run(RECALL_S - 0.3)
+    cluster.isolate(old.node_id)
+    fill_slots(cluster, old)
+    cluster.run_until(lambda: cluster.has_leader_other_than(old))
+    assert proposed_updates(cluster)[1].recall == [LEASE_ID]
+    successor = cluster.leader()
+    keep_alive(cluster, successor, LEASE_ID)
+    renew_for_two_ttls(cluster, successor)
+    revive_batches(cluster, old, successor=successor)
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= TTL_S
+    assert any(update.recall for update in proposed_updates(cluster))
+
+
+@pytest.mark.slow
+def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced(cluster: Cluster) -> None:
+    """A delayed promise makes a candidate the leader after it has fetched the slots of a higher ballot."""
+    first, late, _ = delegate(cluster)
+    cluster.hold_if = lambda packet: isinstance(packet.message, Promise) and packet.to == late.node_id
+    first.replica.transfer_leadership(cluster.now, to=late.node_id)
+    cluster.run_until(lambda: bool(cluster.held))
+    promise = cluster.held[0]
+    cluster.held.clear()
+    cluster.isolate(late.node_id)
+    cluster.paused.add(late.node_id)
+    cluster.run_until(lambda: cluster.has_leader_other_than(late))
+    leader = cluster.leader()
+    renew_for_two_ttls(cluster, leader)
+
+    cluster.paused.clear()
+    late.replica.receive(leader.node_id, leader.replica.read_applied(late.store.applied_end), cluster.now)
+    cluster.receive(promise)
+    cluster.sent.clear()
+    cluster.run(0.01)
+    fill_slots(cluster, late)
+    assert proposed_updates(cluster)[0].inherit == [LEASE_ID]
+    renew_for_two_ttls(cluster, leader)
+    revive_batches(cluster, late, successor=leader)
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= TTL_S
+
+
+def test_leader_takes_a_ballot_that_its_state_does_not_fence() -> None:
+    """A restored state has the ballot of the cluster that it came from."""
+    cluster = Cluster(1, use_state_checker=False)
+    (member,) = cluster.elect_and_put_via_each_member()
+    member.store.leases.clock.round = 99
+    grant(cluster, member, LEASE_ID, ttl_s=2)
+    member.replica.commit_state()
+    cluster.crash(member.node_id)
+    cluster.start(member.node_id)
+    assert keep_alive(cluster, member, LEASE_ID) == 2
+    cluster.run_until(is_removed(cluster, LEASE_ID), within_s=2.5)
+
+
+# The remaining time
+
+
+def test_every_node_learns_the_age_of_a_lease(cluster: Cluster) -> None:
+    members = delegate(cluster)
+    cluster.run(2.5)
+    assert [age_ms(cluster, member) for member in members] == pytest.approx([2500] * 3, abs=5)
+    assert members[1].replica.lease_remaining_s(LEASE_ID, cluster.now) == 2, "what a recall would leave"
+    cluster.run(RECALL_S)
+    assert age_ms(cluster, members[1]) is None
+
+
+def test_question_about_the_age_is_repeated_until_a_leader_answers(cluster: Cluster) -> None:
+    leader, follower, _ = delegate(cluster)
+    cluster.hold_if = lambda packet: isinstance(packet.message, LeaseAgeReply)
+    request_id = follower.replica.lease_ages.add(LEASE_ID)
+    cluster.run(0.5)
+    assert len(cluster.held) == 2
+    cluster.release_held_messages()
+    cluster.run_until_idle()
+    assert follower.lease_ages_ms == {request_id: pytest.approx(0, abs=5)}
+    cluster.crash(leader.node_id)
+    assert age_ms(cluster, follower) is None
+
+
+def test_questions_about_the_age_are_bounded() -> None:
+    (member,) = Cluster(1, pending_requests_max=1).up
+    request_id = member.replica.lease_ages.add(LEASE_ID)
+    with pytest.raises(Overloaded):
+        member.replica.lease_ages.add(LEASE_ID)
+    member.replica.lease_ages.cancel(request_id)
+    member.replica.lease_ages.add(LEASE_ID)

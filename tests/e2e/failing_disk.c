@@ -2,7 +2,8 @@
  *
  * $FAILING_DISK names a control file. While it exists, it holds one rule, "OPERATION NAME", which applies to every path
  * that contains NAME. The operations "sync", "write", "truncate" and "rename" fail with EIO; "shorten" makes pwrite
- * write only half of its buffer, "delay" makes each sync take 0.2 s, and "stall" holds syncs while the rule lasts. */
+ * write only half of its buffer, "delay" makes each sync take 0.2 s, "crawl" 0.4 s, and "stall" holds syncs while the
+ * rule lasts. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -38,6 +39,7 @@ static int fd_fails(const char *operation, int fd) {
 
 static void wait_for_disk(int fd) {
     if (fd_fails("delay", fd)) usleep(200000);
+    if (fd_fails("crawl", fd)) usleep(400000);
     while (fd_fails("stall", fd)) usleep(10000);
 }
 

@@ -8,8 +8,8 @@ class FailingDisk:
     """Injects I/O errors and delays into processes started with `environment`.
 
     A rule is "OPERATION NAME" and applies to every path that contains NAME. The operation fails with EIO, except that
-    "shorten" makes each write store only half of its buffer, "delay" makes each sync take 0.2 s, and "stall" holds
-    every sync until the disk is repaired.
+    "shorten" makes each write store only half of its buffer, "delay" makes each sync take 0.2 s, "crawl" 0.4 s, and
+    "stall" holds every sync until the disk is repaired.
     """
 
     def __init__(self, library: Path, control: Path) -> None:

@@ -10,16 +10,21 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
+from kvclient import AsyncClient
 
 from benchmarks.clusters import KvStoreCluster
+from benchmarks.fleet.services import Fleet
 from benchmarks.fleet.trial import FAULTS, Trial, run_trial
 from benchmarks.harness import Harness, SharedClusters
 from benchmarks.settings import FULL
+from tests.e2e.clusters import run_cluster
 
 # A 2.0 GHz Xeon with an unoptimized Python reaches 2,100 to 2,600. It carries half of each fleet, but not the whole.
 FULL_SIZE_CONNECTIONS_PER_S = 5000
 MEASURED_CONNECTIONS = 10_000
+DAY_S, GB = 86_400, 10**9
 
 
 async def measure_connections_per_s() -> float:
@@ -52,4 +57,22 @@ def test_fleet_loses_no_lease(tmp_path: Path, full: Trial) -> None:
 
     losses = {name: phase["lost_leases"] for name, phase in phases.items()}
     assert losses == dict.fromkeys(["start", "idle", "change", *FAULTS], 0)
-    assert phases["idle"]["slots_per_second"] < 15
+    assert phases["idle"]["slots_per_second"] == 0
+    assert phases["idle"]["written_bytes_per_second"] * DAY_S < GB
+
+
+@pytest.mark.release("fleet")
+async def test_holders_add_nothing_to_the_disk_writes_of_one_put_a_second(tmp_path: Path) -> None:
+    puts = 30
+    with run_cluster(tmp_path) as cluster:
+        nodes = [psutil.Process(cluster.process(node_id).pid) for node_id in cluster.node_ids]
+        async with Fleet(cluster.endpoints, 500, ttl_s=10) as fleet, AsyncClient(cluster.endpoints) as client:
+            await fleet.wait_renewed()
+            await client.put("key", "opens the session")
+            await fleet.wait_renewed()
+            before = [node.io_counters().write_bytes for node in nodes]
+            for _ in range(puts):
+                await asyncio.gather(client.put("key", "value"), asyncio.sleep(1))
+            written = max(node.io_counters().write_bytes - start for node, start in zip(nodes, before, strict=True))
+    print(f"{written / puts * DAY_S / GB:.1f} GB a day")
+    assert written / puts * DAY_S < 10 * GB

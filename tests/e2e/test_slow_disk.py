@@ -218,6 +218,33 @@ def test_stall_of_all_disks_costs_no_lease(cluster: LocalCluster, disk: FailingD
         assert count_elections() <= elections + 1  # a busy machine may cause one
 
 
+@pytest.mark.parametrize(
+    ("fault", "ttl_s", "seconds"),
+    [
+        ("stall", TTL_S, STALL_S),
+        pytest.param("stall", 10, 20, marks=pytest.mark.release("long-operations")),
+        pytest.param("crawl", 3, 50, marks=pytest.mark.release("long-operations")),
+    ],
+)
+def test_renewed_locks_outlast_slow_disks(
+    cluster: LocalCluster, disk: FailingDisk, fault: str, ttl_s: int, seconds: int
+) -> None:
+    """A holder gives up one TTL after its last answered renewal, whatever the cluster does later."""
+    with ExitStack() as stack:
+        clients = [stack.enter_context(connect(cluster, node_id)) for node_id in cluster.node_ids]
+        locks = [stack.enter_context(clients[number % 3].lock(f"lock{number}", ttl_s)) for number in range(12)]
+        for lock in locks:
+            clients[0].renew_lease(lock.lease_id)
+        for client in clients[:2]:
+            stack.enter_context(writing(client, value_bytes=SMALL))
+        stack.callback(disk.repair)
+        disk.fail(f"{fault} {cluster.node_dir(1).parent}")
+        assert not locks[0].wait_until_lost(timeout=seconds)
+        disk.repair()
+        assert not any(lock.wait_until_lost(timeout=0) for lock in locks)
+        assert retry(clients[0].get, "lock", prefix=True).count == len(locks)
+
+
 async def test_one_stream_keeps_thousands_of_leases_while_all_syncs_are_slow(
     cluster: LocalCluster, disk: FailingDisk
 ) -> None:

@@ -27,18 +27,18 @@ RECALL_S = LIFETIME_S * 2 / 3
 REVOKE = LeaseRevokeRequest(ID=LEASE_ID)
 
 
-def delegate(cluster: Cluster) -> tuple[Member, ...]:
+def delegate(cluster: Cluster, ttl_s: int = TTL_S) -> tuple[Member, ...]:
     """Grant and renew a lease. Return the members, leader first."""
     members = cluster.elect_and_put_via_each_member()
-    grant(cluster, members[0], LEASE_ID)
+    grant(cluster, members[0], LEASE_ID, ttl_s)
     keep_alive(cluster, members[0], LEASE_ID)
     return members
 
 
-def renew_for_two_ttls(cluster: Cluster, member: Member) -> None:
+def renew_for_two_ttls(cluster: Cluster, member: Member, ttl_s: int = TTL_S) -> None:
     for _ in range(6):
-        cluster.run(TTL_S / 3)
-        assert keep_alive(cluster, member, LEASE_ID) == TTL_S
+        cluster.run(ttl_s / 3)
+        assert keep_alive(cluster, member, LEASE_ID) == ttl_s
 
 
 def age_ms(cluster: Cluster, member: Member) -> int | None:
@@ -297,7 +297,8 @@ def test_recall_that_only_an_old_leader_accepted_is_ignored(cluster: Cluster) ->
 @pytest.mark.slow
 def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced(cluster: Cluster) -> None:
     """A delayed promise makes a candidate the leader after it has fetched the slots of a higher ballot."""
-    first, late, _ = delegate(cluster)
+    ttl_s = 2  # so that the margin for clock drift does not hide what the late leader adds to the clock
+    first, late, _ = delegate(cluster, ttl_s)
     cluster.hold_if = lambda packet: isinstance(packet.message, Promise) and packet.to == late.node_id
     first.replica.transfer_leadership(cluster.now, to=late.node_id)
     cluster.run_until(lambda: bool(cluster.held))
@@ -307,7 +308,7 @@ def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced(cluster
     cluster.paused.add(late.node_id)
     cluster.run_until(lambda: cluster.has_leader_other_than(late))
     leader = cluster.leader()
-    renew_for_two_ttls(cluster, leader)
+    renew_for_two_ttls(cluster, leader, ttl_s)
 
     cluster.paused.clear()
     late.replica.receive(leader.node_id, leader.replica.read_applied(late.store.applied_end), cluster.now)
@@ -315,10 +316,11 @@ def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced(cluster
     cluster.sent.clear()
     cluster.run(0.01)
     fill_slots(cluster, late)
+    fill_slots(cluster, late)
     assert proposed_updates(cluster)[0].inherit == [LEASE_ID]
-    renew_for_two_ttls(cluster, leader)
+    renew_for_two_ttls(cluster, leader, ttl_s)
     revive_batches(cluster, late, successor=leader)
-    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= TTL_S
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= ttl_s
 
 
 def test_leader_takes_a_ballot_that_its_state_does_not_fence() -> None:

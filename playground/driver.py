@@ -192,20 +192,22 @@ class Node:
         *,
         voters: tuple[AcceptorId, ...] = NODES,
         syncs_at_once: bool = False,
+        votes: tuple[AcceptRecord, ...] = (),
         **settings: Any,
     ) -> None:
-        """Start a node with an empty disk. `settings` are fields of `PaxosConfig`.
+        """Start a node that has stored and applied `votes`, one for each slot from 0 on.
 
-        With `syncs_at_once`, each step includes the `Sync` of whatever it writes.
+        With `syncs_at_once`, each step includes the `Sync` of whatever it writes. `settings` are fields of
+        `PaxosConfig`.
         """
         self.id = node_id
         self._syncs_at_once = syncs_at_once
         # Without a delay, a leader announces its decisions although its clock stands still.
         settings.setdefault("announce_delay_s", 0.0)
         self._config = PaxosConfig(acceptor_id=node_id, **settings)
-        self.log: list[Record] = []
+        self.log: list[Record] = list(votes)
         self._first_slot = Slot(0)
-        self._start((EffectiveConfiguration(Slot(0), Configuration(epoch=1, voters=voters)),), applied_end=0)
+        self._start((EffectiveConfiguration(Slot(0), Configuration(epoch=1, voters=voters)),), applied_end=len(votes))
 
     def can_take(self, step: Step) -> bool:
         """Return whether this node's state allows `step`."""

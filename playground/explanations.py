@@ -222,7 +222,8 @@ class Outcome:
     def _election_receipt(self, message: Heartbeat | HeartbeatReply | PreVote | PreVoteReply, sender: str) -> str:
         match message:
             case Heartbeat():
-                return f"hears that {sender} leads at ballot {message.ballot}."
+                decided = f", and has learned {describe_slots(0, message.decided_end)}" if message.decided_end else ""
+                return f"hears that {sender} leads at ballot {message.ballot}{decided}."
             case HeartbeatReply():
                 return f"hears that {sender} follows ballot {message.ballot}."
             case PreVote():

@@ -59,6 +59,8 @@ TOUR: Final = Lesson(
     script=" ".join(GUIDE),
 )
 
+_EARLIER_VALUES: Final = ("green", "amber", "violet")  # so that the challenges about the log show one
+
 CHALLENGES: Final = {
     Rule.MAJORITY: Lesson(
         "No majority",
@@ -90,17 +92,17 @@ CHALLENGES: Final = {
     Rule.SKIP: Lesson(
         "Rewritten log",
         "A new leader now ignores how many slots the promises report as learned.",
-        Setup(off=frozenset({Rule.SKIP})),
-        hint="Let node 1 learn a value, and hold back its heartbeats. Then elect a node that has missed the value, "
+        Setup(off=frozenset({Rule.SKIP}), decided=_EARLIER_VALUES),
+        hint="Let node 1 learn a fourth value, and hold back its heartbeats. Then elect a node that has missed it, "
         "with node 1's promise. Which slot does it use, and who would still accept a value there?",
     ),
     Rule.MATCH: Lesson(
         "Stale follower",
         "Told that a slot is chosen, a follower now learns whatever it once accepted there.",
-        Setup(off=frozenset({Rule.MATCH})),
+        Setup(off=frozenset({Rule.MATCH}), decided=_EARLIER_VALUES),
         goal="Get two nodes to learn different values in one slot.",
         hint="Let node 1 propose a value that reaches nobody else. Get another chosen by nodes 2 and 3. Then deliver "
-        "only the new leader's heartbeats to node 1.",
+        "to node 1 only the new leader's heartbeat that covers slot 3.",
     ),
 }
 

@@ -11,7 +11,7 @@ from itertools import count
 from typing import Any, Final
 from urllib.parse import parse_qsl
 
-from kvstore.paxos import Accept, Accepted, AcceptRecord, Nack, Prepare, Promise, RecoveredState, Role
+from kvstore.paxos import Accept, Accepted, AcceptRecord, Heartbeat, Nack, Prepare, Promise, RecoveredState, Role
 from playground.driver import Node
 from playground.explanations import Observation, Principle, name_of, summarize
 from playground.lessons import CHALLENGES, FREE_PLAY, GUIDE, SCENARIOS, TOUR, Lesson, expand, solution, with_every_rule
@@ -113,6 +113,7 @@ def _split(text: str) -> list[str]:
 
 def _unused_value(run: Run) -> str:
     used = {move.rpartition(".")[2] for move in run.moves if move.startswith("propose")}
+    used.update(run.setup.decided)
     values = (f"{color}{number if number > 1 else ''}" for number in count(1) for color in _COLORS)
     return next(value for value in values if value not in used)
 
@@ -178,6 +179,8 @@ def _message(name: str, message: object) -> Json:
             detail = str(message.ballot)
         case Nack():
             detail = str(message.promised)
+        case Heartbeat() if message.decided_end:
+            detail = f"≤{message.decided_end - 1}"
         case _:
             detail = ""
     return {"name": name, "detail": detail, "text": summarize(message)}

@@ -18,7 +18,18 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, NamedTuple
 
-from kvstore.paxos import Accept, Accepted, AcceptorId, AcceptRecord, Ballot, Configuration, Promise, Role, Slot
+from kvstore.paxos import (
+    Accept,
+    Accepted,
+    AcceptorId,
+    AcceptRecord,
+    Ballot,
+    Configuration,
+    Payload,
+    Promise,
+    Role,
+    Slot,
+)
 from playground.driver import (
     Campaign,
     Crash,
@@ -45,18 +56,30 @@ _MOVE: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """How a run starts: with `size` members, and `spares` further nodes that can be added."""
+    """How a run starts: with `size` members, and `spares` further nodes that can be added.
+
+    Every node has accepted and learned the values in `decided`, as if node 3 had led before they all restarted.
+    """
 
     size: int = 3
     off: frozenset[Rule] = frozenset()
     syncs_by_hand: bool = False
     spares: int = 0
+    decided: tuple[str, ...] = ()
+
+    def votes(self) -> tuple[AcceptRecord, ...]:
+        """Return what is on each disk at the start."""
+        ballot = Ballot(1, AcceptorId(3))
+        return tuple(
+            AcceptRecord(Slot(slot), ballot, Payload(value.encode())) for slot, value in enumerate(self.decided)
+        )
 
     def node_settings(self) -> dict[str, Any]:
         """Return the keyword arguments of each `Node`."""
         return {
             "voters": tuple(range(1, self.size + 1)),
             "syncs_at_once": not self.syncs_by_hand,
+            "votes": self.votes(),
             "heartbeat_s": 0.25,  # so that an election timeout takes four clicks
             **({"reconfig_delay_slots": 2, "inflight_slots_max": 2} if self.spares else {}),
         }
@@ -118,13 +141,14 @@ class Run:
         node_ids = map(AcceptorId, range(1, setup.size + setup.spares + 1))
         with switched_off(setup.off):
             self.nodes = {node: Node(node, **setup.node_settings()) for node in node_ids}
-        self.decided: dict[AcceptorId, list[str]] = {node: [] for node in self.nodes}
+            everyone = _tally(self.members(AcceptorId(1))).among(self.nodes)
+        self.decided: dict[AcceptorId, list[str]] = {node: list(setup.decided) for node in self.nodes}
         self.down: set[AcceptorId] = set()
         self.cut_off: set[AcceptorId] = set()
         self.turns: list[Turn] = []
         self._packets: list[Packet] = []
-        self.proposals: dict[Proposal, Tally] = {}
-        self.chosen: list[Proposal] = []
+        self.chosen = [Proposal(vote.slot, vote.ballot, name_of(vote.value)) for vote in setup.votes()]
+        self.proposals = dict.fromkeys(self.chosen, everyone)
         self._received: dict[AcceptorId, list[Deliver]] = {node: [] for node in self.nodes}  # since its last start
 
     @property

@@ -104,15 +104,15 @@ function messageButton({ name, detail, text, sentIn, copies }, { fate, planned }
     class: `message ${kind} ${isPlanned ? "planned" : ""}`, "data-move": `${fate}.${name}`, "data-sent-in": sentIn,
     "data-says": `Node ${sender} to node ${receiver}: “${text}”`, title: text,
     "aria-label": `${FATES[fate]} ${kind} from ${sender} to ${receiver}`,
-  }, html("b", {}, SYMBOLS[kind] ?? kind), html("span", {}, copies > 1 ? `${copies}` : colored(detail)));
+  }, html("b", {}, SYMBOLS[kind] ?? kind), html("span", {}, colored(copies > 1 ? `${detail} ×${copies}` : detail)));
 }
 
-/** Keep only the oldest of a wire's heartbeats, which would otherwise crowd out the rest. */
+/** Keep only the oldest of a wire's heartbeats that show the same, which would otherwise crowd out the rest. */
 function withoutLaterHeartbeats(messages) {
   const kindOf = ({ name }) => name.split(".")[2];
   return messages.flatMap((message) => {
     if (!kindOf(message).startsWith("Heartbeat")) return [message];
-    const alike = messages.filter((other) => kindOf(other) === kindOf(message));
+    const alike = messages.filter((other) => kindOf(other) === kindOf(message) && other.detail === message.detail);
     return alike[0] === message ? [{ ...message, copies: alike.length }] : [];
   });
 }

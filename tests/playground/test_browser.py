@@ -121,9 +121,20 @@ def test_challenge_about_the_log_has_a_hint_and_a_solution_that_its_rule_defeats
     press(page, "Show me")
     finish_playing(page)
     expect(page.locator("#verdict")).to_contain_text("Solved")
+    expect(page.locator("#verdict")).to_contain_text("slot 3")
     press(page, "every rule on")
     finish_playing(page)
     expect(page.locator("#verdict")).to_contain_text("Agreement holds")
+
+
+def test_heartbeat_shows_how_far_the_log_is_decided_and_can_be_picked_by_that(page):
+    follow(page, f"lesson=match&moves={','.join(solution(Rule.MATCH)[:-1])},timeout.2")
+    heartbeats = page.get_by_role("button", name="Deliver Heartbeat from 2 to 1")
+    expect(heartbeats.locator("span")).to_have_text(["≤2", "≤3 ×2"])
+    heartbeats.last.click()
+    expect(page.locator("#sentence")).to_contain_text("slots 0 to 3")
+    expect(node(page, 1).locator(".slot.learned b")).to_have_text(["green", "amber", "violet", "red"])
+    expect(page.locator("#verdict")).to_contain_text("Solved")
 
 
 def test_diagram_follows_a_long_scenario_and_leads_back(page):

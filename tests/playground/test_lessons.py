@@ -8,6 +8,7 @@ from kvstore.sim.cli.scenarios import SCENARIOS as SIMULATOR_SCENARIOS
 from playground.explanations import Principle
 from playground.lessons import CHALLENGES, SCENARIOS, expand, solution, with_every_rule
 from playground.rules import Rule
+from playground.run import Run
 from tests.search.challenges import solve
 
 DECIDED = {
@@ -43,13 +44,26 @@ def test_second_chosen_value_is_the_violation_before_any_node_learns_it(rule):
     assert not expand(setup, " ".join(moves[:-2])).violation()
 
 
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("rule", [Rule.SKIP, Rule.MATCH])
+def test_challenge_about_the_log_starts_where_a_real_run_ends(rule, size):
+    setup = replace(CHALLENGES[rule].setup, size=size)
+    writes = " ".join(f"propose.3.{value} ..." for value in setup.decided)
+    restarts = " ".join(f"crash.{node + 1} restart.{node + 1}" for node in range(size))
+    start, real = Run(setup), expand(replace(setup, decided=()), f"campaign.3 ... {writes} {restarts}")
+    assert len(start.chosen) > 1
+    assert (start.decided, start.chosen, start.proposals) == (real.decided, real.chosen, real.proposals)
+    assert [node.paxos.status() for node in start.nodes.values()] == [n.paxos.status() for n in real.nodes.values()]
+
+
 @pytest.mark.parametrize("rule", Rule)
 def test_solution_is_harmless_with_every_rule_on(rule):
     setup, moves = CHALLENGES[rule].setup, solution(rule)
     assert not expand(replace(setup, off=frozenset()), " ".join([*moves, "..."])).violation()
     run = with_every_rule(setup, moves)
     assert [move for move in run.moves if not move.startswith("sync")] == moves
-    assert any(run.decided.values()) == (rule is not Rule.MAJORITY), "only that solution delivers no message"
+    has_learned = any(turn.decided for turn in run.turns)
+    assert has_learned == (rule is not Rule.MAJORITY), "only that solution delivers no message"
     run.play(iter(run.next_move, None))
     assert not run.violation()
 

@@ -116,6 +116,13 @@ def test_moment_of_choice_is_pointed_out_once():
     assert [turn["move"] for turn in turns if "is chosen" in turn["text"]] == ["deliver.3.2.Accept"]
 
 
+def test_value_on_offer_is_not_in_the_log_already():
+    election = "campaign.1,deliver.1.2.Prepare,deliver.2.1.Promise"
+    leader = view(f"lesson=skip&moves={election},propose.1.red,propose.1.blue")["nodes"][0]
+    assert "green" in leader["learned"]
+    assert leader["actions"][1]["move"] == "propose.1.red2"
+
+
 def test_learner_is_not_said_to_count():
     turns = view("lesson=reconfiguration&at=999")["turns"]
     texts = [turn["text"] for turn in turns if "node 4's acceptance in slot 2" in turn["text"]]

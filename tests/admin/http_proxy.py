@@ -23,6 +23,7 @@ class Proxy(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.fault: Callable[[str, str], str | None] = lambda _method, _path: None
         self.closed = Event()
+        self.range_starts: list[int] = []  # the first byte of each request that has a Range header
 
 
 class _Handler(BaseHTTPRequestHandler):
@@ -41,6 +42,8 @@ class _Handler(BaseHTTPRequestHandler):
         return True  # answered later, so that an upload can hang before its body
 
     def _serve(self) -> None:
+        if byte_range := self.headers.get("Range"):
+            self.server.range_starts.append(int(byte_range.removeprefix("bytes=").partition("-")[0]))
         fault = self.server.fault(self.command, self.path)
         if fault == "hang":
             self._hang()

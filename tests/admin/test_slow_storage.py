@@ -9,6 +9,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 from threading import Barrier, Event
 from uuid import uuid4
 
@@ -22,7 +23,7 @@ from tests.admin.archives import rigged
 from tests.admin.http_proxy import FAULTS, Proxy, running_proxy
 from tests.docs.pages import ROOT
 from tests.metrics import scrape
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
 needs_s3 = pytest.mark.needs("weed")
@@ -32,9 +33,9 @@ IMPATIENT = """
 import sys
 from kvstore.admin import s3, object_store
 from kvstore.cli.admin import cli
-s3.TIMEOUT_MIN_S, s3._PART_BYTES, s3._UNMEASURED_BYTES_PER_S = 0.1, 5 << 20, 100 << 20
+s3.TIMEOUT_MIN_S, s3._PART_BYTES, s3._UNMEASURED_BYTES_PER_S = float(sys.argv[2]), 5 << 20, 100 << 20
 object_store.PATIENCE_S, object_store._RETRY_MIN_S = float(sys.argv[1]), 0.01
-for command in sys.argv[2].split(";"):
+for command in sys.argv[3].split(";"):
     try:
         cli(command.split())
     except SystemExit as exit:
@@ -43,9 +44,9 @@ for command in sys.argv[2].split(";"):
 BLAME = ("ignoring it", "unusable", "altered", "damaged", "last moment", "no usable")
 
 
-def run_commands(*commands: str, patience_s: float = WAIT_S) -> tuple[list[int], str]:
+def run_commands(*commands: str, patience_s: float = WAIT_S, timeout_s: float = 0.1) -> tuple[list[int], str]:
     """Return the exit statuses and the output of `kv-admin` commands."""
-    arguments = [sys.executable, "-c", IMPATIENT, str(patience_s), ";".join(commands)]
+    arguments = [sys.executable, "-c", IMPATIENT, str(patience_s), str(timeout_s), ";".join(commands)]
     output = subprocess.check_output(arguments, stderr=subprocess.STDOUT, text=True, cwd=ROOT)
     print(output)
     assert not [word for word in BLAME if word in output]
@@ -109,6 +110,7 @@ def test_commands_succeed_if_every_request_fails_at_first(kv_cluster, kv_client,
     endpoint = kv_cluster.endpoint(1)
     kv_client.put("first", "value")
     assert run_commands(f"archive {endpoint} {url} --once")[0] == [0]
+    base_is_due_at = time.monotonic() + 0.001 * 3600
     for number in range(11):  # so that a backup has several parts
         kv_client.put(f"k{number}", os.urandom(1 << 20))
     statuses, output = run_commands(
@@ -117,11 +119,13 @@ def test_commands_succeed_if_every_request_fails_at_first(kv_cluster, kv_client,
         f"restore {url} --data-dir {tmp_path}/from-log",
         f"backup {endpoint} {url}-backup",
         f"restore {url}-backup --data-dir {tmp_path}/from-backup",
-        f"archive {endpoint} {url} --once --base-hours 0.001 --keep-hours 0",
     )
-    assert (statuses, output.count("has 12 keys")) == ([0] * 6, 2)
+    assert (statuses, output.count("has 12 keys")) == ([0] * 5, 2)
     assert "trying again" in output
-    assert failures.keys() >= {"GET", "PUT", "POST"}
+    block_until(lambda: time.monotonic() > base_is_due_at)
+    statuses, output = run_commands(f"archive {endpoint} {url} --once --base-hours 0.001 --keep-hours 0")
+    assert (statuses, "prune failed" in output) == ([0], False)  # the status alone does not tell
+    assert failures.keys() >= {"GET", "PUT", "POST", "DELETE"}
 
 
 @needs_s3
@@ -156,7 +160,7 @@ def test_unreachable_file_is_not_called_damaged(kv_cluster, archive, proxy, tmp_
 
 @needs_s3
 def test_segments_are_read_with_one_request_each_and_many_at_once(archive, proxy, tmp_path):
-    requests, barrier = [], Barrier(CONCURRENCY // 2)
+    requests, barrier = [], Barrier(8)
 
     def wait_for_others(_method: str, path: str) -> None:
         if path.endswith(".log"):
@@ -182,18 +186,23 @@ def test_reading_ahead_is_bounded(size_bytes, ahead_max):
 
 @needs_s3
 def test_download_that_advances_is_continued_however_often_it_breaks(kv_cluster, kv_client, proxy, url, tmp_path):
-    kv_client.put("k", os.urandom(100_000))
-    downloads = []
+    # Each break halves the rest, which must stay large: aiohttp discards what it has buffered of a broken body.
+    for number in range(24):
+        kv_client.put(f"k{number}", os.urandom(1 << 20))
+    downloads, breaks = [], 3
 
     def truncate(method: str, path: str) -> str | None:
         if method == "GET" and path.endswith("-backup"):
             downloads.append(path)
-            return "truncated body" if len(downloads) < 10 else None
+            return "truncated body" if len(downloads) <= breaks else None
         return None
 
     proxy.fault = truncate
     commands = f"backup {kv_cluster.endpoint(1)} {url}-backup", f"restore {url}-backup --data-dir {tmp_path}/new"
-    assert run_commands(*commands)[0] == [0, 0]
+    statuses, output = run_commands(*commands, patience_s=0, timeout_s=WAIT_S)  # no attempt may count as failed
+    assert (statuses, "has 24 keys" in output) == ([0, 0], True)
+    assert len(proxy.range_starts) == breaks
+    assert all(earlier < later for earlier, later in pairwise([0, *proxy.range_starts]))
 
 
 @needs_s3

@@ -8,6 +8,8 @@ import os
 import random
 import shutil
 import signal
+import sys
+import warnings
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack
@@ -137,6 +139,19 @@ def pytest_collection() -> Iterator[None]:
         gc.freeze()
         gc.set_threshold(20_000, 50, 100)
         gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
+    """Collect what a failed test has left open. The warning about it would otherwise fail some later test."""
+    failed_before = item.session.testsfailed
+    result = yield
+    if item.session.testsfailed > failed_before:
+        for name in ("last_type", "last_value", "last_traceback", "last_exc"):  # where pytest keeps the test's frames
+            vars(sys).pop(name, None)
+        with warnings.catch_warnings(action="ignore", category=ResourceWarning):
+            gc.collect()
+    return result
 
 
 def pytest_runtest_setup() -> None:

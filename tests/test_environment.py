@@ -24,6 +24,27 @@ def test_probe():
     assert USER_ENVIRONMENT["KV_USER"] == "ada"
 """
 
+LEAK = """
+import gc, socket, pytest
+
+@pytest.mark.parametrize("error", [TimeoutError, pytest.fail.Exception])
+def test_that_fails(error):
+    cycle = [socket.socket()]
+    cycle.append(cycle)
+    raise error
+
+def test_that_follows():
+    gc.collect()
+"""
+
+
+@pytest.mark.slow
+def test_socket_that_a_failed_test_leaves_open_fails_no_other(tmp_path):
+    (tmp_path / "test_leak.py").write_text(LEAK)
+    command = [sys.executable, "-m", "pytest", "-W", "error", "-p", "tests.conftest", tmp_path]
+    output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
+    assert "2 failed, 1 passed in" in output, output
+
 
 @pytest.mark.slow
 @pytest.mark.parametrize("workers", ["0", "1"])

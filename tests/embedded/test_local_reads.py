@@ -31,6 +31,7 @@ from tests.e2e.clusters import kv_admin
 from tests.embedded import histories
 from tests.embedded.histories import Call, User
 from tests.embedded.test_open import ask, data, kill_node, nodes_of, start_user  # noqa: F401  # fixtures
+from tests.kernel import require_peer_credentials
 from tests.mutants.mutant import ACTIVE, ROOT
 from tests.waiting import WAIT_S, block_until
 
@@ -42,6 +43,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 @pytest.fixture
 def kv(data, monkeypatch) -> Iterator[Client]:
     """A store whose row table does not expire."""
+    require_peer_credentials()  # which is how a client finds the table
     monkeypatch.setattr(embedded_node, "KV_SERVER", histories.node_command([m.description for m in ACTIVE]))
     with kvstore.open(data, timeout=WAIT_S) as kv:
         yield kv
@@ -268,6 +270,7 @@ OPTIONS = [
 
 @pytest.mark.parametrize("settings", [{}, {"max_txn_ops": 3, "max_request_bytes": 200_000}], ids=["default", "limited"])
 def test_results_and_errors_are_those_of_the_node(data, settings):
+    require_peer_credentials()
     rng = random.Random(1)
     with (
         kvstore.open(data, timeout=WAIT_S, **settings) as kv,
@@ -334,6 +337,7 @@ def test_changing_a_result_does_not_change_the_next(kv):
 
 
 def test_frozen_node_stops_local_reads_and_a_reader_restarts_a_dead_one(data):
+    require_peer_credentials()
     with kvstore.open(data, timeout=WAIT_S) as kv:
         kv.put("kept", "value")
         wait_until_stored(kv)

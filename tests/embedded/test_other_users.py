@@ -20,6 +20,7 @@ from kvstore.server.embedding.row_table import open_table, table_name
 from kvstore.system.safe_paths import UnsafePath, open_unplanted, resolve_directory
 from tests.e2e.clusters import script_path
 from tests.embedded.test_open import contents, kill_node, nodes_of
+from tests.kernel import require_secure_bits
 from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -271,6 +272,7 @@ def test_stranger_cannot_take_the_place_of_the_socket(public, monkeypatch):
 @pytest.mark.needs("setpriv")
 @pytest.mark.parametrize("place", ["temporary", "own link", "umask 002", "fsGroup", "emptyDir", "bind mount"])
 def test_usual_places_work(public, place):
+    require_secure_bits()
     user, fs_group = 54322, 54323
     top = public / "top"
     top.mkdir()

@@ -18,6 +18,7 @@ from kvstore.peers.transport import connector as connector_module
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.identity import PeerCertificateChecker
 from kvstore.peers.transport.snapshots import SnapshotTransferError
+from tests.kernel import require_peer_credentials
 from tests.net.tls.certificates import issue_for_host, tls_credentials, write_crl
 from tests.peers.transport.peers import CONFIGURATION, STORAGE_IDS, make_handshake, running_link, running_listener
 from tests.peers.transport.snapshot_fakes import SNAPSHOT_CONTENT, FakeSource, MemoryDestination
@@ -173,9 +174,15 @@ def test_peer_addresses_flag_introduces_a_member_but_does_not_let_it_join(certs)
 @pytest.mark.real_clock
 async def test_another_process_cannot_use_the_verified_connection():
     """The connector relays grpcio's calls from a private Unix socket to a TLS connection that it has verified."""
+    require_peer_credentials()
+
+    class HangingUp(asyncio.Protocol):  # so that the other process ends even if it is let in
+        def connection_made(self, transport):
+            transport.close()
+
     program = "import socket, sys; s = socket.socket(socket.AF_UNIX); s.connect('\\0' + sys.argv[1]); s.recv(1)"
     with connector_module._private_socket() as (private, target):
-        accepting = asyncio.create_task(connector_module._accept_own_process(private, asyncio.Protocol()))
+        accepting = asyncio.create_task(connector_module._accept_own_process(private, HangingUp()))
         process = await asyncio.create_subprocess_exec(sys.executable, "-Sc", program, target.partition(":")[2])
         assert await asyncio.wait_for(process.wait(), WAIT_S) == 0
         assert not accepting.done()

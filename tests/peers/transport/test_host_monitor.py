@@ -1,13 +1,13 @@
 """The host monitor's rules that depend on TCP, which the simulator does not model."""
 
 import socket
-import sys
 from collections.abc import Iterable
 
 import pytest
 
 from kvstore.paxos.types import AcceptorId
 from kvstore.peers.transport.host_monitor import HostMonitor, Traffic, read_traffic
+from tests.kernel import require_segment_counts
 from tests.waiting import block_until
 
 LEADER = AcceptorId(1)
@@ -58,8 +58,8 @@ def test_nothing_is_reported_without_the_counters() -> None:
     assert not verdicts([None] * 40)
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's TCP_INFO")
 def test_kernel_acknowledges_for_a_process_that_does_not_read() -> None:
+    require_segment_counts()
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as sock:
         before = read_traffic(sock)
         sock.send(b"probe")

@@ -9,8 +9,11 @@ import socket
 import subprocess
 import sys
 from functools import cache
+from pathlib import Path
 
 import pytest
+
+__tracebackhide__ = True  # so that a skip is reported at the test
 
 _PR_GET_SECUREBITS = 27
 _SEGMENTS_IN_OFFSET = 140  # of `tcpi_segs_in` in Linux's `struct tcp_info`
@@ -36,6 +39,19 @@ def require_secure_bits() -> None:
     """Skip the test unless a process can keep its capabilities when it changes its user. See capabilities(7)."""
     if sys.platform != "linux" or ctypes.CDLL(None).prctl(_PR_GET_SECUREBITS, 0, 0, 0, 0) < 0:
         pytest.skip("this kernel has no securebits")
+
+
+def require_peak_memory_reset() -> None:
+    """Skip the test unless a process can reset its peak of resident memory."""
+    if not Path("/proc/self/clear_refs").exists():
+        pytest.skip("this kernel has no /proc/self/clear_refs")
+
+
+def require_read_counts() -> None:
+    """Skip the test unless the kernel counts the bytes that a process reads, also from the page cache."""
+    counts = Path("/proc/self/io")
+    if not counts.exists() or "rchar:" not in counts.read_text():
+        pytest.skip("this kernel has no rchar in /proc/self/io")
 
 
 def _counts_segments() -> bool:

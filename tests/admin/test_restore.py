@@ -2,7 +2,6 @@
 
 import re
 import sqlite3
-import sys
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -18,6 +17,7 @@ from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import META
 from kvstore.state.mvcc.history_table import HISTORY_COLUMNS
 from kvstore.state.store import Store
+from tests.kernel import require_read_counts
 from tests.state.helpers import grant, put, run_in_one_slot
 
 
@@ -29,7 +29,6 @@ def count_passes(job: Callable[[], object], file: Path) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux counts reads from the page cache")
 @pytest.mark.parametrize(
     "groups",  # of consecutive rows: how many, and the bytes of each value
     [
@@ -43,6 +42,7 @@ def count_passes(job: Callable[[], object], file: Path) -> float:
     ids=str,
 )
 def test_backup_and_restore_read_each_row_once(tmp_path: Path, groups: list[tuple[int, int]]) -> None:
+    require_read_counts()
     state_db = tmp_path / "state.db"
     backup = tmp_path / "backup"
     with closing(Store(open_state(state_db))) as store:

@@ -8,7 +8,6 @@ import gc
 import itertools
 import math
 import socket
-import sys
 import weakref
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -29,6 +28,7 @@ from kvstore.server.memory import process_memory
 from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
 from tests.callers.every_call import CASES, CHEAP_HASHER, OPEN_WINDOWS, RESET_FIRST_CALL, USER, Case, Node, send
 from tests.e2e.measured_server import memory_bytes
+from tests.kernel import require_peak_memory_reset
 from tests.state.helpers import put, txn
 from tests.virtual.cluster import VirtualCluster
 
@@ -47,7 +47,6 @@ Condition = Callable[[Node], AbstractAsyncContextManager[object]]
 End = Callable[[Node, socket.socket], Awaitable[None]]
 
 pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1, max_client_memory_bytes=LIMIT)]
-measures_process = pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can the process be measured")
 
 # Starting a node takes longer than most cases, so those of one protocol and service share a test.
 GROUPS: dict[str, list[Case]] = {}
@@ -184,6 +183,7 @@ async def test_cancelled_call_leaves_no_garbage_and_no_charge(virtual_cluster: V
 
 def reset_peak() -> int:
     """Return the resident memory, without what is free, and measure the peak from here."""
+    require_peak_memory_reset()
     process_memory(lambda: 0).release()
     Path("/proc/self/clear_refs").write_text("5")
     return memory_bytes("VmRSS")
@@ -207,7 +207,6 @@ async def peak_growth(node: Node, case: Case, *, connections: int, calls: int = 
 
 
 @every_call
-@measures_process
 async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCluster, cases: list[Case]):
     node, growth = Node(virtual_cluster), {}
     for case in cases:
@@ -222,7 +221,6 @@ async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCl
     assert {name: size // MB for name, size in growth.items() if size > GROWTH_MAX} == {}
 
 
-@measures_process
 async def test_responses_that_wait_for_their_turn_leave_room_for_their_copies(
     virtual_cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch
 ):
@@ -264,7 +262,6 @@ async def uncharged_bytes(node: Node, case: Case, *, streams: int) -> int | None
     return size
 
 
-@measures_process
 async def test_streams_keep_nothing_uncharged_once_their_responses_are_read(virtual_cluster: VirtualCluster):
     node, uncharged = Node(virtual_cluster), {}
     for case in [case for case in CASES if case.protocol == "grpc" and case.method.handler is None]:
@@ -281,7 +278,6 @@ LARGE_REQUESTS = {
 
 
 @pytest.mark.parametrize("name", LARGE_REQUESTS)
-@measures_process
 async def test_waves_of_abandoned_calls_do_not_pile_up(virtual_cluster: VirtualCluster, name: str):
     node = Node(virtual_cluster)
     await node.fill(JUST_LARGE_BYTES)

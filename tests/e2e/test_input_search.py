@@ -30,6 +30,7 @@ from kvstore.net.ports import HOST
 from tests.api.fake_replica import FakeReplica
 from tests.e2e.hostile_inputs import Input, grpc_inputs, http_inputs, tls_inputs
 from tests.e2e.measured_server import REPORT_PORT_OFFSET
+from tests.kernel import require_peak_memory_reset
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
@@ -52,6 +53,7 @@ class Entrance(NamedTuple):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory) -> Iterator[PlaintextPeerCluster]:
+    require_peak_memory_reset()
     flags = ("--max-client-memory-bytes", str(MEMORY_LIMIT))
     directory = tmp_path_factory.mktemp("search")
     command = [sys.executable, "-m", "tests.e2e.measured_server"]

@@ -8,6 +8,7 @@ import pytest
 
 from tests.e2e.clusters import KV_SERVER, kv_admin, script_path
 from tests.e2e.nodes import unstarted_nodes
+from tests.kernel import require_secure_bits
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -37,6 +38,8 @@ def files_open_to_others(volume: Path) -> list[str]:
 @pytest.mark.needs("setpriv")
 @pytest.mark.parametrize(("mode", "user"), [(0o755, ()), (0o2775, AS_POD_USER)], ids=["root", "fsGroup"])
 def test_start_and_restore_on_a_volume(tmp_path: Path, mode: int, user: tuple[str, ...]) -> None:
+    if user:
+        require_secure_bits()
     with unstarted_nodes(tmp_path, count=2) as nodes:
         one, two = nodes.values()
         for node in (one, two):

@@ -1,6 +1,7 @@
 """The data directory: permissions and the process lock."""
 
 import errno
+import fcntl
 import os
 import re
 import signal
@@ -13,7 +14,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.acceptor_log.directory import INNER_DIRECTORY, DataDirectory, pending_replacement, set_aside
+from kvstore.acceptor_log.directory import INNER_DIRECTORY, DataDirectory, is_state_lost, pending_replacement, set_aside
 from kvstore.acceptor_log.errors import (
     DirectoryLocked,
     DirectoryUnusable,
@@ -59,6 +60,13 @@ def test_own_files_become_private_and_others_are_left_alone(tmp_path: Path) -> N
     assert shared == [tmp_path, tmp_path / "notes"]
 
 
+def test_file_that_is_private_already_gets_no_more_permissions(tmp_path: Path) -> None:
+    kept = tmp_path / "state.db.damaged"
+    kept.touch(mode=0o400)
+    open_sqlite_acceptor_log(tmp_path).close()
+    assert stat.S_IMODE(kept.stat().st_mode) == 0o400
+
+
 def test_regular_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("a file")
     with pytest.raises(DirectoryUnusable, match="Not a directory"):
@@ -80,6 +88,39 @@ def test_lock_is_refused_before_its_holder_has_written_its_pid(tmp_path: Path) -
         log.directory._lock_file.write_bytes(b"")
         with pytest.raises(DirectoryLocked):
             open_sqlite_acceptor_log(tmp_path)
+
+
+def test_unlocking_again_leaves_the_lock_of_the_next_holder(tmp_path: Path) -> None:
+    first = DataDirectory(tmp_path)
+    first.lock()
+    first.unlock()
+    with closing(open_sqlite_acceptor_log(tmp_path)):
+        first.unlock()
+        with pytest.raises(DirectoryLocked):
+            first.lock()
+
+
+def test_lock_file_that_its_holder_removes_just_then_locks_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    holder = DataDirectory(tmp_path)
+    holder.lock()
+
+    def lock_late(fd: int, operation: int) -> None:
+        monkeypatch.undo()
+        holder.remove_lock()
+        fcntl.flock(fd, operation)
+
+    monkeypatch.setattr(fcntl, "flock", lock_late)
+    with pytest.raises(DirectoryLocked):
+        DataDirectory(tmp_path).lock()
+
+
+def test_state_is_lost_if_sqlite_would_take_it_for_a_new_one(tmp_path: Path) -> None:
+    assert is_state_lost(tmp_path)
+    for size in range(3):
+        (tmp_path / "state.db").write_bytes(bytes(size))
+        assert is_state_lost(tmp_path) is (size < 2)
 
 
 def test_unreachable_file_is_not_reported_as_missing(tmp_path: Path) -> None:

@@ -68,6 +68,13 @@ def test_used_log_is_never_given_to_another_node(directory: Path, use) -> None:
     assert read_node_id(directory) == NODE_ID
 
 
+def test_used_log_is_left_alone_without_taking_its_lock(directory: Path) -> None:
+    make_promise(directory)
+    with closing(open_sqlite_acceptor_log(directory)):
+        reassign_unused_log(directory, node_id=NodeId(2))
+    assert read_node_id(directory) == NODE_ID
+
+
 def test_log_that_is_used_just_before_the_lock_is_kept(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def lock_late(data: DataDirectory) -> None:
         monkeypatch.undo()

@@ -452,6 +452,15 @@ def test_truncation_shrinks_a_mostly_empty_file(tmp_path: Path) -> None:
     log.close()
 
 
+def test_truncation_that_releases_no_pages_forces_no_checkpoint(directory: Path) -> None:
+    database = directory / "acceptor.db"
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        before = database.stat().st_size
+        log.append(write(accept(slot=4, round_=1, data=bytes(schema.CHECKPOINT_BYTES // 2))))
+        log.truncate(first_slot=Slot(2))
+        assert database.stat().st_size == before
+
+
 def use_every_table(directory: Path) -> None:
     with closing(open_sqlite_acceptor_log(directory)) as log:
         log.append(write(accept(slot=9, round_=9, data=bytes(50_000))))
@@ -559,6 +568,39 @@ def test_io_error_is_never_retried_or_ignored(
         with pytest.raises(LogWriteFailed):
             log.append(write(*[promise(round_=2)] * records))
     assert read_mark(directory / "high-water").sequence == 5, "closing must not vouch for the failed write"
+
+
+@pytest.mark.parametrize(
+    ("change", "reason", "is_corruption"),
+    [
+        ("ALTER TABLE records ADD COLUMN note", 'DROP COLUMN "note"', False),
+        ("DROP TABLE records; CREATE TABLE records (sequence, kind)", "its table has 2 columns", True),
+    ],
+)
+def test_added_column_is_told_from_a_damaged_table(
+    directory: Path, change: str, reason: str, is_corruption: bool
+) -> None:
+    with closing(sqlite3.connect(directory / "acceptor.db")) as connection:
+        connection.executescript(change)
+    with pytest.raises(UnreadableLog, match=reason) as raised:
+        open_sqlite_acceptor_log(directory)
+    assert raised.value.is_corruption is is_corruption
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+@pytest.mark.parametrize("code", [sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_IOERR])
+def test_failed_write_names_an_addition_only_if_that_can_be_its_cause(
+    directory: Path, code: int, has_index: bool
+) -> None:
+    if has_index:
+        with closing(sqlite3.connect(directory / "acceptor.db")) as connection:
+            connection.execute("CREATE INDEX by_slot ON records (slot)")
+    with closing(open_sqlite_acceptor_log(directory)) as log:
+        log._connection = failing_once(log._connection, "INSERT", code)
+        with pytest.raises(LogWriteFailed) as raised:
+            log.append(write(promise(round_=2)))
+    assert ("by_slot" in str(raised.value)) is (has_index and code == sqlite3.SQLITE_CONSTRAINT)
+    assert "(None)" not in str(raised.value)
 
 
 def test_log_stays_usable_after_a_commit_or_a_checkpoint_finds_the_disk_full(

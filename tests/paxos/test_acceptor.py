@@ -237,6 +237,18 @@ def test_promise_reports_the_votes_after_an_installed_snapshot() -> None:
     assert [entry.slot for entry in promise.accepted] == [2, 3]
 
 
+def test_recovered_votes_of_decided_slots_are_not_kept_in_memory() -> None:
+    """A driver may pass its whole log, and the learner evicts only what it has decided since the start."""
+    accepted = dict.fromkeys(map(slot, range(4)), AcceptedValue(ballot(1, by=2), payload("a")))
+    acceptor = Acceptor(
+        PaxosConfig(acceptor_id=node(1)),
+        RecoveredState(configurations=(), accepted=accepted, decided_end=slot(2)),
+        barrier=DurabilityBarrier(durable_promise=ZERO_BALLOT),
+        outbox=Mock(Outbox),
+    )
+    assert list(acceptor.accepted) == [2, 3]
+
+
 def test_promise_and_vote_in_one_write_are_both_sent() -> None:
     acceptor, current = SingleNode(), ballot(1, by=2)
     acceptor.paxos.receive(node(2), Prepare(current, slot(0)), acceptor.now)

@@ -23,6 +23,7 @@ from kvstore.recovery.replica import (
     SnapshotNeeded,
     advise_without_peers,
     check_not_diverged,
+    describe_missing_data,
     is_state_marked_corrupt,
     knows_peers,
     mark_diverged,
@@ -202,6 +203,70 @@ def test_only_copy_of_state_is_preserved(log: SqliteAcceptorLog) -> None:
     with pytest.raises(StateFailed, match="restore a backup"):
         open_store(log)
     assert log.directory.state.read_bytes() == GARBAGE
+
+
+@pytest.mark.parametrize("was_forced", [False, True], ids=["truncated", "force-new-cluster"])
+def test_lost_only_copy_of_state_is_not_created_again(log: SqliteAcceptorLog, was_forced: bool) -> None:
+    store_initial_members(log, cluster_size=1)
+    if was_forced:
+        (log.directory.path / "old-cluster-1").mkdir()
+    else:
+        log.truncate(first_slot=Slot(1))
+    with pytest.raises(StateFailed, match="is missing or empty"):
+        open_store(log)
+    assert not log.directory.state.exists()
+
+
+@pytest.mark.parametrize("cluster_size", [1, 2])
+def test_state_behind_the_log_is_refused_only_if_no_peer_can_send_a_snapshot(
+    log: SqliteAcceptorLog, cluster_size: int
+) -> None:
+    store_initial_members(log, cluster_size)
+    with opened_store(log) as store:
+        apply_no_ops(store, count=1)
+    log.truncate(first_slot=Slot(2))
+    if cluster_size == 1:
+        with pytest.raises(StateFailed, match="applied index is 1, but the log begins at 2"):
+            open_store(log)
+    else:
+        with opened_store(log) as store:
+            assert store.applied_end == 1
+
+
+def test_only_copy_of_state_is_not_reported_as_marked_without_a_mark(
+    log: SqliteAcceptorLog, caplog: pytest.LogCaptureFixture
+) -> None:
+    store_initial_members(log, cluster_size=1)
+    with opened_store(log) as store:
+        apply_no_ops(store, count=1)
+    log.truncate(first_slot=Slot(1))
+    with opened_store(log) as store:
+        assert store.applied_end == 1
+    assert "marked as corrupt" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("names", "reason"),
+    [
+        ("", None),
+        ("acceptor.db high-water state.db", None),
+        ("new-cluster", "force-new-cluster has not finished"),
+        ("state-from-backup", "restore has not finished"),
+        ("state.db.restoring-1", "restore has not finished"),
+        ("acceptor.db state.db state-from-backup", "state-from-backup shows"),
+        ("acceptor.db state.db state.db.damaged", "state.db.damaged shows"),
+        ("acceptor.db state.db old-cluster-1", "old-cluster-1 shows"),
+        ("old-cluster-1", "old-cluster-1 shows"),
+        ("state.db-wal", "state.db-wal shows"),
+    ],
+)
+def test_any_trace_of_data_shows_that_a_directory_is_no_new_store(
+    tmp_path: Path, names: str, reason: str | None
+) -> None:
+    for name in names.split():
+        (tmp_path / name).touch()
+    described = describe_missing_data(tmp_path)
+    assert described is None if reason is None else reason in described
 
 
 def test_log_is_truncated_after_crash_during_snapshot_install(log: SqliteAcceptorLog) -> None:

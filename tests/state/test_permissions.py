@@ -205,6 +205,19 @@ def test_invalid_change_of_users_and_roles_is_refused(secured, changes):
     assert is_refused(secured, *changes)
 
 
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"role_grant_permission": {"name": "bob"}}, "etcdserver: permission not given"),
+        (grant_to_bob(key=b""), "etcdserver: invalid auth management"),
+    ],
+)
+def test_missing_permission_and_invalid_one_get_the_errors_of_etcd(secured, change, message):
+    """etcd's Go client recognizes an error by its text."""
+    (result,) = apply_batches(secured, batch(auth_entry(**change)))
+    assert result.message == message
+
+
 def test_nothing_grows_the_users_and_roles_beyond_their_limit(secured, monkeypatch):
     monkeypatch.setattr("kvstore.state.auth.access_control.USERS_AND_ROLES_BYTES_MAX", 0)
     assert is_refused(secured, {"user_add": {"name": "new"}})

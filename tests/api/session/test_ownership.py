@@ -7,6 +7,7 @@ import asyncio
 
 import pytest
 from kvproto.command_pb2 import Entry, ExpireRetrySessions, OpenRetrySession
+from kvproto.session_pb2 import Open
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
@@ -62,6 +63,21 @@ async def test_token_is_absent_from_backups_and_expires_with_its_session(replica
     async with session_client(replica, resume=owner.resume_request) as late:
         with pytest.raises(ApiError, match="cannot resume session"):
             await late.open()
+
+
+async def test_new_session_replaces_a_finished_transient_one_even_if_a_lasting_one_has_finished_since(replica):
+    sessions = SessionService.create(replica)
+    transient, lasting = (SessionClient(sessions.stream, resume=Open(is_transient=kind)) for kind in (True, False))
+    for client in (transient, lasting):
+        await client.open()
+    for client in (transient, lasting):
+        client.half_close()
+        assert await client.at_eof()
+    successor = SessionClient(sessions.stream)
+    await successor.open()
+    await successor.close()
+    assert not replica.store.session_token_hash(transient.session)
+    assert replica.store.session_token_hash(lasting.session)
 
 
 async def test_lagging_node_catches_up_before_it_rejects_a_resume():

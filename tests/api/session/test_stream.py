@@ -257,6 +257,18 @@ async def test_leaderless_node_rejects_a_write_without_waiting_for_room(replica,
     await client.close()
 
 
+async def test_leaderless_node_that_has_stepped_aside_gives_that_as_its_reason(replica):
+    sessions = SessionService.create(replica)
+    client = SessionClient(sessions.stream)
+    await client.open()
+    replica.change_leadership(has_leader=False)
+    await until(lambda: sessions.leader_monitor.is_leaderless)
+    replica.cannot_apply = "its disk is full"
+    client.send(client.entry(1, put=put(b"a")))
+    assert "its disk is full" in (await client.receive_write()).error.message
+    await client.close()
+
+
 async def test_write_is_rejected_if_the_leader_is_lost_while_it_waits_for_room(replica, monkeypatch):
     sessions, enter_window = SessionService.create(replica), WritePath.enter_window
 

@@ -133,7 +133,7 @@ release-check: setup ## Run all that .ci/run does not, in MINUTES=90; resumes if
 	$(BIN)/python -m tests.release_check --minutes $(MINUTES) $(ARGS)
 
 .PHONY: mutants
-mutants: require-linux setup ## Mutate every condition of a package and list the survivors: make mutants ARGS=paxos
+mutants: require-linux setup ## Mutate every condition of a package and list the survivors: ARGS=paxos; without ARGS, update their table
 	PYTHONHASHSEED=0 $(BIN)/uv run --quiet --no-project --python $(BIN)/python --with cosmic-ray==8.9.0 \
 	  python -m tests.mutants.generated $(ARGS)
 

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.mutants.generated.packages import PACKAGES
 from tests.release_check.plugin import CollectedTest
 from tests.release_check.runner import PYTEST_PLUGIN, ROOT, Job
 
@@ -62,6 +63,7 @@ CHECKS = (
     Check("simulator", "Random faults, and every topology of five nodes"),
     Check("outages", "Whole servers and clients under faults and maintenance"),
     Check("fuzzers", "Hostile input on every port", ("setup-fuzz",)),
+    Check("survivors", "The lists of generated mutants that no test catches are up to date"),
     Check("generated", "Hypothesis, models and differential tests", ("tools",)),
 )
 
@@ -121,3 +123,8 @@ def _commands(budget_s: float) -> Iterator[Job]:
     yield search("simulator", "connectivity", _KV_SIM, "connectivity --reduced --seed {seed}")
     yield search("outages", "seeds", _PYTHON, "-m tests.outages --from {seed} --seeds 8")
     yield search("outages", "control", _PYTHON, "-m tests.outages --control --from {seed} --seeds 12")
+    yield Job("survivors", "lists", ("make", "mutants", "ARGS=--check"))
+    for package in PACKAGES:
+        # Results from another commit could hide a survivor, because they outlast changes of other functions.
+        arguments = f"ARGS={package} --sample {{seed}} --results {{directory}}/survivors/results"
+        yield Job("survivors", package, ("make", "mutants", arguments), is_search=True)

@@ -37,7 +37,8 @@ class Job:
 
     Attributes:
         name: Unique within the check.
-        command: Its words. A search gets its seed as `{seed}`, and in the environment.
+        command: Its words. A search gets its seed as `{seed}`, and in the environment. `{directory}` becomes that of
+            the journal.
         tests: If the command is pytest, the node ids to append.
         is_alone: Whether nothing else may run beside it.
     """
@@ -104,7 +105,8 @@ class Journal:
 
     def command_left(self, job: Job, run: Run) -> list[str]:
         """Return the command that runs what has not passed. That is all of it if pytest has failed after its tests."""
-        words = [word.replace("{seed}", str(run.seed)) for word in job.command]
+        directory = os.path.relpath(self.directory, ROOT)
+        words = [word.replace("{seed}", str(run.seed)).replace("{directory}", directory) for word in job.command]
         return [*words, *(self.tests_left(job, run) or job.tests)]
 
     def replay(self, job: Job, run: Run) -> str:

@@ -10,6 +10,7 @@ class Package:
     """Code that is mutated in one run.
 
     Attributes:
+        description: What is mutated, in Markdown.
         sources: Patterns of files below `kvstore`, each with a regular expression. A function of those files is mutated
             if the expression is found in its source.
         tests: Files and folders below `tests`, whose fast tests are used.
@@ -18,6 +19,7 @@ class Package:
             and `>` with `>=`.
     """
 
+    description: str
     sources: dict[str, str]
     tests: tuple[str, ...]
     slow_tests: tuple[str, ...] = ()
@@ -28,22 +30,30 @@ _ALL = ""
 _CHECKS_PERMISSIONS = r"\b_?auth\.|authorize\w*\(|check_policy\(|may_watch\(|_may_read\(|permitted\.covers|owner_id"
 
 PACKAGES = {
-    "paxos": Package({"paxos/*.py": _ALL}, ("paxos",), is_thorough=True),
+    "paxos": Package("`kvstore/paxos`", {"paxos/*.py": _ALL}, ("paxos",), is_thorough=True),
     "acceptor_log": Package(
-        {"acceptor_log/*.py": _ALL}, ("acceptor_log", "recovery"), slow_tests=("acceptor_log/test_readers.py",)
+        "`kvstore/acceptor_log`",
+        {"acceptor_log/*.py": _ALL},
+        ("acceptor_log", "recovery"),
+        slow_tests=("acceptor_log/test_readers.py",),
     ),
-    "recovery": Package({"recovery/*.py": _ALL}, ("recovery", "sim/test_downtime.py"), slow_tests=("recovery",)),
+    "recovery": Package(
+        "`kvstore/recovery`", {"recovery/*.py": _ALL}, ("recovery", "sim/test_downtime.py"), slow_tests=("recovery",)
+    ),
     "requests": Package(
+        "`kvstore/replica/requests`",
         {"replica/requests/*.py": _ALL},
         ("replica", "sim/test_downtime.py", "sim/test_leases_and_locks.py"),
         slow_tests=("replica/requests/test_applier.py",),
     ),
     "membership": Package(
+        "`kvstore/replica/membership`",
         {"replica/membership/*.py": _ALL},
         ("replica/membership", "sim/test_membership.py"),
         slow_tests=("replica/membership",),
     ),
     "retry_sessions": Package(
+        "Retry sessions and their cache",
         {"state/retry_sessions.py": _ALL, "state/response_cache.py": _ALL, "api/**/*.py": r"\.acknowledged_below"},
         (
             "state/test_retry_sessions.py",
@@ -53,6 +63,7 @@ PACKAGES = {
         ),
     ),
     "permissions": Package(
+        "The functions of `state` and `api` that check permissions",
         {
             "state/auth/*.py": _ALL,
             "state/*.py": _CHECKS_PERMISSIONS,

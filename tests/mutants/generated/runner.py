@@ -34,18 +34,25 @@ class Runner:
     """Tests the mutants, and saves each result at once. A result counts until its function or its test is edited.
 
     Args:
-        budget_s: The processor time after which a mutant meets no further tests.
-        skipped: The names of mutants that count as survivors without being tested again.
+        mutants: All those of the package, so that one recording serves every choice among them.
+        budgets_s: By the name of each mutant to test, the processor time after which it meets no further tests.
+        listed: The names of the expected survivors, which are not printed.
     """
 
     def __init__(
-        self, package: Package, mutants: list[Generated], results: Cache, *, budget_s: float, skipped: set[str]
+        self,
+        package: Package,
+        mutants: list[Generated],
+        results: Cache,
+        *,
+        budgets_s: dict[str, float],
+        listed: set[str],
     ) -> None:
         self._slow_tests = tuple(f"tests/{path}" for path in package.slow_tests)
         self._mutants = mutants
         self._results = results
-        self._budget_s = budget_s
-        self._skipped = skipped
+        self._budgets_s = budgets_s
+        self._listed = listed
         self._version = _digest("".join(mutant.name + mutant.source for mutant in mutants))
         self._tests: dict[str, pytest.Function] = {}
         self._seconds: dict[str, float] = {}
@@ -61,7 +68,8 @@ class Runner:
             if "kv_cluster" not in item.fixturenames:  # on the real clock, a failure need not be due to the mutant
                 self._tests[f"{item.nodeid} {_digest(inspect.getsource(item.function))}"] = item
         affected = self._affected_tests()
-        for _, group in groupby(self._mutants, lambda mutant: mutant.function):
+        chosen = [mutant for mutant in self._mutants if mutant.name in self._budgets_s]
+        for _, group in groupby(chosen, lambda mutant: mutant.function):
             mutants = list(group)
             # A test that reaches the rare branches of a function is probably about that function.
             relevance: Counter[str] = Counter()
@@ -77,7 +85,7 @@ class Runner:
                     catches[test] += 1
                     continue
                 self.survivors.append(mutant)
-                if mutant.name not in self._skipped:
+                if mutant.name not in self._listed:
                     print(f"{mutant.place}: {mutant.name} (affects {len(tests)} tests)", flush=True)
         return True
 
@@ -131,12 +139,10 @@ class Runner:
         failed, passed = self._results.get(key, (None, set()))
         if failed in self._tests:
             return failed
-        if mutant.name in self._skipped:
-            return None
         chosen = []
         total_s = 0.0
         for test in tests:
-            if test not in passed and total_s < self._budget_s:
+            if test not in passed and total_s < self._budgets_s[mutant.name]:
                 chosen.append(test)
                 total_s += self._seconds[test]
         if not chosen:

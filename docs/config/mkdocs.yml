@@ -110,6 +110,7 @@ nav:
           - reference/archive.md
           - reference/etcd-compatibility.md
           - performance.md
+  - Known limits: reference/known-limits.md
   - Internals:
       - internals/architecture.md
       - internals/protocol.md

@@ -33,12 +33,9 @@ _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of it
     "Puts from 1 connection": ("puts-1", 0),
     "Transactions from 12 connections": ("txns-12", 0),
     "Gets from 384 connections": ("gets-384", 0),
-    "Time for Kubernetes to delete 2,000 objects, one at a time": ("apiserver", 2),
-    "Write outage after the leader's process is killed": ("killed-leader", 0),
-    "Write outage after it freezes (the difference is noise)": ("frozen-leader", 0),
-    "Disk writes per node for 5,000 idle clients with leases of 10 s, extrapolated": ("fleet-5000", 1),
-    "Leases that they lose once started, in one overloaded run with TLS (P-256) and passwords (etcd at its lowest "
-    "bcrypt cost): leader killed; paused; rolling restart; all nodes down": ("fleet-secure-5000", 5),
+    "Kubernetes deletes 2,000 objects, one at a time": ("apiserver", 2),
+    "Write outage, leader killed": ("killed-leader", 0),
+    "Write outage, leader frozen": ("frozen-leader", 0),
 }
 _PLANNED_CONNECTIONS: Final = (1, 12, 384)
 _PLANNED_EVENTS: Final = (("killed-leader", 0), ("frozen-leader", 0), ("footprint", 0), ("footprint", 2))

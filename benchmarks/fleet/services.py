@@ -236,6 +236,8 @@ class _Service:
     def _on_renewed(self, message: bytes) -> None:
         if rpc.LeaseKeepAliveResponse.FromString(message).TTL > 0:
             self.renewed_at = time.monotonic()
+            waited_s = self.renewed_at - (self._gives_up_at - self._fleet.ttl_s)
+            self._fleet.longest_wait_s = max(self._fleet.longest_wait_s, waited_s)
             if self.renewed_at > self._gives_up_at:
                 self._fleet.lost_leases += 1
             self._gives_up_at = self.renewed_at + self._fleet.ttl_s
@@ -262,6 +264,7 @@ class Fleet:
         ended_leases: How often a store has answered a renewal by saying that the lease is gone.
         lost_leases: Those, and how often a service has gone without an answered renewal for longer than its TTL.
             A real client has given up by then, even if the store still has the lease.
+        longest_wait_s: The longest time between two answered renewals of one lease. The caller may reset it.
     """
 
     def __init__(
@@ -281,6 +284,7 @@ class Fleet:
         self.login = login
         self.ended_leases = 0
         self.lost_leases = 0
+        self.longest_wait_s = 0.0
         self._services = [_Service(self, number) for number in range(size)]
 
     async def __aenter__(self) -> Self:

@@ -165,6 +165,7 @@ async def _run_phases(cluster: Cluster, fleet: Fleet, faults: Iterable[str], sho
 async def _observe(phase: Awaitable[Json | None], fleet: Fleet) -> Json:
     """Return a phase's figures, with those that show whether the load kept up: its CPU use, and its longest delay."""
     lost_before = fleet.lost_leases
+    fleet.longest_wait_s = 0.0
     cpu_before_s = time.process_time()
     started_at = time.monotonic()
     lag_s = 0.0
@@ -177,6 +178,7 @@ async def _observe(phase: Awaitable[Json | None], fleet: Fleet) -> Json:
     figures = {
         "seconds": seconds,
         "lost_leases": fleet.lost_leases - lost_before,
+        "longest_wait_s": fleet.longest_wait_s,
         "load_cores": (time.process_time() - cpu_before_s) / seconds,
         "load_lag_s": lag_s,
         **(task.result() or {}),

@@ -19,6 +19,7 @@ from benchmarks.fleet.services import Fleet
 from benchmarks.fleet.trial import FAULTS, Trial, run_trial
 from benchmarks.harness import Harness, SharedClusters
 from benchmarks.settings import FULL
+from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import run_cluster
 
 # A 2.0 GHz Xeon with an unoptimized Python reaches 2,100 to 2,600. It carries half of each fleet, but not the whole.
@@ -61,18 +62,22 @@ def test_fleet_loses_no_lease(tmp_path: Path, full: Trial) -> None:
     assert phases["idle"]["written_bytes_per_second"] * DAY_S < GB
 
 
+async def measure_bytes_per_put(cluster: LocalCluster, *, holders: int, puts: int) -> float:
+    """Return what the busiest node writes in each second, with one put a second."""
+    nodes = [psutil.Process(cluster.process(node_id).pid) for node_id in cluster.node_ids]
+    async with Fleet(cluster.endpoints, holders, ttl_s=10) as fleet, AsyncClient(cluster.endpoints) as client:
+        await fleet.wait_renewed()
+        await client.put("key", "opens the session")
+        await fleet.wait_renewed()
+        before = [node.io_counters().write_bytes for node in nodes]
+        for _ in range(puts):
+            await asyncio.gather(client.put("key", "value"), asyncio.sleep(1))
+        return max(node.io_counters().write_bytes - start for node, start in zip(nodes, before, strict=True)) / puts
+
+
 @pytest.mark.release("fleet")
-async def test_holders_add_nothing_to_the_disk_writes_of_one_put_a_second(tmp_path: Path) -> None:
-    puts = 30
+def test_holders_add_nothing_to_the_disk_writes_of_one_put_a_second(tmp_path: Path) -> None:
     with run_cluster(tmp_path) as cluster:
-        nodes = [psutil.Process(cluster.process(node_id).pid) for node_id in cluster.node_ids]
-        async with Fleet(cluster.endpoints, 500, ttl_s=10) as fleet, AsyncClient(cluster.endpoints) as client:
-            await fleet.wait_renewed()
-            await client.put("key", "opens the session")
-            await fleet.wait_renewed()
-            before = [node.io_counters().write_bytes for node in nodes]
-            for _ in range(puts):
-                await asyncio.gather(client.put("key", "value"), asyncio.sleep(1))
-            written = max(node.io_counters().write_bytes - start for node, start in zip(nodes, before, strict=True))
-    print(f"{written / puts * DAY_S / GB:.1f} GB a day")
-    assert written / puts * DAY_S < 10 * GB
+        bytes_per_day = asyncio.run(measure_bytes_per_put(cluster, holders=500, puts=30), debug=False) * DAY_S
+    print(f"{bytes_per_day / GB:.1f} GB a day")
+    assert bytes_per_day < 10 * GB

@@ -114,6 +114,11 @@ class _LeaseRow(NamedTuple):
         return abs(self.signed_ttl_s)
 
 
+def ballot_of(batch: CommandBatch) -> tuple[int, int]:
+    """Return the ballot in which a batch was first proposed, in the form of `LeaseClock.ballot`."""
+    return batch.origin.round, batch.origin.acceptor_id
+
+
 def lifetime_ms(ttl_s: int) -> int:
     """Return how long an unrenewed lease lasts on the lease clock: its TTL, and a margin for a leader's fast clock.
 
@@ -296,12 +301,11 @@ class LeaseTable(Leases):
         Phase 1 can revive a deposed leader's batch in a slot that its successor never reached. That leader knew nothing
         of the renewals in its successor's memory.
         """
-        origin = batch.origin
-        self._is_fenced = batch.version >= DELEGATION_VERSION and (origin.round, origin.acceptor_id) < self.clock.ballot
+        self._is_fenced = batch.version >= DELEGATION_VERSION and ballot_of(batch) < self.clock.ballot
         if self._is_fenced:
             self.clock.skip(slot)
         else:
-            self.clock.advance(slot, origin)
+            self.clock.advance(slot, batch.origin)
 
     def is_due(self, lease_id: int) -> bool:
         """Return whether the lease exists and the clock has reached its deadline."""
@@ -341,13 +345,13 @@ class LeaseTable(Leases):
         """Give each lease its full TTL again, even if it is overdue. Unknown ids are ignored.
 
         With `delegates`, a short lease is delegated instead, unless it ends with its keys. A delegated lease stays so,
-        because the proposer may have renewed it in memory since. A fenced batch gives deadlines to all.
+        because a leader may have renewed it in memory since. A fenced batch delegates nothing.
         """
         for lease_id in lease_ids:
             lease = self._find(lease_id)
             if lease is not None:
                 is_short = 0 < lease.signed_ttl_s <= _DELEGATED_TTL_MAX_S
-                if not self._is_fenced and (lease.expires_at_ms == _DELEGATED or (delegates and is_short)):
+                if lease.expires_at_ms == _DELEGATED or (delegates and is_short and not self._is_fenced):
                     expires_at_ms = _DELEGATED
                 else:
                     expires_at_ms = self.clock.now_ms + lifetime_ms(lease.ttl_s)

@@ -345,14 +345,29 @@ MUTANTS: Final = (
         Edit(
             LeaseTable.begin_batch,
             "< self.clock.ballot",
-            "< self.clock.ballot and origin.decided_end < self.clock.batches_end",
+            "< self.clock.ballot and batch.origin.decided_end < self.clock.batches_end",
         ),
         test=f"{_DELEGATION}::test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced",
     ),
     Mutant(
         "lets a fenced batch delegate",
-        Edit(LeaseTable.renew, "not self._is_fenced and ", ""),
-        test="tests/state/test_leases.py::test_fenced_batch_neither_starts_nor_shortens_a_delegation",
+        Edit(LeaseTable.renew, " and not self._is_fenced", ""),
+        test="tests/state/test_leases.py::test_fenced_batch_neither_starts_nor_ends_a_delegation",
+    ),
+    Mutant(
+        "lets a fenced renewal give a delegated lease a deadline",
+        Edit(LeaseTable.renew, "== _DELEGATED or", "== _DELEGATED and not self._is_fenced or"),
+        test=f"{_DELEGATION}::test_revived_renewal_does_not_start_a_lifetime_in_the_past",
+    ),
+    Mutant(
+        "answers a renewal that an applied batch has fenced",
+        Edit(LeaseManager.send_replies, "self._store.leases.clock.ballot", "(0, 0)"),
+        test=f"{_DELEGATION}::test_fenced_renewal_is_not_answered[False]",
+    ),
+    Mutant(
+        "answers a renewal that a batch in the backlog will fence",
+        Edit(LeaseManager.send_replies, "self._applier.backlog_ballot", "(0, 0)"),
+        test=f"{_DELEGATION}::test_fenced_renewal_is_not_answered[True]",
     ),
     Mutant(
         "leads a restored cluster in a ballot that its state fences",

@@ -248,16 +248,13 @@ def test_lease_that_ends_with_its_keys_is_not_delegated(store):
 
 
 @pytest.mark.parametrize(
-    ("command", "expected_ms"),
-    [
-        (UpdateLeases(recall=[7]), None),
-        (UpdateLeases(inherit=[7]), None),
-        (UpdateLeases(renew=[7], delegates=True), 10_000),
-    ],
+    "command",
+    [UpdateLeases(recall=[7]), UpdateLeases(inherit=[7]), UpdateLeases(renew=[7], delegates=True)],
     ids=["recall", "inherit", "renew"],
 )
-def test_fenced_batch_neither_starts_nor_shortens_a_delegation(store, command, expected_ms):
-    tick(store, 0, grant(7, 9), UpdateLeases(renew=[7], delegates=True), ballot=(2, 2))
+@pytest.mark.parametrize(("is_delegated", "expected_ms"), [(True, None), (False, 10_000)])
+def test_fenced_batch_neither_starts_nor_ends_a_delegation(store, command, is_delegated, expected_ms):
+    tick(store, 0, grant(7, 9), UpdateLeases(renew=[7], delegates=is_delegated), ballot=(2, 2))
     tick(store, 5000, ballot=(2, 1))  # must not make its ballot the one that counts
     store = crash_and_reopen(store)
     tick(store, 5000, command, ballot=(2, 1))

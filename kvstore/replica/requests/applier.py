@@ -22,6 +22,7 @@ from kvstore.replica.requests.writes import Proposals, WriteTracker
 from kvstore.replica.storage.corruption import CorruptionCheck
 from kvstore.replica.storage.maintainer import Maintainer
 from kvstore.state.apply import decode_batch
+from kvstore.state.leases import ballot_of
 from kvstore.state.members import MemberSet
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
 from kvstore.state.store import Phase, StoreApplier
@@ -53,6 +54,7 @@ class Applier:
 
     Attributes:
         has_backlog: Whether `apply` has left decided slots waiting.
+        backlog_ballot: The highest ballot of the batches that have had to wait.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class Applier:
         self._backlog: deque[_QueuedSlot] = deque()  # the decided slots that wait to be applied
         self._backlog_bytes = 0
         self.has_backlog = False
+        self.backlog_ballot = (0, 0)
         self._suspended: Resumable[None] | None = None  # the generator of a partly applied slot
         self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
         self._ending_leases: Counter[int] = Counter()  # how often each lease id occurs in those lists
@@ -216,10 +219,13 @@ class Applier:
         return size_bytes
 
     def _scan_new_backlog_slots(self) -> None:
-        """For each backlog slot not scanned yet, record the leases that it may end."""
+        """For each backlog slot not scanned yet, record its ballot and the leases that it may end."""
         while len(self._ending_leases_by_slot) < len(self._backlog):
             batch = self._backlog[len(self._ending_leases_by_slot)].batch
-            lease_ids = [] if batch is None else leases_ended_by(batch)
+            lease_ids = []
+            if batch is not None:
+                lease_ids = leases_ended_by(batch)
+                self.backlog_ballot = max(self.backlog_ballot, ballot_of(batch))
             self._ending_leases_by_slot.append(lease_ids)
             self._ending_leases.update(lease_ids)
 

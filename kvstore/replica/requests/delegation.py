@@ -6,7 +6,8 @@
 3. **Recall.** After two thirds of a lifetime without a renewal, the leader logs that the last third has begun.
 4. **Inherit.** A new leader logs a whole lifetime for each lease that an earlier leader may have renewed. Only a
    renewal delegates the lease again, so a dead holder's lease gains from one election at most.
-5. **Fence.** A batch that follows one of a higher ballot delegates, recalls and inherits nothing (`LeaseTable`).
+5. **Fence.** A batch that follows one of a higher ballot delegates, recalls and inherits nothing (`LeaseTable`),
+   and its renewals are not answered.
 
 "Client leases" in `docs/internals/protocol.md` has the argument that no lease ends early.
 """

@@ -36,7 +36,7 @@ from kvstore.replica.requests.delegation import AgeQueries, Delegation
 from kvstore.replica.requests.write_queue import ProposedBatch
 from kvstore.replica.requests.writes import Proposals
 from kvstore.replica.steps import ClientResponse, LeasesRenewed
-from kvstore.state.leases import TICK_MS
+from kvstore.state.leases import TICK_MS, ballot_of
 from kvstore.state.reader import StoreReader
 
 RENEWAL_INTERVAL_S: Final = 0.1
@@ -343,9 +343,11 @@ class LeaseManager:
             batch, received = self._in_flight
             slot = batch.decided_in
             if slot is not None:
-                unanswered = self._reply(received, is_applied=slot < self._store.applied_end)
-                self._decided.append((slot, unanswered))
                 self._in_flight = None
+                # A fenced batch renews no delegated lease. Every node sends its renewals again to the real leader.
+                if ballot_of(batch.batch) >= max(self._store.leases.clock.ballot, self._applier.backlog_ballot):
+                    unanswered = self._reply(received, is_applied=slot < self._store.applied_end)
+                    self._decided.append((slot, unanswered))
 
         while self._decided:
             slot, unanswered = self._decided[0]

@@ -1,14 +1,17 @@
 """Short leases that the leader renews in memory. The simulator's lease checker runs in all these tests."""
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 from kvproto.command_pb2 import Entry, UpdateLeases
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 
-from kvstore.paxos.messages import Accepted, CatchUp, HeartbeatReply, PreVote, Promise
+from kvstore.paxos.messages import Accept, Accepted, CatchUp, HeartbeatReply, PreVote, Promise
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import LeaseAgeReply, RenewLeases, RenewLeasesReply
+from kvstore.replica.requests.write_queue import Write
+from kvstore.state.store import Phase
 from tests.replica.cluster import Cluster, Member, proposed_batches, put
 from tests.replica.requests.test_leases import (
     DISTURBANCES,
@@ -22,8 +25,10 @@ from tests.replica.requests.test_leases import (
     keep_alive,
     transfer,
 )
+from tests.scripted import Packet
 
 RECALL_S = LIFETIME_S * 2 / 3
+SHORT_TTL_S = 2  # so that the margin for clock drift does not hide what one interval adds to the clock
 REVOKE = LeaseRevokeRequest(ID=LEASE_ID)
 
 
@@ -52,11 +57,13 @@ def proposed_updates(cluster: Cluster) -> list[UpdateLeases]:
     return [entry.update_leases for entry in entries if entry.HasField("update_leases")]
 
 
-def fill_slots(cluster: Cluster, isolated: Member) -> None:
+def fill_slots(cluster: Cluster, isolated: Member) -> list[Write]:
     """Have a leader use more slots than its successor will, so that its next batch survives in its own log."""
+    writes = []
     for number in range(8):
-        isolated.replica.writes.add(put(f"key{number}"))
+        writes.append(isolated.replica.writes.add(put(f"key{number}")))
         cluster.run(0.03)
+    return writes
 
 
 def revive_batches(cluster: Cluster, old: Member, *, successor: Member) -> None:
@@ -294,33 +301,111 @@ def test_recall_that_only_an_old_leader_accepted_is_ignored(cluster: Cluster) ->
     assert any(update.recall for update in proposed_updates(cluster))
 
 
-@pytest.mark.slow
-def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced(cluster: Cluster) -> None:
-    """A delayed promise makes a candidate the leader after it has fetched the slots of a higher ballot."""
-    ttl_s = 2  # so that the margin for clock drift does not hide what the late leader adds to the clock
-    first, late, _ = delegate(cluster, ttl_s)
-    cluster.hold_if = lambda packet: isinstance(packet.message, Promise) and packet.to == late.node_id
-    first.replica.transfer_leadership(cluster.now, to=late.node_id)
-    cluster.run_until(lambda: bool(cluster.held))
-    promise = cluster.held[0]
-    cluster.held.clear()
-    cluster.isolate(late.node_id)
-    cluster.paused.add(late.node_id)
-    cluster.run_until(lambda: cluster.has_leader_other_than(late))
-    leader = cluster.leader()
-    renew_for_two_ttls(cluster, leader, ttl_s)
+def test_revived_renewal_does_not_start_a_lifetime_in_the_past(cluster: Cluster) -> None:
+    """The old leader measures its next interval from before its successor's renewals in memory."""
+    old, *_ = cluster.elect_and_put_via_each_member()
+    grant(cluster, old, LEASE_ID, SHORT_TTL_S)
+    cluster.isolate(old.node_id)
+    writes = fill_slots(cluster, old)
+    renewal = old.replica.keep_alive([LEASE_ID], is_urgent=True)
+    cluster.run(0.01)
+    revived_end = max(packet.message.slot for packet in cluster.sent if isinstance(packet.message, Accept)) + 1
+    for write in writes:
+        old.replica.writes.cancel(write)
+    old.replica.cancel_keep_alive(renewal)
 
-    cluster.paused.clear()
+    cluster.run_until(lambda: cluster.has_leader_other_than(old))
+    successor = cluster.leader()
+    keep_alive(cluster, successor, LEASE_ID)
+    cluster.heal()
+    renew_for_two_ttls(cluster, successor, SHORT_TTL_S)
+    renewed_at = cluster.now
+
+    # The third node revives the old batches, and fails before it has inherited the lease.
+    cluster.hold_if = lambda packet: (
+        (isinstance(packet.message, PreVote) and packet.sender in (old.node_id, successor.node_id))
+        or (isinstance(packet.message, Accept) and packet.message.slot >= revived_end)
+    )
+    cluster.crash(successor.node_id)
+    cluster.run_until(lambda: old.store.applied_end == revived_end)
+    cluster.crash(cluster.leader().node_id)
+    cluster.start(successor.node_id)
+    cluster.held.clear()
+    cluster.hold_if = lambda packet: isinstance(packet.message, PreVote) and packet.sender == successor.node_id
+    cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20)
+    assert cluster.leader() is old
+    assert cluster.now - renewed_at >= SHORT_TTL_S
+
+
+def overtake(cluster: Cluster, late: Member, *, partners: tuple[Member, ...] = ()) -> list[Packet]:
+    """Cut off a candidate and its partners, and let the next leader take the lease. Return the candidate's promises."""
+    cluster.hold_if = lambda packet: isinstance(packet.message, Promise) and packet.to == late.node_id
+    cluster.leader().replica.transfer_leadership(cluster.now, to=late.node_id)
+    cluster.run_until(lambda: len(cluster.held) == len(cluster.members) - 1)
+    promises = list(cluster.held)
+    cluster.held.clear()
+    for member in (late, *partners):
+        cluster.isolate(member.node_id)
+        cluster.paused.add(member.node_id)
+    cluster.run_until(lambda: cluster.has_leader_other_than(late))
+    renew_for_two_ttls(cluster, cluster.leader(), SHORT_TTL_S)
+    return promises
+
+
+def elect_late(cluster: Cluster, late: Member, promises: list[Packet]) -> None:
+    """Let an overtaken candidate fetch the leader's slots, and then receive its promises."""
+    leader = cluster.leader()
+    cluster.paused.remove(late.node_id)
     late.replica.receive(leader.node_id, leader.replica.read_applied(late.store.applied_end), cluster.now)
-    cluster.receive(promise)
+    for promise in promises:
+        cluster.receive(promise)
     cluster.sent.clear()
     cluster.run(0.01)
+
+
+@pytest.mark.slow
+def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced(cluster: Cluster) -> None:
+    _, late, _ = delegate(cluster, SHORT_TTL_S)
+    promises = overtake(cluster, late)
+    leader = cluster.leader()
+    elect_late(cluster, late, promises)
     fill_slots(cluster, late)
     fill_slots(cluster, late)
     assert proposed_updates(cluster)[0].inherit == [LEASE_ID]
-    renew_for_two_ttls(cluster, leader, ttl_s)
+    renew_for_two_ttls(cluster, leader, SHORT_TTL_S)
     revive_batches(cluster, late, successor=leader)
-    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= ttl_s
+    assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= SHORT_TTL_S
+
+
+@pytest.mark.parametrize("has_backlog", [False, True])
+def test_fenced_renewal_is_not_answered(has_backlog: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It leaves the lease to a leader that does not know of it, and whose recall may follow."""
+    cluster = Cluster(5)
+    _, late, partner, *_ = delegate(cluster, SHORT_TTL_S)
+    promises = overtake(cluster, late, partners=(partner,))
+    leader = cluster.leader()
+    if has_backlog:
+        monkeypatch.setattr(late.store, "phase", Phase.CHECKPOINTING)
+    request_id = late.replica.keep_alive([LEASE_ID], is_urgent=True)
+    elect_late(cluster, late, promises)
+    assert proposed_updates(cluster)[0].renew == [LEASE_ID]
+    accept = next(p for p in cluster.sent if isinstance(p.message, Accept) and p.to == partner.node_id)
+
+    # A third leader revives the batch from the partner's log, and the late leader fetches only that slot.
+    cluster.paused = {late.node_id}
+    cluster.receive(accept)
+    cluster.heal()
+    cluster.isolate(late.node_id)
+    cluster.run_until(lambda: partner.store.applied_end == accept.message.slot)
+    leader.replica.transfer_leadership(cluster.now, to=partner.node_id)
+    cluster.run_until(lambda: partner.store.applied_end > accept.message.slot)
+    decided = partner.replica.read_applied(accept.message.slot)
+    assert decided.entries[0].value == accept.message.value
+    late.replica.receive(partner.node_id, replace(decided, entries=decided.entries[:1]), cluster.now)
+    cluster.run_loop_iteration(late.node_id)
+    assert late.replica.leader == late.node_id
+    assert (late.store.applied_end <= accept.message.slot) == has_backlog
+    assert request_id not in late.lease_ttls
 
 
 def test_leader_takes_a_ballot_that_its_state_does_not_fence() -> None:

@@ -4,11 +4,12 @@ from math import inf
 from unittest.mock import MagicMock, Mock
 
 import pytest
-from kvproto.command_pb2 import Entry
+from kvproto.command_pb2 import CommandBatch, Entry
 
 from kvstore.replica.messages import RenewLeases, RenewLeasesReply
 from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.stopwatch import Downtime
+from kvstore.state.leases import LeaseClock
 from tests.replica.cluster import replica_config
 
 TTL_S = 10
@@ -20,13 +21,13 @@ class Leader:
     def __init__(self, **settings: float) -> None:
         self.paxos = Mock(is_leader=True)
         self.leases = Mock(
-            count=1, tick_ms=500, earliest_expiry_ms=99_000, clock=Mock(now_ms=0), get=lambda _id: Mock(ttl_s=TTL_S)
+            count=1, tick_ms=500, earliest_expiry_ms=99_000, clock=LeaseClock(), get=lambda _id: Mock(ttl_s=TTL_S)
         )
         self.leases.due.return_value = [7]
         self.store = Mock(leases=self.leases, applied_end=1)
         self.stopwatch = Mock(started_ms=0, downtime=None, elapsed_ms=lambda now: int(now * 1000))
         self.proposals = Mock(stopwatch=self.stopwatch, in_flight={})
-        self.applier = Mock(has_backlog=False, may_end_lease=lambda _id: False)
+        self.applier = Mock(has_backlog=False, backlog_ballot=(0, 0), may_end_lease=lambda _id: False)
         self.delegation = MagicMock(due_at=inf)  # contains no lease
         self.replies: list[RenewLeasesReply] = []
         self.manager = LeaseManager(
@@ -41,7 +42,7 @@ class Leader:
         )
 
     def decide_next_batch(self, now: float = 0.0, *, slot: int = 0) -> list[Entry]:
-        self.proposals.propose_entries = Mock(return_value=Mock(decided_in=slot))
+        self.proposals.propose_entries = Mock(return_value=Mock(batch=CommandBatch(), decided_in=slot))
         self.manager.propose_due(now)
         assert self.manager.next_proposal_at() == inf, "only one batch may be in flight"
         self.manager.send_replies(0.0)

@@ -317,13 +317,13 @@ MUTANTS: Final = (
         Edit(Delegation._find_inherited, "id_ not in self", "False"),
     ),
     Mutant(
-        "stops looking for leases to inherit before its own batch is applied",
-        Edit(Delegation._find_inherited, "inf if has_fenced else self._store.applied_end", "inf"),
+        "looks only once for leases to inherit",
+        Edit(Delegation._find_inherited, "= self._other_ballots_end", "= inf"),
         test=f"{_DELEGATION}::test_lease_that_is_delegated_in_a_recovered_slot_is_inherited",
     ),
     Mutant(
         "remembers the leases of an earlier ballot",
-        Edit(LeaseManager.on_leadership_changed, "self._delegation.reset()", "self._delegation._inherited_end = -1"),
+        Edit(LeaseManager.on_leadership_changed, "self._delegation.reset()", "self._delegation._inherited_end = 0"),
         test=f"{_DELEGATION}::test_leader_forgets_its_leases_when_it_steps_down",
     ),
     Mutant(

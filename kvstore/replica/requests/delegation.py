@@ -59,7 +59,7 @@ class Delegation:
         self._leases: dict[int, _Times] = {}
         self._next_recall_at = inf
         self._unapplied: deque[ProposedBatch] = deque()
-        self._inherited_end: float = -1  # the slots below this one have left no lease to inherit
+        self._inherited_end = 0  # the slots below this one have left no lease to inherit
 
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._leases
@@ -112,16 +112,20 @@ class Delegation:
 
     @property
     def _may_inherit(self) -> bool:
-        return self._inherited_end < self._store.applied_end
+        return self._inherited_end < self._other_ballots_end
+
+    @property
+    def _other_ballots_end(self) -> int:
+        """The slot after the latest applied batch of any other ballot."""
+        clock = self._store.leases.clock
+        end = clock.other_ballots_end if clock.ballot == self._paxos.ballot else clock.batches_end
+        return min(end, self._store.applied_end)  # the clock also shows a batch that is only partly applied
 
     def _find_inherited(self) -> list[int]:
         """Return leases that the state shows as delegated, but not to this node."""
-        leases = self._store.leases
-        lease_ids = list(islice((id_ for id_ in leases.delegated_ids() if id_ not in self), _RECALLS_MAX))
+        lease_ids = list(islice((id_ for id_ in self._store.leases.delegated_ids() if id_ not in self), _RECALLS_MAX))
         if not lease_ids:
-            # A batch of this ballot fences all earlier leaders. Until one is applied, any slot may delegate more.
-            has_fenced = leases.clock.ballot == self._paxos.ballot
-            self._inherited_end = inf if has_fenced else self._store.applied_end
+            self._inherited_end = self._other_ballots_end
         return lease_ids
 
     def _take_recalled(self, now: float) -> list[int]:

@@ -44,7 +44,7 @@ PACKAGES = {
         "`kvstore/replica/requests`",
         {"replica/requests/*.py": _ALL},
         ("replica", "sim/test_downtime.py", "sim/test_leases_and_locks.py"),
-        slow_tests=("replica/requests/test_applier.py",),
+        slow_tests=("replica/requests/test_applier.py", "replica/requests/test_delegation.py"),
     ),
     "membership": Package(
         "`kvstore/replica/membership`",

@@ -6,7 +6,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 from kvproto.command_pb2 import CommandBatch, Entry
 
-from kvstore.replica.messages import RenewLeases, RenewLeasesReply
+from kvstore.replica.messages import LeaseAge, RenewLeases, RenewLeasesReply
 from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.stopwatch import Downtime
 from kvstore.state.leases import LeaseClock
@@ -148,16 +148,39 @@ def test_new_leader_refreshes_the_earliest_deadline_before_its_first_batch() -> 
     leader.leases.due.assert_called_once()
 
 
-@pytest.mark.parametrize("obstacle", [None, "other leader", "revocation"])
-def test_renewal_is_logged_if_an_unapplied_slot_may_end_the_lease(obstacle: str | None) -> None:
+def leader_that_confirms_a_renewal() -> Leader:
     leader = Leader()
     leader.delegation.__contains__.return_value = True
     leader.delegation.renew.return_value = TTL_S
-    leader.applier.may_end_lease = lambda _id: obstacle == "revocation"
     leader.manager.receive(2, RenewLeases(1, (7,)), 0.0)
+    return leader
+
+
+@pytest.mark.parametrize("obstacle", [None, "other leader", "revocation", "recalled", "granted again"])
+def test_renewal_is_logged_if_an_unapplied_slot_may_end_the_lease(obstacle: str | None) -> None:
+    leader = leader_that_confirms_a_renewal()
+    leader.applier.may_end_lease = lambda _id: obstacle == "revocation"
+    leader.delegation.__contains__.return_value = obstacle != "recalled"
+    leader.delegation.renew.return_value = None if obstacle == "granted again" else TTL_S
     index = leader.store.applied_end + (obstacle == "other leader")
     leader.manager.on_confirmation(leader.paxos.confirm_ballot.return_value, confirmed=True, index=index)
     leader.manager.send_replies(0.0)
     assert leader.replies == ([] if obstacle else [RenewLeasesReply(1, {7: TTL_S})])
     if obstacle:
         assert leader.decide_next_batch()[0].update_leases.renew == [7]
+    else:
+        assert leader.manager.next_proposal_at() > 0
+
+
+def test_renewal_whose_confirmation_has_failed_is_not_answered() -> None:
+    leader = leader_that_confirms_a_renewal()
+    leader.manager.on_confirmation(leader.paxos.confirm_ballot.return_value, confirmed=False, index=0)
+    leader.manager.send_replies(0.0)
+    assert leader.replies == []
+
+
+def test_only_the_leader_tells_the_age_of_a_lease() -> None:
+    leader = Leader()
+    leader.paxos.is_leader = False
+    leader.manager.receive_age(2, LeaseAge(1, 7), 0.0)
+    assert leader.replies == []

@@ -31,11 +31,11 @@ PAGE: Final = ROOT / "docs" / "performance.md"
 README: Final = ROOT / "README.md"
 _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of its rows
     "Puts from 1 connection": ("puts-1", 0),
-    "Transactions from 12 connections": ("txns-12", 0),
     "Gets from 384 connections": ("gets-384", 0),
     "Kubernetes deletes 2,000 objects, one at a time": ("apiserver", 2),
-    "Write outage, leader killed": ("killed-leader", 0),
-    "Write outage, leader frozen": ("frozen-leader", 0),
+    "Restoring a node": ("large-store", 4),
+    "Write outage, leader's process killed": ("killed-leader", 0),
+    "Write outage, leader hangs (within noise)": ("frozen-leader", 0),
 }
 _PLANNED_CONNECTIONS: Final = (1, 12, 384)
 _PLANNED_EVENTS: Final = (("killed-leader", 0), ("frozen-leader", 0), ("footprint", 0), ("footprint", 2))
@@ -47,7 +47,7 @@ _REASONS_FOR_ETCD: Final = {  # each is listed only if etcd has the better resul
     "Deleting many keys": ("range-delete", 0),
     "Kubernetes with many changes": ("apiserver", 2),
     "Replacing a large node quickly": ("replacement", 0),
-    "Thousands of leases, on disks that wear out": ("fleet-5000", 1),
+    "Thousands of services that reconnect at once": ("fleet-5000", 5),
 }
 _BENCHMARKS: Final = {name: benchmark for suite in SUITES for name, benchmark in suite.benchmarks.items()}
 _PROGRAM_PATHS: Final = ("etcd", "baseline")  # settings that mean nothing on another machine

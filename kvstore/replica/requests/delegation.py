@@ -107,8 +107,10 @@ class Delegation:
             slot = self._unapplied[0].decided_in
             if slot is None or slot >= self._store.applied_end:
                 return
-            for lease_id in _command_of(self._unapplied.popleft()).renew:
-                self.renew(lease_id, now)
+            proposal = self._unapplied.popleft()
+            if proposal.batch.version >= DELEGATION_VERSION:  # an older batch has not fenced the other leaders
+                for lease_id in _command_of(proposal).renew:
+                    self.renew(lease_id, now)
 
     @property
     def _may_inherit(self) -> bool:

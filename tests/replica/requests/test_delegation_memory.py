@@ -30,8 +30,8 @@ class Leader:
         self.delegation.complete(command, now)
         return command
 
-    def propose(self, command: UpdateLeases) -> ProposedBatch:
-        proposal = ProposedBatch(CommandBatch(entries=[entry(command)]), local=[])
+    def propose(self, command: UpdateLeases, *, version: int = DELEGATION_VERSION) -> ProposedBatch:
+        proposal = ProposedBatch(CommandBatch(entries=[entry(command)], version=version), local=[])
         self.delegation.on_proposed(proposal)
         return proposal
 
@@ -102,6 +102,17 @@ def test_lease_is_inherited_if_an_older_cluster_version_has_let_its_delegation_p
     assert not leader.complete().inherit
     tick(leader.store, 0, ballot=OLD_BALLOT, version=DELEGATION_VERSION - 1)
     tick(leader.store, 0, UpdateLeases(renew=[7], delegates=True), ballot=OLD_BALLOT)
+    assert leader.complete().inherit == [7]
+
+
+def test_renewal_of_an_older_cluster_version_takes_over_no_lease() -> None:
+    leader = Leader()
+    proposal = leader.propose(UpdateLeases(renew=[7]), version=DELEGATION_VERSION - 1)
+    proposal.decided_in = leader.store.applied_end
+    tick(leader.store, 0, UpdateLeases(renew=[7]), ballot=BALLOT, version=DELEGATION_VERSION - 1)
+    tick(leader.store, 0, ballot=OLD_BALLOT, version=DELEGATION_VERSION - 1)
+    tick(leader.store, 0, UpdateLeases(renew=[7], delegates=True), ballot=OLD_BALLOT)
+    leader.delegation.on_applied(0.0)
     assert leader.complete().inherit == [7]
 
 

@@ -153,6 +153,12 @@ def test_prepare_below_promise_is_rejected_without_write() -> None:
     assert effects.log_write is None
 
 
+def test_campaign_exceeds_a_ballot_that_the_caller_has_observed() -> None:
+    candidate = SingleNode(1)
+    candidate.paxos.observe_ballot(ballot(7, by=3))
+    assert candidate.campaign() > ballot(7, by=3)
+
+
 def test_preempted_proposer_abandons_ballot() -> None:
     leader = SingleNode(1)
     leader.become_leader()

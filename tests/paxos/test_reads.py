@@ -79,6 +79,8 @@ def test_follower_rejects_read() -> None:
     follower = SingleNode(2)
     with pytest.raises(NotLeader):
         follower.paxos.confirm_leadership(0.0)
+    with pytest.raises(NotLeader):
+        follower.paxos.confirm_ballot(0.0)
 
 
 def test_read_waits_for_recovered_slots() -> None:

@@ -169,7 +169,7 @@ def test_renewal_is_logged_if_an_unapplied_slot_may_end_the_lease(obstacle: str 
     if obstacle:
         assert leader.decide_next_batch()[0].update_leases.renew == [7]
     else:
-        assert leader.manager.next_proposal_at() > 0
+        assert not leader.manager._queued, "no batch would drain it"
 
 
 def test_renewal_whose_confirmation_has_failed_is_not_answered() -> None:

@@ -126,6 +126,9 @@ class LeaseService(Service):
                 age_ms = await self._backend.lease_age_ms(request.ID)
             if age_ms is not None:
                 response.TTL = seconds_left(response.grantedTTL, age_ms=age_ms)
+            else:  # the leader has given the lease a deadline, which this node may not have applied yet
+                await self._waits.wait_for_read_index(context)
+                response = await self._pacer.run(lambda: self._describe(request, context), context.account)
         return fill_header(self._backend, response)
 
     def _describe(self, request: LeaseTimeToLiveRequest, context: Context) -> Resumable[LeaseTimeToLiveResponse]:

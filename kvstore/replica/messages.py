@@ -78,7 +78,7 @@ class LeaseAge:
 
 @immutable
 class LeaseAgeReply:
-    """The time since the lease was renewed, or None if the leader has recalled it or has yet to inherit it."""
+    """The time since the lease was renewed, or None if the leader has recalled or inherited it."""
 
     message_id: int
     age_ms: int | None

@@ -81,3 +81,20 @@ async def test_every_node_counts_down_a_lease_that_the_leader_renews_in_memory(v
             await asyncio.sleep(5)
     await asyncio.sleep(10)  # the lease has been recalled
     assert {(await client.get_lease(lease.lease_id)).ttl_s for client in clients} <= {4, 5}
+
+
+async def test_remaining_time_does_not_dip_while_a_new_leader_inherits(virtual_cluster: VirtualCluster) -> None:
+    client = virtual_cluster.client()
+    lease = await client.grant_lease(60)
+    seen: set[int] = set()
+
+    async def poll(node_id: int) -> None:
+        observer = virtual_cluster.client(node_id)
+        while not moving.done():
+            seen.add((await observer.get_lease(lease.lease_id)).ttl_s)
+
+    for _ in range(6):
+        await client.renew_lease(lease.lease_id)
+        moving = asyncio.create_task(move_leader(virtual_cluster))
+        await asyncio.gather(moving, *map(poll, virtual_cluster.node_ids * 3))
+    assert min(seen) >= 58

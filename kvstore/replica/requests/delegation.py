@@ -74,12 +74,13 @@ class Delegation:
         return ttl_s
 
     def age_ms(self, lease_id: int, now: float) -> int | None:
-        """Return the time since a lease was renewed, or None if it is not delegated to this node."""
+        """Return the time since a lease was renewed, 0 if it is about to be inherited, and otherwise None."""
         for proposal in self._unapplied:
             if proposal.decided_in is not None and lease_id in _command_of(proposal).renew:
                 return 0  # the node that asks may have applied this renewal first
-        times = self._leases.get(lease_id)
-        return None if times is None else max(0, int((now - times.renewed_at) * 1000))
+        if (times := self._leases.get(lease_id)) is None:
+            return 0 if self._may_inherit else None
+        return max(0, int((now - times.renewed_at) * 1000))
 
     @property
     def due_at(self) -> float:

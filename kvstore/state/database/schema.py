@@ -2,7 +2,7 @@
 
 - `revisions`: every change of a key, in the order of application. `previous` is the id of the key's preceding row.
 - `leases`: the leases, without their keys. Only an index in memory lists keys by lease or in sorted order.
-  `ttl_s` is negated for a lease that ends with its last key.
+  `ttl_s` is negated for a lease that ends with its last key. `expires_at_ms` is 2**62 while it is delegated.
 - `retry_sessions`, `responses`: the clients' sequence numbers and cached responses.
 - `members`, `configurations`, `alarms`: cluster metadata.
 - `authors`, `time_resets`: the names and time corrections for the stamps in `revisions` (`kvstore.state.mvcc.stamps`).

@@ -443,7 +443,7 @@ def test_question_about_the_age_is_repeated_until_a_leader_answers(cluster: Clus
     cluster.run_until_idle()
     assert follower.lease_ages_ms == {request_id: pytest.approx(0, abs=5)}
     cluster.crash(leader.node_id)
-    assert age_ms(cluster, follower) is None
+    assert age_ms(cluster, follower) == 0, "the new leader is about to give it a whole lifetime"
 
 
 def test_questions_about_the_age_are_bounded() -> None:

@@ -223,6 +223,10 @@ def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> W
         world = replace(
             world, apply_work_max=limits_rng.choice((1, 4)), backlog_bytes_max=limits_rng.choice((4 << 10, 32 << 10))
         )
+        if world.backlog_bytes_max == 4 << 10:
+            # A node drops the page that finds its backlog full, and asks again after a timeout. With room for four
+            # slots and pages of one or two, it would not catch up within the time that the run allows.
+            world = replace(world, page_entries_max=WorldConfig().page_entries_max)
     monitors_hosts = seeded_rng(seed, "hosts").random() < _HOST_MONITOR_CHANCE
     thrifty_leader = seeded_rng(seed, "thrifty").random() < _THRIFTY_LEADER_CHANCE
     return replace(world, monitors_hosts=monitors_hosts, thrifty_leader=thrifty_leader)

@@ -159,6 +159,20 @@ async def test_time_to_live(replica):
     assert absent == expected(ID=8, TTL=-1)
 
 
+@pytest.mark.parametrize(("age_ms", "ttl_s"), [(12_500, 47), (None, 59)], ids=["in memory", "inherited"])
+async def test_time_to_live_of_a_delegated_lease(replica, age_ms, ttl_s):
+    replica.apply_all([Entry(lease_grant=grant(7)), Entry(update_leases={"renew": [7], "delegates": True})])
+
+    async def lease_age_ms(_lease_id: int) -> int | None:
+        if age_ms is None:
+            replica.apply(Entry(update_leases={"inherit": [7]}))
+        return age_ms
+
+    replica.lease_age_ms = lease_age_ms
+    response = await LeaseService(replica, WritePath(replica)).time_to_live(LeaseTimeToLiveRequest(ID=7), Context())
+    assert ttl_s == response.TTL
+
+
 async def test_leases_are_listed_by_expiry(replica):
     ttls_s = {1: 300, 2: 100, 3: 200}
     replica.apply_all([Entry(lease_grant=LeaseGrantRequest(ID=lease, TTL=ttl_s)) for lease, ttl_s in ttls_s.items()])

@@ -197,7 +197,10 @@ class Backend(StateBackend, Protocol):
         """Return the whole seconds that are left of an existing lease's TTL; if it is delegated, a lower bound."""
 
     async def lease_age_ms(self, lease_id: int) -> int | None:
-        """Ask the leader how long ago it renewed a delegated lease. Return None if it does not have it in memory."""
+        """Ask the leader how long ago it renewed a delegated lease.
+
+        Return 0 if the lease is about to be inherited, and None if it has been recalled, inherited or revoked.
+        """
 
     def time_ms(self) -> int:
         """Return the cluster's Unix time (see `kvstore.replica.requests.cluster_clock`)."""

@@ -118,20 +118,20 @@ class LeaseService(Service):
         if request.keys:
             await self._authorize_leases(lambda: [request.ID], context, read=True)
         await self._waits.wait_for_read_index(context)
-        # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
-        # much memory in total, the pacer discards this response and calls `_describe` again later.
-        response = await self._pacer.run(lambda: self._describe(request, context), context.account)
-        if response.grantedTTL and self._backend.store.leases.delegated_ttl_s(request.ID) is not None:
+        age_ms = None
+        if self._backend.store.leases.delegated_ttl_s(request.ID) is not None:
             with self._waits.deadlines.limit(context):
                 age_ms = await self._backend.lease_age_ms(request.ID)
-            if age_ms is not None:
-                response.TTL = seconds_left(response.grantedTTL, age_ms=age_ms)
-            else:  # the leader has given the lease a deadline, which this node may not have applied yet
+            if age_ms is None:  # the leader has given the lease a deadline, which this node may not have applied yet
                 await self._waits.wait_for_read_index(context)
-                response = await self._pacer.run(lambda: self._describe(request, context), context.account)
+        # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
+        # much memory in total, the pacer discards this response and calls `_describe` again later.
+        response = await self._pacer.run(lambda: self._describe(request, age_ms, context), context.account)
         return fill_header(self._backend, response)
 
-    def _describe(self, request: LeaseTimeToLiveRequest, context: Context) -> Resumable[LeaseTimeToLiveResponse]:
+    def _describe(
+        self, request: LeaseTimeToLiveRequest, age_ms: int | None, context: Context
+    ) -> Resumable[LeaseTimeToLiveResponse]:
         """Build the response of `time_to_live`, checking permissions against the same state that is read."""
         store = self._backend.store
         permissions = store.auth.permissions(context.principal)
@@ -141,7 +141,10 @@ class LeaseService(Service):
         if lease is None:
             return response
 
-        response.TTL = self._backend.lease_remaining_s(request.ID)
+        if age_ms is None:
+            response.TTL = self._backend.lease_remaining_s(request.ID)
+        else:
+            response.TTL = seconds_left(lease.ttl_s, age_ms=age_ms)
         response.grantedTTL = lease.ttl_s
         if request.keys:
             keys = yield from store.lease_keys_in_steps(request.ID)

@@ -18,7 +18,7 @@ from typing import Final
 
 import psutil
 
-from kvstore.acceptor_log.directory import holds_store, open_state_read_only, pending_replacement
+from kvstore.acceptor_log.directory import holds_store, is_state_lost, open_state_read_only, pending_replacement
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.acceptor_log.high_water import read_mark
 from kvstore.acceptor_log.meta import LogMetadata, read_meta
@@ -243,10 +243,9 @@ def can_log_rebuild_state(data_dir: Path) -> bool:
 
 def _try_read_applied_end(data_dir: Path) -> int:
     """Return how many slots the state has applied, or 0 if that is unreadable."""
-    state_db = data_dir / "state.db"
     with suppress(OSError, *SQLITE_READ_ERRORS, StateUnusable):
-        if state_db.stat().st_size > 1:  # SQLite takes a shorter file for a new one, and deletes its WAL
-            with closing(open_state_read_only(state_db)) as connection:
+        if not is_state_lost(data_dir):
+            with closing(open_state_read_only(data_dir / "state.db")) as connection:
                 return read_progress(connection).applied_end
     return 0
 

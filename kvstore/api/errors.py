@@ -44,6 +44,7 @@ class NotReady(ApiError):
     details = ErrorDetails(Reason.NOT_PROPOSED)
 
     def __init__(self, reason: str, *, rpc_can_write: bool, is_starting: bool = False) -> None:
+        self.rpc_can_write = rpc_can_write
         self.is_starting = is_starting
         prefix = "etcdserver: not proposed" if rpc_can_write else "kvstore: not ready"
         super().__init__(Code.UNAVAILABLE, f"{prefix}: {reason}; retry, or use another endpoint")

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method, StreamHandler
-from kvstore.api.errors import CannotApply, TooManyRequests
+from kvstore.api.errors import CannotApply, NotReady, TooManyRequests
 from kvstore.api.frontend.admission import (
     ANONYMOUS_MESSAGE_BYTES_MAX,
     REQUEST_COPIES,
@@ -483,10 +483,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _send_error(self, stream_id: int, api_error: ApiError) -> None:
         message = api_error.message
         stream = self._calls.streams.get(stream_id)
-        if stream is not None and type(api_error) is CannotApply:
-            self._connection.drain()  # a load balancer can choose another node only for a new connection
-            user_agent = dict(stream.headers.metadata).get("user-agent", "")
-            if "grpc-go/" in user_agent:
+        if stream is not None and isinstance(api_error, NotReady):
+            cannot_apply = type(api_error) is CannotApply
+            if cannot_apply:
+                self._connection.drain()  # a load balancer can choose another node only for a new connection
+            is_go = "grpc-go/" in dict(stream.headers.metadata).get("user-agent", "")
+            if is_go and (cannot_apply or (api_error.is_starting and api_error.rpc_can_write)):
                 message = _GO_RETRYABLE_MESSAGE
         details = api_error.details.to_trailer(api_error.code, message)
         self._calls.end(stream_id, api_error.code, message, details)

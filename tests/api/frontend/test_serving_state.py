@@ -71,6 +71,21 @@ async def test_client_of_a_node_that_cannot_apply_connects_anew():
         await assert_serving(server)
 
 
+@pytest.mark.parametrize("is_starting", [False, True])
+@pytest.mark.parametrize("user_agent", ["grpc-go/1.59.0", "grpc-python/1.60.0"])
+@pytest.mark.parametrize("method", ["KV/Put", "KV/Txn", "Lease/LeaseGrant", "KV/Range", "Maintenance/Status"])
+async def test_starting_node_hides_its_reason_only_to_make_a_go_client_retry_a_write(method, user_agent, is_starting):
+    options = [("grpc.primary_user_agent", user_agent)]
+    async with serve() as server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}", options) as channel:
+        server.frontend.set_state(ServingState("some reason", is_starting=is_starting))
+        code, message = await rpc_error(channel.unary_unary(f"/etcdserverpb.{method}")(b""))
+    assert code is grpc.StatusCode.UNAVAILABLE
+    if is_starting and "go" in user_agent and method not in {"KV/Range", "Maintenance/Status"}:
+        assert message == "there is no connection available"
+    else:
+        assert "some reason" in message
+
+
 async def test_go_client_of_a_node_that_cannot_apply_gets_the_text_after_which_it_retries():
     options = [("grpc.primary_user_agent", "grpc-go/1.59.0")]
     async with serve() as server, grpc.aio.insecure_channel(f"127.0.0.1:{server.port}", options) as channel:

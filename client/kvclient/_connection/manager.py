@@ -315,8 +315,8 @@ class ConnectionManager:
         task.add_done_callback(self._cleanups.pop)
 
     def is_running(self, task: "asyncio.Task[None] | None") -> bool:
-        """Return whether a spawned task is unfinished and was not left behind by a fork. Thread-safe."""
-        return task in self._tasks
+        """Return whether a spawned task is unfinished, and not left behind by a fork or a closed loop. Thread-safe."""
+        return task in self._tasks and not task.get_loop().is_closed()
 
     @asynccontextmanager
     async def interrupted_by_close(self) -> AsyncIterator[None]:

@@ -1,9 +1,11 @@
 """An object of an `AsyncClient` outlives its event loop, as the client does. A module's objects often have to."""
 
 import asyncio
+import gc
+from contextlib import closing
 
 import pytest
-from kvclient import AsyncClient, LeaseLost
+from kvclient import AsyncClient, Client, LeaseLost
 
 from tests.client.recipes import holders
 from tests.virtual.threaded import InProcessCluster
@@ -86,3 +88,26 @@ def test_iterator_continues_on_the_next_loop(client, kind):
     for value in (b"1", b"2", b"3", b"4"):
         on_new_loop(follow(value))
     on_new_loop(iterator.close())
+
+
+def on_abandoned_loop(coroutine):
+    """Run it like many wrappers in Django and Celery programs, which close the loop without cancelling its tasks."""
+    with closing(asyncio.new_event_loop()) as loop:
+        return loop.run_until_complete(asyncio.wait_for(coroutine, WAIT_S))
+
+
+# The garbage collector ends the tasks of such a loop, which asyncio reports.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning")
+@pytest.mark.parametrize("run", [on_new_loop, on_abandoned_loop])
+def test_mirror_catches_up_on_the_next_loop(run):
+    with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as writer:
+        client = AsyncClient(cluster.endpoints, timeout=WAIT_S)
+        mirror = client.mirror("a/")
+        for value in (b"1", b"2", b"3"):
+            writer.put("a/key", value)
+            run(mirror)
+            assert mirror["key"] == value
+            assert "await it first" in str(mirror.error)
+        on_new_loop(client.close())
+    del client, mirror
+    gc.collect()

@@ -47,7 +47,7 @@ _REASONS_FOR_ETCD: Final = {  # each is listed only if etcd has the better resul
     "Deleting many keys": ("range-delete", 0),
     "Kubernetes with many changes": ("apiserver", 2),
     "Replacing a large node quickly": ("replacement", 0),
-    "Thousands of services that reconnect at once": ("fleet-secure-5000", 5),
+    "Thousands of services that reconnect at once": ("fleet-secure-2000", 5),
 }
 _BENCHMARKS: Final = {name: benchmark for suite in SUITES for name, benchmark in suite.benchmarks.items()}
 _PROGRAM_PATHS: Final = ("etcd", "baseline")  # settings that mean nothing on another machine

@@ -111,7 +111,11 @@ MUTANTS: Final = (
     ),
     Mutant(
         "loses most of a long tick in an election",
-        Edit(LeaseManager.on_leadership_changed, "self._store.leases.due(0, count_max=1)", "pass"),
+        Edit(
+            Stopwatch.elapsed_ms,
+            "self._store.leases.tick_ms",
+            "(self._store.leases.tick_ms if self._store.leases.clock.ballot == self._paxos.ballot else 400)",
+        ),
         test=f"{_DOWNTIME}::test_long_lease_costs_few_writes_and_ends_on_time",
     ),
     # Expiry

@@ -114,8 +114,11 @@ async def test_loop_with_a_new_stream_for_each_renewal_keeps_its_leases(
     assert len(await client.list_leases()) == len(leases)
 
 
-async def test_loop_of_renewals_does_not_wait_for_the_slots_of_a_fleet(virtual_cluster: VirtualCluster) -> None:
-    lease = await virtual_cluster.client().grant_lease(60)
+@pytest.mark.parametrize("ttl_s", [60, 61], ids=["delegated", "logged"])
+async def test_loop_of_renewals_does_not_wait_for_the_slots_of_a_fleet(
+    virtual_cluster: VirtualCluster, ttl_s: int
+) -> None:
+    lease = await virtual_cluster.client().grant_lease(ttl_s)
     async with running_fleet(virtual_cluster.endpoints, 30):
         for endpoint in virtual_cluster.endpoints:
             async with kept_stream(endpoint, lease.lease_id) as time_renewal:

@@ -178,13 +178,16 @@ def test_renewal_at_follower_waits_for_election() -> None:
 @pytest.mark.slow
 def test_renewals_on_all_nodes_share_slots() -> None:
     world, leader = start_with_lease()
+    call(world, leader, LeaseGrantRequest(ID=LONG_LEASE, TTL=61))  # too long to be delegated
     first_slot = world.machines[leader].store.applied_end
     renewals = []
     for node_id in [*world.machine_ids] * 40:
-        renewals.append(send(world, node_id, LeaseKeepAliveRequest(ID=SHORT_LEASE)))
+        for lease_id, ttl_s in ((SHORT_LEASE, LEASE_TTL_S), (LONG_LEASE, 61)):
+            renewal = send(world, node_id, LeaseKeepAliveRequest(ID=lease_id))
+            renewals.append((renewal, LeaseKeepAliveResponse(ID=lease_id, TTL=ttl_s)))
         world.run_for(1 / 120)
     world.run_for(0.25)
-    assert all(renewal.reply == LeaseKeepAliveResponse(ID=SHORT_LEASE, TTL=LEASE_TTL_S) for renewal in renewals)
+    assert all(renewal.reply == expected for renewal, expected in renewals)
     assert world.machines[leader].store.applied_end - first_slot <= 13
     wait_for_expiry(world)  # the lease checker fails the run if that is early or late
 

@@ -71,6 +71,7 @@ def test_long_apply_causes_no_election_and_delays_no_renewal() -> None:
     while request_id not in follower.results:
         for member in (leader, follower):
             assert renew(cluster, member, LOCK_LEASE, within_s=0.3) == TTL_S
+            assert renew(cluster, member, BULK_LEASE, within_s=0.3) == 600  # too long to be delegated
     result = follower.results[request_id]
     assert isinstance(result, DeleteRangeResponse)
     assert result.deleted == KEYS

@@ -171,6 +171,7 @@ async def test_time_to_live_of_a_delegated_lease(replica, age_ms, ttl_s):
     replica.lease_age_ms = lease_age_ms
     response = await LeaseService(replica, WritePath(replica)).time_to_live(LeaseTimeToLiveRequest(ID=7), Context())
     assert ttl_s == response.TTL
+    assert replica.read_index_requests == (2 if age_ms is None else 1), "the node must catch up with the new deadline"
 
 
 async def test_leases_are_listed_by_expiry(replica):

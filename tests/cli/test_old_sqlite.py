@@ -22,8 +22,11 @@ del methods["serialize"], methods["deserialize"]
 
 
 def run(command: str, tmp_path: Path) -> "subprocess.CompletedProcess[str]":
-    (tmp_path / "sitecustomize.py").write_text(WITHOUT_SERIALIZE)
-    variables = {"PYTHONPATH": str(tmp_path), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    # An embedded node searches the working directory last, and would find Debian's own sitecustomize first.
+    site = tmp_path / "site"
+    site.mkdir(exist_ok=True)
+    (site / "sitecustomize.py").write_text(WITHOUT_SERIALIZE)
+    variables = {"PYTHONPATH": str(site), "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     return subprocess.run(
         f"exec {command}",
         shell=True,

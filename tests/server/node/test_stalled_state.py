@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from kvclient import AsyncClient, Unavailable
+from kvclient._connection.session import in_flight
 from kvclient.errors import FailedPrecondition
 
 from kvstore.state.store import Phase
@@ -75,8 +76,10 @@ async def test_watches_and_waiters_move_to_another_node(virtual_cluster: Virtual
 @pytest.mark.slow
 @pytest.mark.parametrize("exactly_once", [True, False])
 async def test_node_refuses_exactly_the_calls_that_would_wait(
-    virtual_cluster: VirtualCluster, exactly_once: bool
+    virtual_cluster: VirtualCluster, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # A random pause can leave a retry in flight just as the client gives up on the node. Its outcome is then unknown.
+    monkeypatch.setattr(in_flight, "backoff_delay_s", lambda _rng, _rounds: 0.4 * in_flight.FAILOVER_AFTER_S)
     cluster = virtual_cluster
     stalled, others = pick(cluster, "follower")
     client = cluster.client(stalled, exactly_once=exactly_once, timeout=2.0)

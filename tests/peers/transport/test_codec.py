@@ -36,7 +36,7 @@ def entry(slot: int, **changes: object) -> dict[str, object]:
 
 
 @st.composite
-def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
+def any_peer_messages(draw: st.DrawFn, kind: str) -> pb.PeerMessage:
     """Generate schema-valid messages with boundary numbers, missing fields and unordered lists."""
     numbers = st.sampled_from(
         [0, 1, 2, 3, SQLITE_INTEGER_MAX - 1, SQLITE_INTEGER_MAX, SQLITE_INTEGER_MAX + 1, 2**64 - 1]
@@ -75,6 +75,7 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
         strategies = {
             field.TYPE_UINT64: numbers,
             field.TYPE_UINT32: st.integers(0, 3),
+            field.TYPE_INT64: st.sampled_from([-(2**63), -1, 0, 1, SQLITE_INTEGER_MAX]),
             field.TYPE_DOUBLE: st.floats(),
             field.TYPE_BOOL: st.booleans(),
             field.TYPE_STRING: TEXTS,
@@ -83,7 +84,7 @@ def any_peer_messages(draw: st.DrawFn) -> pb.PeerMessage:
         return draw(strategies[field.type])
 
     wire = pb.PeerMessage()
-    set_field(wire, draw(st.sampled_from(list(wire.DESCRIPTOR.fields))))
+    set_field(wire, wire.DESCRIPTOR.fields_by_name[kind])
     return wire
 
 
@@ -172,9 +173,11 @@ def test_corrupted_message_is_rejected_or_valid(message: PeerMessage, data: st.D
     assert decode(encode(decoded)) == decoded
 
 
+@pytest.mark.parametrize("kind", list(pb.PeerMessage.DESCRIPTOR.fields_by_name))
 @HYPOTHESIS_SETTINGS
-@given(wire=any_peer_messages())
-def test_arbitrary_protobuf_is_rejected_or_valid(wire: pb.PeerMessage) -> None:
+@given(data=st.data())
+def test_arbitrary_protobuf_is_rejected_or_valid(kind: str, data: st.DataObject) -> None:
+    wire = data.draw(any_peer_messages(kind))
     try:
         decoded = decode(wire.SerializeToString())
     except MalformedMessage:

@@ -142,6 +142,7 @@ class TcpProxy:
         self.connections: list[ProxiedConnection] = []
         self.new_connections_to_black_hole = 0  # counts down
         self.forwarded_bytes = 0  # in both directions
+        self.source: tuple[str, int] | None = None  # the address to which connections to `target` are bound
 
     @asynccontextmanager
     async def listening(self, port: int = 0) -> AsyncIterator[str]:
@@ -169,7 +170,9 @@ class TcpProxy:
         dialer.other, listener.other = listener, dialer
         host, port = self.target.split(":")
         try:
-            await asyncio.get_running_loop().create_connection(lambda: listener, host=host, port=int(port))
+            await asyncio.get_running_loop().create_connection(
+                lambda: listener, host=host, port=int(port), local_addr=self.source
+            )
         except OSError:
             dialer.transport.close()
             return

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from kvclient import AsyncClient, KvError, Unavailable
 
-from benchmarks.tcp_proxy import TcpProxy
+from benchmarks.tcp_proxy import HOST, TcpProxy
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S
 
@@ -37,7 +37,10 @@ async def test_login_goes_to_the_client_port(virtual_cluster: VirtualCluster) ->
 @pytest.mark.kv_cluster(nodes=1)
 async def test_client_port_is_not_followed_through_a_tunnel(virtual_cluster: VirtualCluster) -> None:
     """At the client's end of a tunnel, that port may belong to another cluster."""
-    async with TcpProxy(virtual_cluster.peer_address(1)).listening() as tunnel, AsyncClient(tunnel) as client:
+    proxy = TcpProxy(virtual_cluster.peer_address(1))
+    # An unbound socket can get the same port as the client's own connection, which would hide the tunnel.
+    proxy.source = (HOST, 0)
+    async with proxy.listening() as tunnel, AsyncClient(tunnel) as client:
         with pytest.raises(Unavailable, match="peer port"):
             await client.put("key", "value")
 

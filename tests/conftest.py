@@ -101,9 +101,10 @@ def pytest_sessionstart(session: pytest.Session) -> Iterator[None]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Put tests that need an external program into the slow suite, and skip them if it is missing."""
-    for marker in list(item.iter_markers("needs")):
+    """Keep tests out of `make test` that are long or need a program, and skip them if the program is missing."""
+    if item.get_closest_marker("long") or item.get_closest_marker("needs"):
         item.add_marker(pytest.mark.slow)
+    for marker in list(item.iter_markers("needs")):
         for program in marker.args:
             if shutil.which(program) is None:
                 item.add_marker(pytest.mark.skip(reason=f"{program} is not installed; run `make tools`"))

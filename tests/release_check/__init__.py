@@ -1,4 +1,5 @@
-"""`make release-check`: everything that `.ci/run` leaves out, within a budget of time.
+"""`make release-check`: everything that `make test-all` leaves out, within a budget of time.
 
-`checks` says what runs, `runner` when, and `report` how it ended. `plugin` is the part that runs inside pytest.
+`checks` says what runs, `runner` when, and `report` how it ended, and `sources` how long that result holds.
+`plugin` is the part that runs inside pytest.
 """

@@ -20,6 +20,7 @@ from tests.release_check.runner import PYTEST_PLUGIN, ROOT, Job
 
 _PYTHON = os.path.relpath(sys.executable, ROOT)
 _KV_SIM = str(Path(_PYTHON).with_name("kv-sim"))
+_MAKE = ("Makefile", ".ci")
 
 
 @dataclass(frozen=True)
@@ -90,7 +91,7 @@ def plan(checks: Sequence[Check], tests: Iterable[CollectedTest], *, budget_s: f
             groups[test.check, test.id.partition("::")[0], test.is_search].append(test.id)
 
     targets = sorted({target for check in checks for target in check.tools})
-    jobs = [Job("tools", target, ("make", target), is_alone=True) for target in targets]
+    jobs = [Job("tools", target, ("make", target), is_alone=True, reads=_MAKE) for target in targets]
     for check in checks:
         options = [f"--soak-minutes={max(5, budget_s / 60 / 9):.0f}"] if check.name == "soak" else []
         command = (_PYTHON, "-m", "pytest", "--durations=5", *options)
@@ -113,8 +114,9 @@ def _commands(budget_s: float) -> Iterator[Job]:
     def search(check: str, name: str, program: str, arguments: str) -> Job:
         return Job(check, name, (program, *arguments.split(), "--jobs", "1"), is_search=True)
 
-    yield Job("elsewhere", "debian", (".ci/test-elsewhere",), is_alone=True)
-    yield Job("wheels", "versions", ("make", "test-versions", "ARGS=oldest newest"))
+    yield Job("elsewhere", "debian", (".ci/test-elsewhere",), is_alone=True, reads=(".",))
+    copied = ("tests", "benchmarks", "deploy", "README.md", "CHANGELOG.md", "LICENSE")
+    yield Job("wheels", "versions", ("make", "test-versions", "ARGS=oldest newest"), reads=(*_MAKE, *copied))
     # These two scopes never finish, and have no seed: more time takes them deeper.
     seconds = f"--seconds={max(10, budget_s / 100):.0f}"
     yield Job("exhaustive", "duels", (_PYTHON, "-m", "tests.search", "run", "duel", "wide-duel", seconds))
@@ -123,8 +125,9 @@ def _commands(budget_s: float) -> Iterator[Job]:
     yield search("simulator", "connectivity", _KV_SIM, "connectivity --reduced --seed {seed}")
     yield search("outages", "seeds", _PYTHON, "-m tests.outages --from {seed} --seeds 8")
     yield search("outages", "control", _PYTHON, "-m tests.outages --control --from {seed} --seeds 12")
-    yield Job("survivors", "lists", ("make", "mutants", "ARGS=--check"))
+    tests = (*_MAKE, "tests", "benchmarks")
+    yield Job("survivors", "lists", ("make", "mutants", "ARGS=--check"), reads=(*tests, "docs/internals/testing.md"))
     for package in PACKAGES:
-        # Results from another commit could hide a survivor, because they outlast changes of other functions.
+        # Results from another version could hide a survivor, because they outlast changes of other functions.
         arguments = f"ARGS={package} --sample {{seed}} --results {{directory}}/survivors/results"
-        yield Job("survivors", package, ("make", "mutants", arguments), is_search=True)
+        yield Job("survivors", package, ("make", "mutants", arguments), is_search=True, reads=tests)

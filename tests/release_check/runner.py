@@ -7,11 +7,12 @@ import json
 import os
 import secrets
 import shlex
+import shutil
 import signal
 import subprocess
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from enum import StrEnum
@@ -41,6 +42,7 @@ class Job:
             the journal.
         tests: If the command is pytest, the node ids to append.
         is_alone: Whether nothing else may run beside it.
+        reads: Files and folders that it depends on, apart from the product, its tests and the module that it runs.
     """
 
     check: str
@@ -49,6 +51,7 @@ class Job:
     tests: tuple[str, ...] = ()
     is_search: bool = False
     is_alone: bool = False
+    reads: tuple[str, ...] = ()
 
 
 class Outcome(StrEnum):
@@ -73,20 +76,39 @@ class Run:
 
 
 class Journal:
-    """The runs on one commit, their logs, and the time that the release check has spent on it."""
+    """The runs on one version of the product, their logs, and the time that the release check has spent on it."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._path = directory / "journal.json"
-        saved = json.loads(self._path.read_text()) if self._path.exists() else {"spent_s": 0, "runs": []}
+        saved = json.loads(self._path.read_text()) if self._path.exists() else {"spent_s": 0, "hashes": {}, "runs": []}
         self.spent_s: float = saved["spent_s"]
+        self._hashes: dict[str, str] = saved["hashes"]
         self.runs = [Run(**fields | {"outcome": Outcome(fields["outcome"])}) for fields in saved["runs"]]
 
     def save(self) -> None:
         self.directory.mkdir(parents=True, exist_ok=True)
         temporary = self._path.with_suffix(".tmp")
-        temporary.write_text(json.dumps({"spent_s": self.spent_s, "runs": list(map(asdict, self.runs))}, indent=1))
+        saved = {"spent_s": self.spent_s, "hashes": self._hashes, "runs": list(map(asdict, self.runs))}
+        temporary.write_text(json.dumps(saved, indent=1))
         temporary.replace(self._path)
+
+    def forget_changed(self, hashes: Mapping[str, str]) -> list[str]:
+        """Delete the runs and logs of each check whose hash has changed, and return the names of those that had runs.
+
+        Their share of the spent time goes back to the budget, so that their searches get as much time again.
+        """
+        changed = {check for check, current in hashes.items() if self._hashes.get(check) != current}
+        forgotten = sorted(changed & {run.check for run in self.runs})
+        total_s = sum(run.seconds for run in self.runs)
+        self.runs = [run for run in self.runs if run.check not in changed]
+        if total_s:
+            self.spent_s *= sum(run.seconds for run in self.runs) / total_s
+        for check in changed:
+            shutil.rmtree(self.directory / check, ignore_errors=True)
+        self._hashes |= hashes
+        self.save()
+        return forgotten
 
     def runs_of(self, job: Job) -> list[Run]:
         return [run for run in self.runs if (run.check, run.name) == (job.check, job.name)]

@@ -1,6 +1,5 @@
 """The runner, on small fake jobs. Each takes one tick of the test's clock, however long it really runs."""
 
-import os
 import subprocess
 import sys
 from collections import Counter
@@ -11,7 +10,6 @@ import psutil
 import pytest
 
 from tests.release_check import report
-from tests.release_check.__main__ import describe_source
 from tests.release_check.runner import OVERTIME_S, ROOT, Job, Journal, Runner
 from tests.waiting import block_until
 
@@ -149,21 +147,15 @@ def test_skipped_test_has_not_passed_and_resuming_runs_only_such_tests(bench, mo
     assert bench.run(job) == {"fake": "passed"}
 
 
-def test_results_belong_to_one_state_of_the_tracked_files(tmp_path, monkeypatch):
-    def git(*arguments: str) -> None:
-        subprocess.run(["git", "-c", "user.name=a", "-c", "user.email=a@b", *arguments], cwd=tmp_path, check=True)
+def test_changed_check_starts_again_with_its_share_of_the_budget(bench):
+    jobs = bench.job("kept", is_search=True), bench.job("edited", is_search=True)
+    assert bench.journal.forget_changed({"kept": "a", "edited": "a"}) == []
+    bench.run(*jobs, budget_s=6)
+    assert bench.journal.forget_changed({"edited": "a"}) == []
 
-    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
-    git("init", "--quiet")
-    sources = []
-    for text in "ab":
-        (tmp_path / "file").write_text(text)
-        git("add", "file")
-        git("commit", "--quiet", "--message", text)
-        sources.append(describe_source(tmp_path))
-    for text in "cdb":
-        (tmp_path / "file").write_text(text)
-        (tmp_path / "untracked.log").write_text(text)
-        sources.append(describe_source(tmp_path))
-    assert len(set(sources)) == 4
-    assert sources[-1] == sources[1]
+    assert bench.journal.forget_changed({"edited": "b"}) == ["edited"]
+    assert report.results(jobs, bench.journal) == {"kept": "passed", "edited": "NOT RUN"}
+    assert not (bench.journal.directory / "edited").exists()  # which lists the tests that have passed
+    assert bench.journal.forget_changed({"kept": "a", "edited": "b"}) == []
+    bench.run(*jobs, budget_s=6)
+    assert bench.counts() == {"kept": 3, "edited": 6}

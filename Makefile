@@ -74,7 +74,7 @@ setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms withou
 setup-docs: $(VENV)/.docs-set-up $(PYODIDE) ## Install MkDocs and Pyodide, for `make docs` and the tests of the site; needs npm
 
 .PHONY: tools
-tools: ## Install the programs that the tests of .ci/run need: etcd, Kubernetes, Helm, Prometheus and Chromium
+tools: ## Install the programs that `make test-all` needs: etcd, Kubernetes, Helm, Prometheus and Chromium
 	.ci/install-tools
 
 .PHONY: tools-containers
@@ -121,15 +121,21 @@ test: require-linux setup ## Test every package, including real three-node clust
 	$(PYTEST) -m "not slow and not release" $(ARGS)
 
 .PHONY: test-ci
-test-ci: require-linux setup ## Run the tests of .ci/run; some need root, or `make tools setup-fuzz setup-docs`
-	$(PYTEST) -m "not release" $(ARGS)
+test-ci: require-linux setup ## Run the tests that .ci/run adds to `make test`: the cheap slow ones, and the smoke tests
+	$(PYTEST) -m "slow and not release and (smoke or not (long or e2e or needs))" $(ARGS)
+
+# More of these tests wait than compute.
+.PHONY: test-all
+test-all: WORKERS = 4
+test-all: require-linux setup ## Install the tools and run every regression test (up to an hour), or those of a folder: ARGS=tests/paxos
+	.ci/test-all "env $(PYTEST)" $(ARGS)
 
 .PHONY: test-versions
 test-versions: setup ## Test the wheel with the oldest and the newest Python and dependencies; ARGS=oldest or newest
 	PATH="$$PATH:$(abspath $(BIN))" .ci/test-versions $(ARGS)
 
 .PHONY: release-check
-release-check: setup ## Run all that .ci/run does not, in MINUTES=90; resumes if repeated; ARGS=--help lists the checks
+release-check: setup ## Run all that test-all does not, in MINUTES=90; resumes if repeated; ARGS=--help lists the checks
 	$(BIN)/python -m tests.release_check --minutes $(MINUTES) $(ARGS)
 
 .PHONY: mutants
@@ -138,9 +144,9 @@ mutants: require-linux setup ## Mutate every condition of a package and list the
 	  python -m tests.mutants.generated $(ARGS)
 
 .PHONY: cover
-cover: setup ## Measure the branch coverage of test-ci; reports the core packages, and writes all to htmlcov/
+cover: setup ## Measure the branch coverage of test-all; reports the core packages, and writes all to htmlcov/
 	$(BIN)/coverage erase
-	COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml $(MAKE) test-ci
+	COVERAGE_PROCESS_START=$(CURDIR)/pyproject.toml $(MAKE) test-all ARGS=tests
 	$(BIN)/coverage combine --quiet
 	$(BIN)/coverage html --quiet
 	@for package in paxos acceptor_log replica state api/auth; do \

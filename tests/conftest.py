@@ -13,6 +13,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack
+from importlib.util import find_spec
 from itertools import zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -43,6 +44,8 @@ providers._get_local_constants = lambda: providers._local_constants
 
 # Files that run for about a minute or more, although they have few slow tests.
 SLOWEST_FILES = {"test_simulation", "test_replicas_agree", "test_every_call", "test_slow_storage", "test_corrupt_log"}
+# What `.ci/install-tools --gate` provides.
+GATE_PROGRAMS = frozenset({"cc", "curl", "etcd", "etcdctl"})
 
 
 @pytest.fixture(scope="session")
@@ -105,6 +108,10 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if item.get_closest_marker("long") or item.get_closest_marker("needs"):
         item.add_marker(pytest.mark.slow)
     for marker in list(item.iter_markers("needs")):
+        if item.get_closest_marker("smoke") and (marker.kwargs or not GATE_PROGRAMS.issuperset(marker.args)):
+            raise pytest.UsageError(f"{item.nodeid} is a smoke test, so it may need only {sorted(GATE_PROGRAMS)}")
+        if (module := marker.kwargs.get("module")) and find_spec(module) is None:
+            item.add_marker(pytest.mark.skip(reason=f"{module} is not installed; run `make test-all`"))
         for program in marker.args:
             if shutil.which(program) is None:
                 item.add_marker(pytest.mark.skip(reason=f"{program} is not installed; run `make tools`"))

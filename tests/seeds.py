@@ -1,4 +1,4 @@
-"""Seeds for tests: fixed ones for CI, and fresh ones for `make release-check`, which passes them as TEST_SEED."""
+"""Seeds for tests: fixed ones, and fresh ones for `make release-check`, which passes them as TEST_SEED."""
 
 import os
 from collections.abc import Iterable

@@ -18,6 +18,6 @@ def test_actionlint_accepts_the_workflows() -> None:
 def test_workflows_call_make_targets_that_exist() -> None:
     text = "".join(path.read_text() for path in WORKFLOWS)
     called = set(" ".join(re.findall(r"run: make ([a-z -]+)", text)).split())
-    assert {"test", "release-check", "dist"} <= called
+    assert {"test", "test-all", "release-check", "dist"} <= called
     assert "run: .ci/run" in text
     assert called <= set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))

@@ -1,5 +1,5 @@
-# Gives the searches a night. A release runs the same check with its usual budget.
-name: Release check
+# Runs every regression test each night, and gives the searches that night. A release runs both, with the usual budget.
+name: Nightly
 on:
   schedule:
     - cron: "23 2 * * *"
@@ -10,6 +10,18 @@ on:
 permissions:
   contents: read
 jobs:
+  test-all:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container: # the tests install Debian's packages, mount file systems and create network namespaces
+      image: python:3.11-bookworm
+      options: --privileged --init --volume /tmp
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with: { micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none }
+      - run: apt-get update && git config --global --add safe.directory "$PWD"
+      - run: make test-all
   release-check:
     runs-on: ubuntu-24.04
     timeout-minutes: 360 # GitHub's limit; the budget leaves time for a job that hangs

@@ -18,12 +18,10 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    container: # the tests install Debian's packages, mount file systems and create network namespaces
+    container: # the tests install Debian's packages, and act as other users
       image: python:3.11-bookworm
       options: --privileged --init --volume /tmp
     steps:
       - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
-        with: { micromamba-binary-path: /usr/local/bin/micromamba, init-shell: none }
       - run: apt-get update && git config --global --add safe.directory "$PWD"
       - run: .ci/run

@@ -385,7 +385,7 @@ FLOODS: Final[dict[str, RawFlood | CallFlood | ResetFlood]] = {
         "Lease grants, 1,000 in flight", "Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=2), in_flight=250
     ),
 }
-"""The floods of the benchmark, which CI also runs."""
+"""The floods of the benchmark, which the tests also run."""
 
 MORE_FLOODS: Final[dict[str, RawFlood | CallFlood | ResetFlood]] = {
     "pings": RawFlood("PING frames", lambda _: HANDSHAKE + frame(frames.PING, 0, 0, bytes(8)) * 50_000, connections=8),

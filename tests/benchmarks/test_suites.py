@@ -39,7 +39,7 @@ TINY = Settings(
 
 
 def one_of_each_kind() -> list[object]:
-    """Leave out the benchmarks that differ from another only in a size, or in the flood. One cheap one runs in CI."""
+    """Leave out the benchmarks that differ from another only in a size, or in the flood. One is a regression test."""
     kinds = {}
     for suite in SUITES:
         for name, benchmark in suite.benchmarks.items():

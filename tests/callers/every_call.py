@@ -11,6 +11,7 @@ import struct
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any, NamedTuple
 
 from argon2 import PasswordHasher
@@ -147,6 +148,7 @@ class Node:
         self._token = ""
         self._auth_revision = self._large_bytes = 0
         self._filled_revision = -1
+        self._user = self._role = None  # as they were set up
         self._run_slice, self.scheduler.run_slice = self.scheduler.run_slice, self._count_and_run_slice
         self._skipped_s = self.clock_step_s = 0.0
         self.scheduler.clock = self._clock
@@ -199,13 +201,20 @@ class Node:
     async def _add_users_and_log_in(self) -> None:
         methods, auth = self.frontend._dispatcher.methods, self.node.store.auth
         long_names = [f"{n}".ljust(self._large_bytes // 32, "x") for n in range(32)]
-        changes = [
+        # Each grant rewrites a large row, so repeat them only for a user or a role that has changed.
+        is_user_intact = self._user is not None and auth.users.get(USER) == self._user
+        is_role_intact = self._role is not None and auth.roles.get("role") == self._role
+        new_user = [
             {"user_delete": {"name": USER}},
             {"user_add": {"name": USER, "hashedPassword": CHEAP_HASHER.hash(_PASSWORD)}},
+            *({"user_grant_role": {"user": USER, "role": name}} for name in ("root", "role", *long_names)),
+        ]
+        permissions = [{"role_grant_permission": {"name": "role", "perm": {"key": key.encode()}}} for key in long_names]
+        changes = [
             *({"user_add": {"name": name, "options": {"no_password": True}}} for name in ("root", *long_names)),
             *({"role_add": {"name": name}} for name in ("root", "role", *long_names)),
-            *({"role_grant_permission": {"name": "role", "perm": {"key": name.encode()}}} for name in long_names),
-            *({"user_grant_role": {"user": USER, "role": name}} for name in ("root", "role", *long_names)),
+            *([] if is_role_intact else permissions),
+            *([] if is_user_intact else new_user),
             {"user_grant_role": {"user": "root", "role": "root"}},
             {"enable": {}},
         ]
@@ -213,6 +222,7 @@ class Node:
         login = AuthenticateRequest(name=USER, password=_PASSWORD)
         self._token = (await methods["/etcdserverpb.Auth/Authenticate"].handler(login, Context())).token
         self._auth_revision = auth.revision
+        self._user, self._role = deepcopy((auth.users[USER], auth.roles["role"]))
 
     async def change_values(self, rounds: int) -> None:
         """Give the streams something to report."""

@@ -24,7 +24,7 @@ from tests.docs.pages import FILE_NAME, PAGES, ROOT, Page, parse_console
 from tests.e2e.clusters import environment_without_kv_settings, run_cluster
 from tests.waiting import WAIT_S, block_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl", "nginx")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("etcdctl", "curl")]
 
 _TIME = re.compile(r"(?<=\b\d\d)\d\d-\d\d-\d\dT[\d:.]+(?=Z)")
 
@@ -140,11 +140,13 @@ def shell(tmp_path):
         yield Shell(tmp_path, cleanup)
 
 
+@pytest.mark.smoke("README")
 @pytest.mark.parametrize("name", ["README.md", "docs/getting-started.md"])
 def test_quick_start(shell, name):
     shell.run_page(Page(ROOT / name))
 
 
+@pytest.mark.needs("nginx")
 @pytest.mark.parametrize("page", [page for page in GUIDES if page.path.name != "security.md"], ids=str)
 def test_guide(shell, page):
     shell.start_cluster()

@@ -20,6 +20,7 @@ from tests.waiting import block_until
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
 
 BLOCK_BYTES = 4096
+SMOKE = pytest.param(1, 4, marks=pytest.mark.smoke("power loss"))  # the fourth outage is that of all nodes
 
 
 def drop_unsynced_blocks(directory: Path, shadow_dir: Path, rng: Random) -> int:
@@ -65,7 +66,7 @@ def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad,
 
 
 # Each outage compares whole files, which keep growing. More outages therefore come from more seeds.
-@pytest.mark.parametrize(("seed", "outages"), [fresh("power-losses", 8)])
+@pytest.mark.parametrize(("seed", "outages"), [SMOKE, fresh("power-losses", 8)])
 def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, seed: int) -> None:
     rng, shadow_dir = Random(seed), tmp_path / "synced"
     for node_id in (1, 2, 3):

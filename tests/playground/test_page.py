@@ -167,6 +167,7 @@ def test_sources_need_only_the_standard_library(tmp_path):
     subprocess.run([sys.executable, "-I", "-S", "-c", code], cwd=tmp_path, check=True)
 
 
+@pytest.mark.needs("npm")
 @needs_pyodide
 def test_bundle_needs_only_the_standard_library_and_links_to_no_missing_page(tmp_path):
     subprocess.run([sys.executable, "-E", "-S", "-m", "playground.bundle", tmp_path], cwd=ROOT, check=True)

@@ -36,7 +36,7 @@ def _classify(item: pytest.Item) -> CollectedTest:
         raise pytest.UsageError(f"{item.nodeid} belongs to several checks: {sorted(names)}; keep one")
     if names:
         return CollectedTest(item.nodeid, names.pop(), is_search=item.get_closest_marker("search") is not None)
-    if item.get_closest_marker("hypothesis"):  # CI has run its fixed examples, and a seed gives it others
+    if item.get_closest_marker("hypothesis"):  # `make test-all` runs fixed examples, and a seed gives it others
         return CollectedTest(item.nodeid, "generated", is_search=True)
     return CollectedTest(item.nodeid, None, is_search=False)
 

@@ -1,4 +1,4 @@
-"""Every test belongs to one of the three commands, and only the release check gives it fresh seeds."""
+"""Every test belongs to a command, and only the release check gives it fresh seeds."""
 
 import os
 import re
@@ -13,27 +13,52 @@ from tests.release_check.runner import ROOT
 from tests.seeds import SEED_VARIABLE
 
 
-def selected_by(target: str) -> set[str]:
-    command = ["make", "--old-file=setup", target, "ARGS=--collect-only -q -n0"]
-    output = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
+def selected_by(target: str, path: str = "tests", **environment: str) -> set[str]:
+    command = ["make", "--old-file=setup", target, f"ARGS={path} --collect-only -q -n0 --junitxml={os.devnull}"]
+    output = subprocess.check_output(command, cwd=ROOT, env=os.environ | environment, text=True)
     return {line for line in output.splitlines() if line.startswith("tests/")}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_test_belongs_to_one_command() -> None:
-    tests, fast, ci = collect_tests(), selected_by("test"), selected_by("test-ci")
+    tests, fast, gate = collect_tests(), selected_by("test"), selected_by("test-ci")
+    regression = selected_by("test-all", MAKE="true")  # which then installs nothing
     jobs = plan(CHECKS, tests, budget_s=5400)
     release = [test for job in jobs for test in job.tests]
     assert len(release) == len(set(release))
     assert len({(job.check, job.name) for job in jobs}) == len(jobs)
-    assert fast < ci
-    assert ci | set(release) == {test.id for test in tests}
-    # A Hypothesis test of CI is also a search of the release check, with other examples.
-    again = [job for job in jobs if ci.intersection(job.tests)]
+    assert not fast & gate
+    assert fast | gate < regression
+    assert regression | set(release) == {test.id for test in tests}
+    # A Hypothesis test among the regression tests is also a search of the release check, with other examples.
+    again = [job for job in jobs if regression.intersection(job.tests)]
     assert {(job.check, job.is_search) for job in again} == {("generated", True)}
 
     packages = {path.parent.name for path in ROOT.glob("kvstore/*/__init__.py")}
     assert packages | {"client", "e2e", "releases"} <= {test.split("/")[1] for test in fast}
+
+
+@pytest.mark.slow
+def test_folder_whose_tests_need_no_tools_installs_none() -> None:
+    selected = selected_by("test-all", "tests/recovery", MAKE="false")
+    assert {test.split("/")[1] for test in selected} == {"recovery"}
+
+
+@pytest.mark.slow
+def test_gate_has_a_smoke_test_for_each_subject() -> None:
+    text = "".join(path.read_text() for path in ROOT.glob("tests/**/test_*.py"))
+    required = {
+        "kill",
+        "power loss",
+        "corrupt log",
+        "snapshot",
+        "upgrade",
+        "access control",
+        "backup",
+        "etcdctl",
+        "README",
+    }
+    assert required <= set(re.findall(r'mark\.smoke\("([^"]+)"\)', text))
 
 
 def test_plan_refuses_an_unknown_check_and_an_empty_one() -> None:

@@ -1,7 +1,5 @@
 """Short fuzzing runs. Use `python -m tests.api.frontend` for longer ones."""
 
-from importlib.util import find_spec
-
 import pytest
 
 from tests.api.frontend.fuzz import SEED_INPUTS, fuzz_frontend
@@ -15,8 +13,7 @@ def test_seed_inputs(clock_speed):
         fuzz_frontend(bytes([clock_speed]) + seed)
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed: run make setup-fuzz")
+@pytest.mark.needs(module="atheris")
 @pytest.mark.parametrize(("seed", "runs"), [(1, 500), fresh("fuzzers", 2000)])
 def test_coverage_guided(tmp_path, seed, runs):
     assert_fuzzer_finds_nothing("tests.api.frontend", tmp_path, seed=seed, runs=runs)

@@ -1,6 +1,5 @@
 """Short fuzzing runs. Use `python -m tests.net.http2` for longer ones."""
 
-from importlib.util import find_spec
 from random import Random
 
 import pytest
@@ -31,8 +30,7 @@ def test_mutated_valid_frames(seed):
         fuzz_connection(bytes([rng.randrange(256)]) + data)
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(find_spec("atheris") is None, reason="atheris is not installed: run make setup-fuzz")
+@pytest.mark.needs(module="atheris")
 @pytest.mark.parametrize(("seed", "runs"), [(1, 15000), fresh("fuzzers", 60_000)])
 def test_coverage_guided(tmp_path, seed, runs):
     assert_fuzzer_finds_nothing("tests.net.http2", tmp_path, seed=seed, runs=runs)

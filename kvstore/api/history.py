@@ -39,8 +39,7 @@ class HistoryService(Service):
             raise ApiError(Code.INVALID_ARGUMENT, message)
         for change in request.changes:
             await self.authorize(RangeRequest(key=change.key), context)
-        may_be_stale = request.serializable and self._waits.may_read_stale(context)
-        if not may_be_stale:
+        if not request.serializable:
             await self._waits.wait_for_read_index(context)
         return await self._pacer.run(lambda: self._list_stamps(request, context), context.account)
 

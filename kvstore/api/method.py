@@ -9,14 +9,32 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from google.protobuf.message import Message
+from kvproto.methods import PATHS
 from kvproto.status import Code
 
 from kvstore.api.errors import ApiError
 from kvstore.callers import UNMETERED, Account
 from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, ANONYMOUS, Auth
+
+READ_ONLY_PATHS: Final = (
+    PATHS["KV/Range"],
+    PATHS["KV/RangeStream"],
+    PATHS["Watch/Watch"],
+    PATHS["Lease/LeaseTimeToLive"],
+    PATHS["Lease/LeaseLeases"],
+    PATHS["Cluster/MemberList"],
+    PATHS["Maintenance/Status"],
+    PATHS["Maintenance/Hash"],
+    PATHS["Maintenance/HashKV"],
+    PATHS["Maintenance/Snapshot"],
+)
+"""RPCs that never write. For all others, a `NotReady` error also tells the client that no write was proposed.
+
+Only the error's text depends on this list, so it need not be complete.
+"""
 
 
 class Policy(Enum):
@@ -26,6 +44,8 @@ class Policy(Enum):
     """Anyone who can connect."""
     USER = auto()
     """Any authenticated user. Access to keys also requires a permission for them."""
+    LOCAL_USER = auto()
+    """Like `USER`, but even before the node has caught up after its start. Reveal no more than the metrics do."""
     USER_OR_PEER = auto()
     """Any authenticated user, or a node that presents its peer TLS certificate, as it does to join the cluster."""
     ROOT = auto()
@@ -123,7 +143,7 @@ class Context:
 
     @property
     def fails_fast(self) -> bool:
-        """Whether a client that requires a leader would rather try another node than wait for an election."""
+        """Whether a client would rather try another node than wait for an election, or for this node to catch up."""
         return ("kvstore-fail-fast", "true") in self.metadata
 
 

@@ -85,7 +85,7 @@ def all_methods(
         _method("Election/Leader", Policy.USER, elections.leader),
         _method("Election/Observe", Policy.USER, elections.observe),
         _method("Election/Resign", Policy.USER, elections.resign),
-        _method("Maintenance/Status", Policy.USER, maintenance.status),
+        _method("Maintenance/Status", Policy.LOCAL_USER, maintenance.status),  # for operators without a quorum
         _method("Maintenance/Alarm", Policy.USER, maintenance.alarm),
         _method("Maintenance/Defragment", Policy.ROOT, maintenance.defragment),
         _method("Maintenance/Downgrade", Policy.ROOT, maintenance.downgrade),

@@ -21,7 +21,6 @@ from kvstore.api.errors import (
     TimedOut,
 )
 from kvstore.api.method import Context
-from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.store import Phase
 
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
@@ -80,14 +79,6 @@ class ConsensusWaits:
     def not_proposed_error(self) -> NoLeader | NotProposed:
         """Return the error for a request that ran out of time before it was proposed, and so is safe to retry."""
         return NoLeader() if self._backend.status().leader is None else NotProposed()
-
-    def may_read_stale(self, context: Context) -> bool:
-        """Return whether a serializable read may skip `wait_for_read_index`.
-
-        After a crash, the local state can be older than a state that this node has already served. So after each
-        start, reads wait until the node has caught up once, as in etcd. Probes return no data, and need not wait.
-        """
-        return self._backend.has_caught_up or context.principal == INTERNAL_PRINCIPAL
 
     async def check_leader_and_cluster_id(self, context: Context) -> None:
         """Check that there is a leader and that the cluster id matches, if the call's gRPC metadata asks for that."""

@@ -148,6 +148,7 @@ class FakeReplica:
     async def wait_for_read_index(self) -> None:
         self.read_index_requests += 1
         await self._wait_for_quorum()
+        self.has_caught_up = True
 
     def change_leadership(self, *, has_leader: bool) -> None:
         """Set `has_leader` and notify the listeners."""

@@ -7,6 +7,7 @@ A *put batch* is one log entry with several independent puts.
 
 from typing import Final
 
+from kvstore.api.auth.interceptor import AuthInterceptor
 from kvstore.api.base import Service
 from kvstore.api.cluster import ClusterService
 from kvstore.api.pipeline.read_path import ReadPath
@@ -24,6 +25,7 @@ _PARTITION_TEST: Final = "tests/sim/test_auth.py::test_partitioned_node_cannot_w
 _STATE_TESTS: Final = "tests/state/test_auth.py"
 _CONFIDENTIALITY_TEST: Final = "tests/api/auth/test_confidentiality.py::test_responses_hold_only_readable_keys[0]"
 _API_TESTS: Final = "tests/api/auth/test_authorization.py"
+_RESTART_TESTS: Final = "tests/api/auth/test_restarted_node.py"
 _NON_INTERFERENCE: Final = "tests/api/auth/test_non_interference.py"
 _COST_TEST: Final = (
     f"{_NON_INTERFERENCE}::test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data[ample memory]"
@@ -150,6 +152,16 @@ MUTANTS: Final = (
         "authorizes a read only before its read index",
         Edit(ConsensusWaits.wait_for_read_index, "context.check_policy(self._backend.store.auth)", "pass"),
         test="tests/api/auth/test_stale_permissions.py::test_read_is_authorized_after_its_read_index[AuthStatus]",
+    ),
+    Mutant(
+        "trusts its own state before it has caught up",
+        Edit(AuthInterceptor._enforce_policy, "await self._wait_until_caught_up(method, context)", "pass"),
+        test=f"{_RESTART_TESTS}::test_every_call_is_checked_against_what_the_node_has_missed[auth enable]",
+    ),
+    Mutant(
+        "trusts the login of a group of calls before it has caught up",
+        Edit(AuthInterceptor._call_group, " or not self._backend.has_caught_up", ""),
+        test=f"{_RESTART_TESTS}::test_group_that_has_logged_in_on_the_old_state_waits_too",
     ),
     Mutant(
         "authorizes a membership change on stale roles",

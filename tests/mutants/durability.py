@@ -11,7 +11,7 @@ from typing import Final
 from kvstore.acceptor_log.index import LogIndex
 from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
-from kvstore.api.waits import ConsensusWaits
+from kvstore.api.auth.interceptor import AuthInterceptor
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.core import Paxos
 from kvstore.paxos.durability import DurabilityBarrier
@@ -233,7 +233,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "serves serializable reads before it has caught up",
-        Edit(ConsensusWaits.may_read_stale, "self._backend.has_caught_up", "True"),
+        Edit(AuthInterceptor._enforce_policy, "self._backend.has_caught_up", "True"),
         test="tests/server/test_quorum_loss.py::test_restarted_node_does_not_go_back",
     ),
     Mutant(

@@ -106,20 +106,23 @@ class Settings:
         if isinstance(error, TlsError) or not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
             return str(error)
         if diagnosis.is_listening(error.endpoint):
-            advice = self._describe_missing_quorum(error.endpoint)
+            advice = self._describe_missing_quorum(error)
         elif self.has_default_endpoints:
             advice = diagnosis.advise_on_default_endpoint()
         else:
             advice = None
         return f"{error}; {advice}" if advice else str(error)
 
-    def _describe_missing_quorum(self, endpoint: str) -> str | None:
-        """Ask the node at `endpoint` which voters it cannot reach. Return None if it has a quorum, or on an error."""
+    def _describe_missing_quorum(self, error: KvError) -> str | None:
+        """Ask the node that gave `error` which voters it cannot reach. Return None if it has a quorum or won't say."""
+        endpoint = error.endpoint
         url = f"https://{endpoint}" if "https://" in self.endpoints.lower() else endpoint
         timeout_s = min(self.timeout_s, diagnosis.TIMEOUT_S)
         try:
             with self.credentials.connect(Client, url, timeout=timeout_s, exactly_once=False) as client:
                 return diagnosis.describe_missing_quorum(client.members(serializable=True))
+        except Unavailable as refusal:  # a node that has not caught up lists no members, but gives the reason
+            return None if type(refusal) is type(error) else str(refusal).removeprefix(f"{endpoint}: ")
         except (KvError, click.UsageError, KeyboardInterrupt):  # the original error matters more
             return None
 

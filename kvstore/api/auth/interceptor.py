@@ -5,6 +5,10 @@ number that stands for the caller (see `kvstore.state.auth.access_control`). It 
 `ConsensusWaits.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are not checked here. They
 are checked before a handler looks at any data, and again against the state that the handler reads or changes.
 
+After a start, the local state can lack any change, even `auth enable`, and can be older than a state that the node has
+already served. So calls wait here until the node has caught up once, as in etcd (*Fail closed*). Only public methods,
+`Status`, the node's own probes and a peer's `MemberList` do not.
+
 The wrapper also enforces the gRPC metadata with which a client requires a leader or a particular cluster id.
 
 The frontend calls `identify` and `authenticate` earlier, before it parses a request, so that the right caller is
@@ -28,11 +32,13 @@ from kvstore.api.auth.audit import AuditLog, Event
 from kvstore.api.auth.tokens import TokenProvider, find_token
 from kvstore.api.backend import Backend
 from kvstore.api.base import Service
-from kvstore.api.errors import ApiError
-from kvstore.api.method import Context, Method, Policy
+from kvstore.api.errors import ApiError, NoLeader, NotProposed, NotReady
+from kvstore.api.method import READ_ONLY_PATHS, Context, Method, Policy
 from kvstore.api.metrics import UNARY_PATHS
 from kvstore.api.request import Request
+from kvstore.api.waits import NO_LEADER_DELAY_S, ConsensusWaits, NoLeaderMonitor
 from kvstore.callers import Account
+from kvstore.replica.membership.changes import format_nodes
 from kvstore.state.auth.access_control import (
     ACCESS_DENIED_MESSAGES,
     ANONYMOUS,
@@ -54,6 +60,8 @@ class AuthInterceptor(Service):
         super().__init__(backend)
         self._tokens = tokens
         self._audit = audit
+        # A session stream does not wait for an election, because kvclient can repeat any request on another node.
+        self._session_waits = ConsensusWaits(backend, leader_guard=NoLeaderMonitor(backend).fail_if_leaderless)
         # The (method name, principal, outcome) of each connection's latest recorded poll.
         self._last_polls: WeakKeyDictionary[Account, tuple[str, int, str]] = WeakKeyDictionary()
 
@@ -88,7 +96,7 @@ class AuthInterceptor(Service):
         context.audit = partial(self._record, method)
         login_policy = Policy.USER if method.policy is Policy.ROOT else method.policy  # the handler checks for root
         try:
-            await self._enforce_policy(login_policy, context)
+            await self._enforce_policy(method, login_policy, context)
         except ApiError as error:
             if error.message in ACCESS_DENIED_MESSAGES:
                 if context.account.caller.kind == "host":  # it connected before authentication was enabled
@@ -115,7 +123,7 @@ class AuthInterceptor(Service):
         context.audit = lambda context, outcome, _part: self._record(method, context, outcome, request)
 
         try:
-            await self._enforce_policy(policy, context)
+            await self._enforce_policy(method, policy, context)
             is_audited = policy is Policy.ROOT or type(request) is rpc.AuthenticateRequest
             await self._waits.check_leader_and_cluster_id(context)
             response = await method.handler(request, context)
@@ -136,8 +144,8 @@ class AuthInterceptor(Service):
         context.policy = method.policy
         try:
             # If there is a principal, the calls have logged in already, and the pipeline will authorize each call.
-            if not context.principal:
-                await self._enforce_policy(method.policy, context)
+            if not context.principal or not self._backend.has_caught_up:
+                await self._enforce_policy(method, method.policy, context)
             await self._waits.check_leader_and_cluster_id(context)
         except ApiError as error:
             for request in requests:
@@ -151,7 +159,7 @@ class AuthInterceptor(Service):
         needs_root = method.policy is Policy.ROOT
         context.audit = partial(self._record, method)
         try:
-            await self._enforce_policy(method.policy, context)
+            await self._enforce_policy(method, method.policy, context)
             if needs_root:
                 self._record(method, context, "started")
             await self._waits.check_leader_and_cluster_id(context)
@@ -190,13 +198,15 @@ class AuthInterceptor(Service):
             # With this code, etcd's Go client logs in again and resumes its watches instead of giving up.
             raise ApiError(Code.UNAVAILABLE, InvalidToken.message)
 
-    async def _enforce_policy(self, policy: Policy, context: Context) -> None:
+    async def _enforce_policy(self, method: Method, policy: Policy, context: Context) -> None:
         """Set the context's principal, and raise `ApiError` unless it satisfies the policy."""
         if policy is Policy.PUBLIC or context.principal == INTERNAL_PRINCIPAL:  # the node's own calls
             return
         # A caller counts as a peer if its certificate is also valid for a server, as every node's is.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:
             return
+        if not self._backend.has_caught_up and policy is not Policy.LOCAL_USER:
+            await self._wait_until_caught_up(method, context)
 
         token = find_token(context)
         context.policy = policy
@@ -212,6 +222,35 @@ class AuthInterceptor(Service):
                 return
             await self._waits.catch_up(context)
         await self._authorize_or_catch_up_and_retry(lambda: self._identify(policy, token, context), context)
+
+    async def _wait_until_caught_up(self, method: Method, context: Context) -> None:
+        """Wait for the first read index since the node's start, or raise an error that is safe to retry."""
+        if method.is_multiplexed:
+            await self._session_waits.catch_up(context)
+            return
+
+        await self._waits.check_leader_and_cluster_id(context)
+        # Replaying a log can take longer than a lease lasts. If there is a leader, another node can renew it.
+        is_renewal = method.request_class is rpc.LeaseKeepAliveRequest
+        if context.fails_fast or (is_renewal and self._backend.status().leader is not None):
+            context = replace(context, timeout_s=min(context.timeout_s, NO_LEADER_DELAY_S))
+        try:
+            await self._waits.catch_up(context)
+        except (NoLeader, NotProposed):
+            # After `NoLeader`, etcd's Go client would give up its watches for good.
+            raise self._not_caught_up_error(method) from None
+
+    def _not_caught_up_error(self, method: Method) -> NotReady:
+        """Return the error for a call that has waited in vain. It names the missing voters, as `MemberList` would."""
+        status = self._backend.status()
+        reason = "this node has not caught up with a leader since it started"
+        missing = tuple(voter for voter in self._backend.configuration().voters if voter not in status.connected)
+        if status.leader is None and missing:
+            reason += (
+                f", and cannot reach these voters: {format_nodes(missing)}; start or reconnect them or, if they are "
+                "lost, see docs/guides/quorum-loss.md"
+            )
+        return NotReady(reason, rpc_can_write=method.path not in READ_ONLY_PATHS, is_starting=status.leader is not None)
 
     def _identify(self, policy: Policy, token: str, context: Context) -> None:
         """Set the principal from the local state, or raise `AccessDenied`. A token overrides a certificate."""

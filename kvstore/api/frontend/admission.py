@@ -14,7 +14,6 @@ from functools import cache
 from typing import Any, Final
 
 from google.protobuf.message import DecodeError, Message
-from kvproto.methods import PATHS
 from kvproto.status import Code
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -22,7 +21,7 @@ from prometheus_client.registry import Collector
 from kvstore.api import ApiError, Caller, Context, Method, StreamHandler
 from kvstore.api.errors import NotReady, Quarantined
 from kvstore.api.frontend.item_count import has_more_items, is_repeated
-from kvstore.api.method import Authenticator
+from kvstore.api.method import READ_ONLY_PATHS, Authenticator
 from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.callers import Account, drop_tracebacks
 from kvstore.net.http2 import CallRejected, Compressed, RequestHeaders
@@ -52,23 +51,6 @@ MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
 """The largest gRPC message that is accepted by default.
 
 It is above the request limit, so that a slightly oversized request gets etcd's "request is too large" error.
-"""
-
-READ_ONLY_PATHS: Final = (
-    PATHS["KV/Range"],
-    PATHS["KV/RangeStream"],
-    PATHS["Watch/Watch"],
-    PATHS["Lease/LeaseTimeToLive"],
-    PATHS["Lease/LeaseLeases"],
-    PATHS["Cluster/MemberList"],
-    PATHS["Maintenance/Status"],
-    PATHS["Maintenance/Hash"],
-    PATHS["Maintenance/HashKV"],
-    PATHS["Maintenance/Snapshot"],
-)
-"""RPCs that never write. For all others, a `NotReady` error also tells the client that no write was proposed.
-
-Only the error's text depends on this list, so it need not be complete.
 """
 
 

@@ -18,11 +18,12 @@ from prometheus_client import CollectorRegistry
 
 from kvstore.api import Context, Method, Policy
 from kvstore.api.errors import NotReady
-from kvstore.api.frontend.admission import READ_ONLY_PATHS, Dispatcher, FrontendMetrics
+from kvstore.api.frontend.admission import Dispatcher, FrontendMetrics
 from kvstore.api.frontend.gateway import HttpConnection, Probes
 from kvstore.api.frontend.grpc_connection import GrpcConnection
 from kvstore.api.frontend.health import HealthService
 from kvstore.api.frontend.reflection import reflection_method
+from kvstore.api.method import READ_ONLY_PATHS
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import Scheduler
 from kvstore.net import Listener, Spawn, connection_limits

@@ -99,8 +99,7 @@ class ReadPath:
         waiting: deque[ValidRead] = deque()
         while reads:
             read = reads.popleft()
-            may_be_stale = read.is_serializable and self._waits.may_read_stale(context)
-            if may_be_stale and self._may_read(read, context):
+            if read.is_serializable and self._may_read(read, context):
                 await self._execute_read(read, context)
             else:
                 waiting.append(read)

@@ -165,7 +165,8 @@ class Connector:
             serialize = rpc.MemberListRequest.SerializeToString
             parse = rpc.MemberListResponse.FromString
             member_list = channel.unary_unary(PATHS["Cluster/MemberList"], serialize, parse)
-            return member_list(rpc.MemberListRequest())
+            # After an outage, the node that is asked may need this one in order to catch up.
+            return member_list(rpc.MemberListRequest(), metadata=(("kvstore-fail-fast", "true"),))
 
         return await self._call(address, start, IDLE_TIMEOUT_S)
 

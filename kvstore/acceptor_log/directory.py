@@ -19,7 +19,7 @@ import sqlite3
 import stat
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -118,8 +118,9 @@ class DataDirectory:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not os.fstat(fd).st_nlink:  # its holder has just removed it, so another process can lock a new one
                 raise BlockingIOError
-            os.ftruncate(fd, 0)
-            os.pwrite(fd, b"%d\n" % os.getpid(), 0)
+            with suppress(OSError):  # only messages need the pid, and a restore must be able to mark a full volume
+                os.ftruncate(fd, 0)
+                os.pwrite(fd, b"%d\n" % os.getpid(), 0)
         except BlockingIOError:
             pid = os.pread(fd, 32, 0).strip()
             os.close(fd)

@@ -14,7 +14,7 @@ import secrets
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -24,12 +24,12 @@ from kvstore.acceptor_log.directory import (
     RESTORE_MARKER,
     RESTORE_SCRATCH_PREFIX,
     DataDirectory,
+    holds_store,
     open_state_read_only,
     sync_directory,
 )
-from kvstore.acceptor_log.errors import PrereleaseData
+from kvstore.acceptor_log.errors import DirectoryLocked, PrereleaseData
 from kvstore.admin.errors import AdminError, UnusableBackup
-from kvstore.admin.object_store import StorageRefused, StorageUnavailable
 from kvstore.admin.ownership import keeping_owner
 from kvstore.api.maintenance import BackupTrailer
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
@@ -113,7 +113,8 @@ def verify_backup(backup: Path) -> BackupIdentity:
 def hold_for_restore(data_dir: Path) -> Iterator[None]:
     """Lock and mark a directory, so that no node starts on it until `restore` has succeeded (*Never empty*).
 
-    Enter this before fetching the backup. The mark is removed again only if the restore is refused at the outset.
+    Enter this before anything that can fail. The mark stays after every failure, because a supervisor may start the
+    node next. An error gets a note that says what a node would now do with the directory.
 
     Args:
         data_dir: A missing or empty directory, the root of an empty volume, or what an unfinished restore has left.
@@ -122,38 +123,37 @@ def hold_for_restore(data_dir: Path) -> Iterator[None]:
         AdminError: If the directory has other files.
         StorageError: If it is unusable or locked.
     """
-    marker = data_dir / RESTORE_MARKER
-    did_directory_exist = data_dir.exists()
-    _require_empty(data_dir)  # before a lock file is put among someone's files
-    with ExitStack() as cleanup:
-        if not did_directory_exist:
-            cleanup.callback(_remove_if_empty, data_dir)
+    with _noting_what_is_left(data_dir), ExitStack() as cleanup:
+        _require_empty(data_dir)  # before a lock file is put among someone's files
         with keeping_owner(data_dir):  # at once, because a restore that is killed hands nothing over
             directory = DataDirectory(data_dir)
             directory.lock()
             cleanup.callback(directory.remove_lock)
             _require_empty(data_dir)
-            is_first_attempt = not marker.exists() and not _find_scratch(data_dir)
-            os.close(os.open(marker, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600))
+            os.close(os.open(data_dir / RESTORE_MARKER, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600))
             sync_directory(data_dir)
             _remove_scratch(data_dir)
 
         cleanup.enter_context(keeping_owner(data_dir))
         cleanup.callback(_remove_scratch, data_dir)
-        try:
-            yield
-        except Exception as error:  # but not an interruption, after which a supervisor may start the node
-            if is_first_attempt and _is_refusal(error, data_dir):
-                marker.unlink()
+        yield
+
+
+@contextmanager
+def _noting_what_is_left(data_dir: Path) -> Iterator[None]:
+    """Add to a restore's error how to go on, unless the directory holds a store or belongs to another process."""
+    try:
+        yield
+    except Exception as error:
+        marker = data_dir / RESTORE_MARKER
+        if holds_store(data_dir) or isinstance(error, DirectoryLocked):
             raise
-
-
-def _is_refusal(error: Exception, data_dir: Path) -> bool:
-    """Return whether `error` has refused a restore at the outset, as for a wrong name, rather than ended it midway."""
-    if isinstance(error, PrereleaseData):
-        return True
-    has_fetch_failed = isinstance(error, OSError | StorageUnavailable) and not isinstance(error, StorageRefused)
-    return not (has_fetch_failed or _find_scratch(data_dir) or (data_dir / "state.db").exists())
+        if os.path.lexists(marker):
+            note = f"No node starts on {data_dir} until a restore succeeds; for an empty store instead, delete {marker}"
+        else:
+            note = f"Nothing marks {data_dir} as unfinished, so start no node on it: it could begin an empty store"
+        error.add_note(note)
+        raise
 
 
 def _require_empty(data_dir: Path) -> None:
@@ -162,17 +162,8 @@ def _require_empty(data_dir: Path) -> None:
             raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")
 
 
-def _remove_if_empty(directory: Path) -> None:
-    with suppress(OSError):
-        directory.rmdir()
-
-
-def _find_scratch(data_dir: Path) -> list[Path]:
-    return list(data_dir.glob(f"{RESTORE_SCRATCH_PREFIX}*"))
-
-
 def _remove_scratch(data_dir: Path) -> None:
-    for scratch in _find_scratch(data_dir):
+    for scratch in list(data_dir.glob(f"{RESTORE_SCRATCH_PREFIX}*")):
         shutil.rmtree(scratch, ignore_errors=True)
 
 

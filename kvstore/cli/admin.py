@@ -457,14 +457,14 @@ def spans(*, url: str, verify: bool) -> None:
         raise NegativeResult("\n".join(problems))
 
 
-def _parse_moment(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> int | datetime | None:
+def _parse_moment(text: str | None) -> int | datetime | None:
     if text is None:
         return None
     try:
         moment = parse_moment(text)
         return datetime.now(UTC) - moment if isinstance(moment, timedelta) else moment
     except (ValueError, OverflowError) as error:
-        raise click.BadParameter(str(error)) from None
+        raise click.BadParameter(str(error), param_hint="'--to'") from None
 
 
 @cli.command(
@@ -518,8 +518,8 @@ def import_etcd_command(
 @click.argument("source")
 @click.option(
     "--to",
+    "moment",
     metavar="MOMENT",
-    callback=_parse_moment,
     help="For an archive: a revision, an ISO 8601 time, or a duration ago such as 15m.  [default: the latest]",
 )
 @click.option("--data-dir", metavar="DIR", type=_DIRECTORY, required=True, help="New or empty data directory.")
@@ -534,7 +534,7 @@ def import_etcd_command(
 def restore_command(
     *,
     source: str,
-    to: int | datetime | None,
+    moment: str | None,
     data_dir: Path,
     bump_revision: int | None,
     skip_existing: bool,
@@ -544,7 +544,7 @@ def restore_command(
     SOURCE is a path, a URL such as s3://bucket/name, or - for a backup on standard input.
 
     Run this once per node with the same SOURCE and options, then start them with --peers. They form a new cluster.
-    If a restore is interrupted or fails midway, run it again; until then, no node starts on DIR.
+    If a restore fails or is interrupted, run it again; until then, no node starts on DIR.
 
     By default the revision jumps to a number that grows with the time of the first start, and history is marked
     compacted. Watchers then read their keys afresh, and revisions that clients use as fencing tokens keep rising, even
@@ -554,9 +554,10 @@ def restore_command(
         click.echo(f"{data_dir} already has a database; nothing was restored")
         return
 
-    require_suitable_sqlite()
     last_file = None  # set only when restoring from an archive
     with hold_for_restore(data_dir), _activities() as progress:
+        require_suitable_sqlite()
+        to = _parse_moment(moment)  # not in a callback, so that a typo leaves the mark too
         location = None if source == "-" else Location(source, _warn, progress)
         if location is not None and location.is_directory():
             on_replayed = partial(progress, "replaying segments")
@@ -567,7 +568,7 @@ def restore_command(
             raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
         else:
             with fetched(source, _warn, progress) as backup:
-                if source == "-" and not backup.stat().st_size:  # a failed download rather than a wrong name
+                if source == "-" and not backup.stat().st_size:
                     raise StorageUnavailable("standard input is empty; check the command that writes to it")
                 summary = restore(backup, data_dir, bump_revision=bump_revision, progress=_reading(backup, progress))
                 if is_database(backup):

@@ -30,7 +30,11 @@ class ReportingGroup(SectionedGroup):
         try:
             return super().invoke(ctx)
         except self.expected_errors as error:
-            raise _Failed(str(error)) from error
+            raise _Failed(_with_notes(str(error), error)) from error
+        except click.UsageError as error:
+            if not hasattr(error, "__notes__"):
+                raise
+            raise click.UsageError(_with_notes(error.format_message(), error), error.ctx) from error
         except KeyboardInterrupt as interrupt:
             click.echo("\ninterrupted", err=True)
             exit_by_signal(interrupt)
@@ -38,4 +42,9 @@ class ReportingGroup(SectionedGroup):
             exit_after_broken_pipe()
         except OSError as error:
             file_prefix = "" if error.filename is None else f"{error.filename}: "
-            raise _Failed(f"{file_prefix}{error.strerror or error}") from error
+            raise _Failed(_with_notes(f"{file_prefix}{error.strerror or error}", error)) from error
+
+
+def _with_notes(message: str, error: Exception) -> str:
+    """Append what `add_note` has added to the error."""
+    return ". ".join([message, *getattr(error, "__notes__", ())])

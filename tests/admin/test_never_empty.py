@@ -5,6 +5,7 @@ is what SIGKILL would leave there. The nodes are production servers on a virtual
 """
 
 import asyncio
+import errno
 import fcntl
 import itertools
 import os
@@ -24,10 +25,11 @@ import pytest
 from kvclient import Client
 
 import kvstore
-from kvstore.acceptor_log.directory import DataDirectory
+from kvstore.acceptor_log.directory import RESTORE_MARKER, DataDirectory
 from kvstore.acceptor_log.errors import DirectoryLocked, StorageError
 from kvstore.admin.check import check_backup
-from kvstore.admin.object_store import StorageUnavailable
+from kvstore.admin.errors import UnusableBackup
+from kvstore.admin.object_store import StorageRefused, StorageUnavailable
 from kvstore.server.config.settings import StartError
 from kvstore.state.errors import StateUnusable
 from kvstore.state.transactions.intervals import Interval
@@ -181,6 +183,7 @@ def backup(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
         client.put_many(KEYS)
         assert admin("backup", cluster.endpoint(1), path).exit_code == 0
+        assert admin("archive", cluster.endpoint(1), path.with_name("archive"), "--once").exit_code == 0
     return path
 
 
@@ -330,6 +333,20 @@ def test_embedded_store(name: str, backup: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.e2e
+def test_other_programs_refuse_the_directory_of_a_failed_restore(backup: Path, tmp_path: Path) -> None:
+    scenario = Scenario("restore", 1, backup, tmp_path)
+    assert admin("restore", tmp_path / "missing", "--data-dir", scenario.directory).exit_code == 3
+    assert open_embedded(scenario.directory) == {Outcome.REFUSES}
+
+    command = [Path(sys.executable).with_name("kvstore-etcd"), "--data-dir", scenario.directory]
+    command += ["--listen-client-urls", f"http://{scenario.nodes.endpoint(1)}"]
+    command += ["--listen-peer-urls", f"http://{scenario.nodes.config(1).listen_peer}"]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
+    assert "restore has not finished" in result.stderr
+    assert scenario.run()
+
+
+@pytest.mark.e2e
 @pytest.mark.parametrize("signal_number", [signal.SIGHUP, signal.SIGTERM])
 def test_restore_holds_the_lock_during_its_download(signal_number: int, backup: Path, tmp_path: Path) -> None:
     scenario = Scenario("restore", 1, backup, tmp_path)
@@ -349,14 +366,93 @@ def test_restore_holds_the_lock_during_its_download(signal_number: int, backup: 
     assert scenario.start() == {Outcome.SERVES_THE_DATA}
 
 
-@pytest.mark.parametrize("source", ["missing", "text", "no archive"])
-def test_refused_restore_leaves_no_trace(source: str, backup: Path, tmp_path: Path) -> None:
-    (tmp_path / "text").write_text("this is no backup")
-    arguments = [backup, "--to", "5"] if source == "no archive" else [tmp_path / source]
+WRONG_SOURCES = {
+    "misspelled": ["missing"],
+    "blank": [""],
+    "text": ["text"],
+    "etcd snapshot": ["etcd.db"],
+    "empty archive": ["folder"],
+    "unknown scheme": ["s4://bucket/name"],
+    "no archive": ["backup.db", "--to", "5"],
+    "misspelled moment": ["archive", "--to", "yesterdya"],
+    "moment that is not archived": ["archive", "--to", "2001-01-01T00:00:00Z"],
+}
+
+
+@pytest.mark.parametrize("source", WRONG_SOURCES)
+def test_refused_restore_keeps_a_node_from_starting(source: str, backup: Path, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(shutil.copytree(backup.parent, tmp_path / "sources"))
+    Path("text").write_text("this is no backup")
+    Path("etcd.db").write_bytes(bytes(16) + (0xED0CDAED).to_bytes(4, "little"))
+    Path("folder").mkdir()
     nodes = Nodes(tmp_path, nodes=1)
-    nodes.node_dir(1).mkdir(mode=0o700)
-    assert admin("restore", *arguments, "--data-dir", nodes.node_dir(1)).exit_code in (2, 3)
+    marker = nodes.node_dir(1) / RESTORE_MARKER
+    result = admin("restore", *WRONG_SOURCES[source], "--data-dir", nodes.node_dir(1))
+    assert result.exit_code in (2, 3)
+    assert nodes.try_to_start() == {Outcome.REFUSES}
+
+    assert f"delete {marker}" in result.output
+    marker.unlink()
     assert nodes.try_to_start() == {Outcome.SERVES_WITHOUT_THE_DATA}
+
+
+@contextmanager
+def failing_operation(number: int) -> Iterator[list[tuple[str, object]]]:
+    """Fail a file operation of the block, as on a full volume. Yield the operations so far, each with its file."""
+    calls: list[tuple[str, object]] = []
+
+    def intercept(operation: Callable, name: str) -> Callable:
+        def run(*arguments, **keywords):
+            calls.append((name, arguments[0]))
+            if len(calls) == number + 1:
+                raise sqlite3.OperationalError("disk is full") if name == "connect" else OSError(errno.ENOSPC, "full")
+            return operation(*arguments, **keywords)
+
+        return run
+
+    with pytest.MonkeyPatch.context() as patch:
+        operations = [(os, name) for name in ("open", "mkdir", "rename", "fsync", "pwrite", "ftruncate")]
+        for module, name in (*operations, (sqlite3, "connect")):
+            patch.setattr(module, name, intercept(getattr(module, name), name))
+        yield calls
+
+
+@pytest.mark.parametrize("source", ["backup.db", "archive"])
+def test_restore_that_fails_at_each_file_operation(source: str, backup: Path, tmp_path: Path) -> None:
+    scenario = Scenario("restore", 1, backup, tmp_path)
+    tried = []
+    for number in itertools.count():
+        scenario.reset()
+        scenario.directory.mkdir(mode=0o700)
+        with failing_operation(number) as calls:
+            result = admin("restore", backup.with_name(source), "--data-dir", scenario.directory)
+        if len(calls) <= number:
+            break
+        files = list_files(scenario.directory)
+        is_marked = ("open", scenario.directory / RESTORE_MARKER) in calls[:number]
+        if calls[number][0] in ("open", "mkdir") and not is_marked:  # not even an empty file can be created
+            assert "start no node on it" in result.output, number
+        elif files not in tried:
+            tried.append(files)
+            assert scenario.start() in ({Outcome.REFUSES}, {Outcome.SERVES_THE_DATA}), calls[number]
+            assert scenario.run(), number
+            assert scenario.start() == {Outcome.SERVES_THE_DATA}, number
+    assert [(RESTORE_MARKER, True)] in tried
+
+
+@pytest.mark.parametrize("source", ["backup.db", "missing"])
+def test_restore_leaves_a_store_alone(source: str, backup: Path, tmp_path: Path) -> None:
+    scenario = Scenario("start", 1, backup, tmp_path)
+    files = {path: path.read_bytes() for path in scenario.directory.iterdir()}
+    result = admin("restore", backup.with_name(source), "--data-dir", scenario.directory)
+    assert (result.exit_code, RESTORE_MARKER in result.output, "start no node" in result.output) == (3, False, False)
+    assert {path: path.read_bytes() for path in scenario.directory.iterdir()} == files
+
+
+def test_restore_among_other_files_warns_that_it_left_no_mark(backup: Path, tmp_path: Path) -> None:
+    (tmp_path / "notes").touch()
+    assert "start no node on it" in admin("restore", backup, "--data-dir", tmp_path).output
+    assert os.listdir(tmp_path) == ["notes"]
 
 
 def test_restore_that_fails_midway_keeps_a_node_from_starting(backup: Path, tmp_path: Path) -> None:
@@ -369,13 +465,16 @@ def test_restore_that_fails_midway_keeps_a_node_from_starting(backup: Path, tmp_
     assert scenario.start() == {Outcome.SERVES_THE_DATA}
 
 
-@pytest.mark.parametrize("error", [OSError("no room for the download"), StorageUnavailable("gave up")])
+@pytest.mark.parametrize("source", ["backup.db", "archive"])
+@pytest.mark.parametrize("error", [OSError, StorageUnavailable, StorageRefused, UnusableBackup, ValueError])
 def test_failed_download_keeps_a_node_from_starting(
-    error: Exception, backup: Path, tmp_path: Path, monkeypatch
+    error: type[Exception], source: str, backup: Path, tmp_path: Path, monkeypatch
 ) -> None:
+    """An expired token gives `StorageRefused`, and a file that is gone `UnusableBackup`, even halfway."""
     scenario = Scenario("restore", 1, backup, tmp_path)
-    monkeypatch.setattr("kvstore.cli.admin.fetched", Mock(side_effect=error))
-    assert not scenario.run()
+    for target in ("kvstore.cli.admin.fetched", "kvstore.admin.object_store.Location.fetched"):
+        monkeypatch.setattr(target, Mock(side_effect=error("the download broke")))
+    assert admin("restore", backup.with_name(source), "--data-dir", scenario.directory).exit_code
     assert scenario.start() == {Outcome.REFUSES}
 
 

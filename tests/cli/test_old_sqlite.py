@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.system.sqlite import describe_unsuitable_sqlite
 from tests.cli.test_admin import admin
 from tests.docs.pages import ROOT
@@ -88,7 +89,8 @@ def test_kv_admin_refuses_before_it_begins(command: str, tmp_path: Path, monkeyp
     monkeypatch.setattr(sqlite3, "Connection", object)
     result = admin(*command.split())
     assert (result.exit_code, "SQLite 3.36" in result.output) == (3, True), result.output
-    assert not list(tmp_path.iterdir())
+    expected = {"data", RESTORE_MARKER} if command.startswith("restore") else set()
+    assert {path.name for path in tmp_path.rglob("*")} == expected
 
 
 def test_json_functions_are_needed_too(monkeypatch: pytest.MonkeyPatch) -> None:

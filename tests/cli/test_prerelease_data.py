@@ -3,6 +3,7 @@
 `tests.releases.make_fixture` wrote `prerelease.tar.xz` under a build of cluster version 12.
 """
 
+import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 import kvstore
+from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.cli import admin, etcd, server
 from kvstore.embedded.settings import OpenError
 from kvstore.net.ports import free_base_port
@@ -61,6 +63,9 @@ def check_refused(files: Path, *commands: str) -> None:
         result = CliRunner().invoke(admin.cli, command.format(new=new).split())
         assert (result.exit_code, result.output.count(REMEDY)) == (3, 1), (command, result.output)
         assert contents(files) == before, command
+        if command.startswith("restore") and "{new}" in command:
+            assert [path.name for path in new.iterdir()] == [RESTORE_MARKER], command
+            shutil.rmtree(new)
         assert not new.exists(), command
 
 

@@ -254,6 +254,9 @@ def test_all_nodes_move_and_then_two_fail(terminals: Terminals, kv_client: CliRu
         assert "1 of 3 voters" in error
         assert "a quorum is 2. Missing: node 2 (localhost:6002), node 3 (localhost:6003)" in error
 
+    terminals[1].restart()  # it now lists no members, because it cannot catch up
+    block_until(lambda: "cannot reach these voters: 2, 3" in kv_client("--timeout", "2", "get", "k").err)
+
 
 def test_secured_node_prints_a_command_that_reaches_it(terminals: Terminals, kv_client: CliRunner) -> None:
     subprocess.run([sys.executable, "-m", "kvstore.cli.admin", "certs", "init"], check=True)

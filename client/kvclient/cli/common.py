@@ -24,6 +24,7 @@ from kvclient.errors import (
     Compacted,
     DeadlineExceeded,
     KvError,
+    NoLeader,
     NotAcquired,
     PermissionDenied,
     TlsError,
@@ -122,7 +123,8 @@ class Settings:
             with self.credentials.connect(Client, url, timeout=timeout_s, exactly_once=False) as client:
                 return diagnosis.describe_missing_quorum(client.members(serializable=True))
         except Unavailable as refusal:  # a node that has not caught up lists no members, but gives the reason
-            return None if type(refusal) is type(error) else str(refusal).removeprefix(f"{endpoint}: ")
+            says_more = isinstance(error, NoLeader) and not isinstance(refusal, NoLeader)
+            return str(refusal).removeprefix(f"{endpoint}: ") if says_more else None
         except (KvError, click.UsageError, KeyboardInterrupt):  # the original error matters more
             return None
 

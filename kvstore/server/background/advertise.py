@@ -1,7 +1,7 @@
 """Announces that a node is ready, and keeps its name and addresses up to date in the member list.
 
-The node also warns if its peers dial the wrong address or cannot reach it. `tasks.py` starts the coroutines here
-once the node serves clients.
+The node also warns if its peers dial the wrong address or cannot reach it, or if anyone can use its client port.
+`tasks.py` starts the coroutines here once the node serves clients.
 """
 
 import asyncio
@@ -70,6 +70,20 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
 
     command = await run_in_own_thread(_client_command, config)  # it checks for certificate files, which may block
     logger.info("%s on %s", JOINED_MESSAGE, config.listen_client, extra={"try": command})
+    await warn_of_open_ports(config, node)
+
+
+async def warn_of_open_ports(config: ServerConfig, node: Node) -> None:
+    """Warn if other machines need neither a certificate nor a login. The node must have caught up to know that."""
+    if node.store.auth.is_enabled:
+        return
+    addresses = await run_in_own_thread(config.exposed_addresses_without_client_certificates)
+    if addresses:
+        fields = {
+            "listen_client": addresses,
+            "remedy": "require client certificates or enable authentication; see docs/guides/security.md",
+        }
+        logger.warning("anyone who reaches the client port can read and change all data", extra=fields)
 
 
 def notify_systemd_if_led(node: Node) -> None:

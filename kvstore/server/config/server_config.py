@@ -401,6 +401,15 @@ class ServerConfig:
             plaintext += self.peer_listeners
         return [address for address in plaintext if not address.is_loopback]
 
+    def exposed_addresses_without_client_certificates(self) -> list[Address]:
+        """Return the client addresses that other machines can use without a certificate. This resolves host names."""
+        tls = self.client_tls
+        is_required = tls is not None and tls.trusted_ca_file is not None and tls.require_certificate
+        addresses = [
+            address for address in self.client_listeners if not is_required or address in self.plaintext_addresses
+        ]
+        return [address for address in addresses if not address.is_loopback]
+
     @classmethod
     def build(
         cls, *, client_tls: TlsConfig | None = None, peer_tls: TlsConfig | None = None, **settings: Any

@@ -3,16 +3,23 @@
 Throughout this module, `overrides` are the keyword arguments that the user passed. They take precedence.
 """
 
+import logging
 import os
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any, Final, TypedDict, cast
 from urllib.parse import parse_qsl, unquote
 
-from kvclient._connection.endpoints import DEFAULT_ENDPOINTS
+from kvclient._connection.endpoints import DEFAULT_ENDPOINTS, split_urls, url_scheme
+from kvclient._secrets import is_surely_path
 from kvclient.model.arguments import Duration
 
 __all__ = ["ClientOptions"]
+
+logger = logging.getLogger(__name__)
+
+_CA_VARIABLE: Final = re.compile(r"KV_?CA_?(CE?RTS?)?(_?(FILE|PATH))?", re.IGNORECASE)  # KV_CACERT, and slips for it
 
 
 class ClientOptions(TypedDict, total=False):
@@ -34,7 +41,8 @@ def read_password(path: str) -> str:
     try:
         return Path(path).read_text(encoding="utf-8").partition("\n")[0]
     except OSError as error:
-        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+        shown = path if is_surely_path(path) else "the password file (its path is not shown, as it may be the password)"
+        raise ValueError(f"cannot read {shown}: {error.strerror}") from None
     except UnicodeDecodeError:
         raise ValueError(f"{path} is not UTF-8 text") from None
 
@@ -81,7 +89,23 @@ def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], 
     if not options.get("user") and "password" not in overrides:
         options.pop("password", None)
     endpoints = os.environ.get("KV_ENDPOINTS") or DEFAULT_ENDPOINTS
+    warn_of_ignored_ca(endpoints, options)
     return endpoints, options
+
+
+def warn_of_ignored_ca(endpoints: str | Iterable[str], options: ClientOptions) -> None:
+    """Warn if `KV_CACERT` is empty or misspelled, and the client is less safe for that."""
+    variables = sorted(filter(_CA_VARIABLE.fullmatch, os.environ))
+    if options.get("ca_cert") or not variables:
+        return
+    schemes = set(map(url_scheme, split_urls(endpoints)))
+    if "https" in schemes or options.get("cert"):
+        effect = "every CA of this machine is trusted"
+    elif "" in schemes and options.get("user"):
+        effect = "the password is sent without TLS"
+    else:
+        return
+    logger.warning("ignoring %s, so %s; set KV_CACERT to the path of a CA certificate", ", ".join(variables), effect)
 
 
 def parse_url(url: str, overrides: ClientOptions) -> tuple[list[str], ClientOptions]:
@@ -127,6 +151,9 @@ def _parse_query(query: str, overrides: ClientOptions) -> ClientOptions:
     unknown = parameters.keys() - _QUERY_PARAMETERS.keys()
     if unknown:
         raise ValueError(f"unknown URL parameter {min(unknown)!r}; expected one of {', '.join(_QUERY_PARAMETERS)}")
+    for name in ("ca_cert", "cert", "key"):
+        if parameters.get(name) == "" and name not in overrides:
+            raise ValueError(f"the URL parameter {name} is empty; give it a path, or leave it out")
     return _parse(parameters, _QUERY_PARAMETERS, overrides)
 
 

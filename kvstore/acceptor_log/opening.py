@@ -7,6 +7,7 @@ Throughout this module, `mark` is the content of the high-water file, and `meta`
 Either is None if it could not be found. Verification compares the two.
 """
 
+import os
 import secrets
 import sqlite3
 import time
@@ -240,7 +241,7 @@ def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
 
 def is_log_unused(directory: Path) -> bool:
     """Return whether a data directory has an intact, empty log whose node has never been a member of a cluster."""
-    if not directory.is_dir():
+    if not os.path.isdir(directory):
         return False
     data = DataDirectory(directory)
     mark = _try_read_mark(data.high_water)
@@ -335,7 +336,7 @@ def _finish_reset(data: DataDirectory) -> None:
 
 def read_node_id(directory: Path) -> NodeId | None:
     """Return the id of the node that owns a data directory, or None if it is new or unreadable."""
-    if not directory.is_dir():
+    if not os.path.isdir(directory):
         return None
     data = DataDirectory(directory)
     mark = _try_read_mark(data.high_water)

@@ -628,9 +628,21 @@ def rebuild(*, directory: Path, log: bool) -> None:
     click.echo("to rebuild it, start the node while any peers that it has are running")
 
 
+class _PasswordFile(click.File):
+    """Does not quote a path that cannot be opened, which may be the password itself."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return super().convert(value, param, ctx)
+        except click.BadParameter:
+            raise click.BadParameter("expected the path of a readable file that holds the password") from None
+
+
 @cli.command("reset-root-password", epilog="\b\nExample:\n  kv-admin reset-root-password kv-data/1")
 @_directory
-@click.option("--password-file", type=click.File(), help="Read the password from this file, or - for standard input.")
+@click.option(
+    "--password-file", type=_PasswordFile(), help="Read the password from this file, or - for standard input."
+)
 def reset_root_password(*, directory: Path, password_file: TextIO | None) -> None:
     """Replace a lost root password.
 

@@ -16,11 +16,12 @@ from kvstore.net.tls import TlsConfigError
 from kvstore.net.tls.authority import CERTIFICATE_DAYS, Authority, parse_host
 from kvstore.net.tls.certificate import parse_certificates
 from kvstore.net.tls.config import KeyPair
+from kvstore.system.options import DirectoryType
 
 _certs_dir = click.option(
     "--certs-dir",
     metavar="DIR",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=DirectoryType(),
     default=Path("certs"),
     envvar="KV_CERTS_DIR",
     show_envvar=True,

@@ -20,6 +20,7 @@ from rich.table import Table
 
 from kvstore.cli.exit_status import ReportingGroup
 from kvstore.net.tls import TlsConfigError
+from kvstore.system.options import DirectoryType
 from kvstore.system.processes import describe_exit, is_alive, reap, send_signal, wait_until
 from kvstore.testing.devcluster.base import ClusterError
 from kvstore.testing.devcluster.cluster import Health, LocalCluster, ProcessState
@@ -43,7 +44,7 @@ class _Cli(ReportingGroup):
 
 _data_dir = click.option(
     "--data-dir",
-    type=click.Path(path_type=Path, file_okay=False),
+    type=DirectoryType(),
     default=Path("kv-data"),
     envvar="KV_CLUSTER_DATA_DIR",
     show_envvar=True,

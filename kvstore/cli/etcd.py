@@ -27,7 +27,15 @@ from kvstore.acceptor_log.directory import INNER_DIRECTORY, DataDirectory, holds
 from kvstore.acceptor_log.opening import is_log_unused, read_node_id, try_read_meta
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file
-from kvstore.cli.node_command import HELP_SETTINGS, run_command, run_node
+from kvstore.cli.node_command import (
+    HELP_SETTINGS,
+    check_values,
+    find_blank_settings,
+    is_blank,
+    run_command,
+    run_node,
+    warn_of_blank_settings,
+)
 from kvstore.cli.tls_flags import TlsFlags
 from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig, TlsCredentials
@@ -258,7 +266,7 @@ def _stored_peer_address(directory: Path) -> Address | None:
 def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | None:
     """Return the TLS settings for peers. As in etcd, the URL's scheme decides whether the certificates are used."""
     config = tls.peer()
-    is_https = urlsplit(listen_url.strip()).scheme == "https"
+    is_https = listen_url.strip().lower().startswith("https:")
     if config is not None and config.accepts_plaintext:  # --peer-tls-mode: the port serves both schemes
         return config
     other_scheme = "http://" if is_https else "https://"
@@ -295,7 +303,10 @@ def _parse_urls(text: str, flag: str) -> list[Address]:
 
 
 def _parse_url(url: str, flag: str) -> Address:
-    parts = urlsplit(url.strip())
+    try:
+        parts = urlsplit(url.strip())
+    except ValueError as error:
+        raise ConfigError(f"{flag}: {url!r} is not a URL: {error}") from error
     if parts.scheme == "unix" and flag == "--listen-client-urls":
         return Address.parse_listener(url, flag=flag)
     if parts.scheme not in ("http", "https") or parts.path.strip("/"):
@@ -369,8 +380,11 @@ def command(context: click.Context, /, **settings: Any) -> None:
         context.exit()
 
     ignored: dict[str, str] = {}  # the reason for ignoring each flag or variable
+    blank = list(find_blank_settings(context).values())  # etcd accepts them, and tools that run it rely on that
     if settings["config_file"]:
-        settings, ignored = _load_config_file(context)
+        settings, ignored, blank = _load_config_file(context)
+    else:
+        check_values(context)
     del settings["config_file"], settings["version"]
     for variable in os.environ:
         if variable.startswith("ETCD_") and _parameter_name(variable) not in context.params:
@@ -388,6 +402,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
         for reason in dict.fromkeys(ignored.values()):
             flags = [flag for flag in ignored if ignored[flag] == reason]
             logger.warning("ignoring flags", extra={"flags": flags, "reason": reason})
+        warn_of_blank_settings(blank)
         for adjustment in adjustments:
             logger.warning("adjusting a flag", extra={"reason": adjustment})
         run_node(serve(config))
@@ -459,8 +474,8 @@ def _adjust(settings: dict[str, Any]) -> list[str]:
     return changes
 
 
-def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str, str]]:
-    """Return the command's parameters according to `--config-file` alone, and the reason for each ignored setting."""
+def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str, str], list[str]]:
+    """Return the parameters according to `--config-file` alone, why settings are ignored, and the file's blank ones."""
     path = Path(context.params["config_file"])
     ignored = {
         name.replace("_", "-"): "--config-file replaces all flags and variables"
@@ -468,7 +483,7 @@ def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str,
         if name != "config_file" and context.get_parameter_source(name) is not ParameterSource.DEFAULT
     }
     settings = read_config_file(path)
-    if "initial-cluster" in ignored and "initial-cluster" not in settings:
+    if "initial-cluster" in ignored and not settings.get("initial-cluster"):
         raise ConfigError(
             f"--config-file {path} replaces all flags and variables, so this member would ignore --initial-cluster "
             "and run alone; move initial-cluster into the file"
@@ -476,16 +491,21 @@ def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str,
 
     known_flags = {flag for parameter in command.params for flag in parameter.opts}
     arguments = []
+    blank = [flag for flag, value in settings.items() if is_blank(value)]
     for flag, value in settings.items():
+        if not value:
+            continue
         if f"--{flag}" in known_flags:
             arguments.append(f"--{flag}={value}")
         else:
             ignored[flag] = "etcd has no such flag"
 
     try:
-        return command.make_context(context.info_name, arguments, auto_envvar_prefix=None).params, ignored
+        file_context = command.make_context(context.info_name, arguments, auto_envvar_prefix=None)
     except click.UsageError as error:
         raise ConfigError(f"--config-file {path}: {error.format_message()}") from error
+    check_values(file_context)
+    return file_context.params, ignored, blank
 
 
 def _parameter_name(variable: str) -> str:

@@ -12,6 +12,7 @@ from typing import Final
 import yaml
 
 from kvstore.server.config.server_config import ConfigError
+from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 
 def _reason_by_flag(flags_by_reason: Mapping[str, str]) -> dict[str, str]:
@@ -102,32 +103,41 @@ def is_enabled(value: str) -> bool:
 
 
 def read_config_file(path: Path) -> dict[str, str]:
-    """Return the non-empty settings of etcd's YAML or JSON configuration file, as names and values of flags.
+    """Return the settings of etcd's YAML or JSON configuration file, as names and values of flags. Null gives "".
 
     Raises:
         ConfigError: If the file is unreadable or malformed.
     """
     try:
-        document = yaml.safe_load(path.read_bytes()) or {}
+        with path.open("rb") as file:  # PyYAML's errors would quote the lines of a text, which may hold a key
+            document = yaml.safe_load(file) or {}
     except OSError as error:
         raise ConfigError(f"--config-file {path}: {error.strerror}") from error
-    except yaml.YAMLError as error:
+    except (yaml.YAMLError, ValueError) as error:  # such as a date that does not exist
         problem = " ".join(str(error).split())  # on one line
         raise ConfigError(f"--config-file {path}: not YAML: {problem}") from error
     if not isinstance(document, dict):
         raise ConfigError(f"--config-file {path}: expected lines of the form `name: value`")
 
     for section, prefix in _PREFIX_BY_SECTION.items():
-        settings = document.pop(section, None) or {}
+        if document.get(section) is None:
+            continue
+        settings = document.pop(section)
         if not isinstance(settings, dict):
             raise ConfigError(f"--config-file {path}: expected indented `name: value` lines under {section}")
         document |= {f"{prefix}{name}": value for name, value in settings.items()}
 
-    flags = {}
+    flags: dict[str, str] = {}
     for setting, value in document.items():
         flag = _FLAG_BY_SETTING.get(setting, str(setting)).removeprefix("experimental-")
-        if text := _flag_value(flag, value):
-            flags[flag] = text
+        text = _flag_value(flag, value)
+        if has_key_text(text):
+            raise ConfigError(f"--config-file {path}: {setting} {KEY_TEXT_PROBLEM}")
+        if "\0" in text:
+            raise ConfigError(f"--config-file {path}: {setting} contains a NUL character")
+        if flag.endswith("client-cert-auth") and not isinstance(value, bool | None):  # as in etcd
+            raise ConfigError(f"--config-file {path}: {setting} is {value!r}; expected true or false, without quotes")
+        flags[flag] = text or flags.get(flag, "")  # a flag has several spellings
     return flags
 
 

@@ -6,6 +6,8 @@ import click
 from kvclient.cli.common import ExitCode, exit_after_broken_pipe, exit_by_signal
 from kvclient.cli.parsing.sections import SectionedGroup
 
+from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
+
 
 class NegativeResult(click.ClickException):
     """The command ran to its end, and found damage in the data that it examined."""
@@ -24,6 +26,12 @@ class ReportingGroup(SectionedGroup):
     """
 
     expected_errors: ClassVar[tuple[type[Exception], ...]]
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Refuse the text of a key in any argument, before an error can quote it."""
+        if has_key_text(" ".join(args)):  # a shell may have split the key into words
+            ctx.fail(f"an argument {KEY_TEXT_PROBLEM}")
+        return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand and map its exceptions to exit statuses."""

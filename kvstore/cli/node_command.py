@@ -1,10 +1,13 @@
 """Sets up a node's process and reports its start-up errors, for both `kv-server` and `kvstore-etcd`."""
 
 import asyncio
+import logging
 import os
+import re
 import ssl
 import sys
 from collections.abc import Coroutine, Sequence
+from pathlib import Path
 from typing import Any, Final, NoReturn
 
 import click
@@ -14,13 +17,16 @@ from click.core import ParameterSource
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.net.tls import TlsConfigError
 from kvstore.server.config.server_config import ConfigError
-from kvstore.server.config.settings import StartError
+from kvstore.server.config.settings import StartError, flag_of
 from kvstore.server.memory import tune_gc_and_malloc
 from kvstore.state.errors import StateUnusable
 from kvstore.system import platform
+from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, encode_start_error
 from kvstore.system.output import stderr_in_background
 from kvstore.system.sqlite import describe_unsuitable_sqlite
+
+logger = logging.getLogger(__name__)
 
 _EXIT_CANNOT_START: Final = 2
 _OPEN_FILES_MIN: Final = 128  # a node with eight peers keeps about 70 files open
@@ -44,11 +50,75 @@ def run_command(command: click.Command, name: str, arguments: Sequence[str] | No
     _restore_standard_tls()
     with stderr_in_background():
         try:
+            _refuse_key_text(command)
             sys.exit(command.main(arguments, prog_name=name, standalone_mode=False))
         except click.ClickException as error:
             _exit_with_error(name, error.format_message(), _describe_source(error))
         except (StartError, TlsConfigError, StorageError, StateUnusable) as error:
             _exit_with_error(name, str(error))
+
+
+def _refuse_key_text(command: click.Command) -> None:
+    """Raise `ConfigError` if an argument or a setting's variable holds a key. Call this before click can quote it."""
+    if has_key_text(" ".join(sys.argv[1:])):  # a shell may have split the key into words
+        raise ConfigError(f"an argument {KEY_TEXT_PROBLEM}")
+    for option in command.params:
+        variable = variable_of(command, str(option.name))
+        if has_key_text(os.environ.get(variable)):
+            raise ConfigError(f"{variable} {KEY_TEXT_PROBLEM}")
+
+
+def variable_of(command: click.Command, name: str) -> str:
+    """Return the environment variable of the setting `name`."""
+    return f"{command.context_settings['auto_envvar_prefix']}_{name.upper()}"
+
+
+def check_values(context: click.Context) -> None:
+    """Raise `ConfigError` for a value that click accepts, but that no setting can have."""
+    flags = {flag for option in context.command.params for flag in option.opts}
+    for name, value in context.params.items():
+        flag, _, _ = str(value).partition("=")
+        if flag in flags:  # as in `--data-dir $UNSET --certs-dir=certs`
+            raise ConfigError(f"{flag_of(name)} needs a value, but is followed by {flag}")
+        if isinstance(value, int) and value.bit_length() > 64:
+            raise ConfigError(f"{flag_of(name)} ({value}) does not fit in 64 bits")
+        may_be_any_bytes = name.endswith(("certs_dir", "_file", "_log"))  # SQLite needs --data-dir as text
+        if not may_be_any_bytes and re.search(
+            r"[\ud800-\udfff]", str(value)
+        ):  # how Python decodes bytes that are not UTF-8
+            raise ConfigError(f"{flag_of(name)} ({value!r}) is not UTF-8 text")
+
+
+def is_blank(value: object) -> bool:
+    """Return whether a setting's value is an empty text or an empty list, as unset shell variables give."""
+    return isinstance(value, str | Path) and not str(value).replace(",", "").strip()
+
+
+def find_blank_settings(context: click.Context) -> dict[str, str]:
+    """Return the settings that are given, but blank. Each name maps to the flag, variable or key that gave it."""
+    blank = {}
+    for option in context.command.params:
+        name = str(option.name)
+        value: object
+        match context.get_parameter_source(name):
+            case ParameterSource.COMMANDLINE:
+                source = flag_of(name)
+                value = context.params.get(name)
+            case ParameterSource.DEFAULT_MAP:
+                source = f"{name} in the --config file"
+                value = context.lookup_default(name)
+            case _:  # click skips an empty variable, and reports the default as the source
+                source = variable_of(context.command, name)
+                value = os.environ.get(source)
+        if is_blank(value):
+            blank[name] = source
+    return blank
+
+
+def warn_of_blank_settings(sources: Sequence[str]) -> None:
+    """Log the flags, variables or keys in `sources`, if there are any."""
+    if sources:
+        logger.warning("ignoring empty settings", extra={"settings": sources})
 
 
 def _restore_standard_tls() -> None:
@@ -82,7 +152,7 @@ def _describe_source(error: click.ClickException) -> str:
     name = str(error.param.name)
     source = error.ctx.get_parameter_source(name)
     if source is ParameterSource.ENVIRONMENT:
-        return f" (set by {error.ctx.auto_envvar_prefix}_{name.upper()})"
+        return f" (set by {variable_of(error.ctx.command, name)})"
     return " (set in the --config file)" if source is ParameterSource.DEFAULT_MAP else ""
 
 

@@ -4,15 +4,28 @@ Most flags are generated from the fields of `ServerConfig` and `TlsFlags`. This 
 `--config`, and formats start-up errors. Such an error may carry *remedies*: changes to the flags that would fix it.
 """
 
+import logging
 import os
+import re
 import shlex
 import textwrap
+from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from kvstore.cli.node_command import HELP_SETTINGS, InvalidSetting, run_command, run_node
+from kvstore.cli.node_command import (
+    HELP_SETTINGS,
+    InvalidSetting,
+    check_values,
+    find_blank_settings,
+    is_blank,
+    run_command,
+    run_node,
+    variable_of,
+    warn_of_blank_settings,
+)
 from kvstore.cli.tls_flags import TlsFlags
 from kvstore.server.config.server_config import ConfigError, ServerConfig, load_toml
 from kvstore.server.config.settings import Remedy, StartError, options
@@ -21,7 +34,30 @@ from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
 from kvstore.server.startup.bootstrap_or_join import ClusterMismatch, ReplacementNeeded
 from kvstore.system import failpoints
+from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
+from kvstore.system.node_output import JSON_START_ERROR_VARIABLE
 from kvstore.system.options import ListOption, SingleOption
+
+logger = logging.getLogger(__name__)
+
+# Taking a blank for the default of these settings could let others in, start an empty store, or lose records.
+_NEVER_BLANK: Final = {
+    "config",
+    "data_dir",
+    "audit_log",
+    "auto_compaction_retention",
+    *(field.name for field in fields(TlsFlags)),
+}
+# The variables that are no settings of a node, but may be in its environment.
+_OTHER_VARIABLES: Final = {
+    *("KV_ENDPOINTS", "KV_TIMEOUT", "KV_CACERT", "KV_CERT", "KV_KEY", "KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE"),
+    *("KV_EVENT", "KV_EVENT_KEY", "KV_EVENT_REVISION", "KV_FENCING_TOKEN", "KV_LOCK_KEY", "KV_MEMBER_ID"),
+    *("KV_CLUSTER_DATA_DIR", failpoints.FAILPOINTS_ENV_VAR, JSON_START_ERROR_VARIABLE),
+}
+# What Kubernetes sets for a Service named kv or kv-something, as NAME=VALUE.
+_SERVICE_VARIABLE: Final = re.compile(
+    r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_\d+_(TCP|UDP|SCTP)|PORT=(tcp|udp|sctp)://)"
+)
 
 # The headings of `--help`, and the flags under each.
 SECTIONS: Final = {
@@ -64,9 +100,10 @@ Examples:
   kv-server --config node1.toml
 
 Every flag has an environment variable: --data-dir is KV_DATA_DIR. Flags override the environment, which overrides the
-configuration file. Repeating a flag that takes a list extends the list. The exit status is 0 after SIGTERM, SIGINT or
-removal from the cluster, 1 after a fatal error, and 2 if the settings, the data directory or an earlier removal prevent
-the start."""
+configuration file. Repeating a flag that takes a list extends the list. An empty value is refused for the TLS flags,
+--data-dir, --config, --audit-log and --auto-compaction-retention. Other empty settings and unknown KV_ variables cause
+at least a warning. The exit status is 0 after SIGTERM, SIGINT or removal from the cluster, 1 after a fatal error, and 2
+if the settings, the data directory or an earlier removal prevent the start."""
 
 
 class _SectionedCommand(click.Command):
@@ -98,12 +135,17 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
             settings[str(option.name)] = ",".join(map(str, items))
 
     for name, value in settings.items():
+        if has_key_text(value):
+            raise InvalidSetting(f"{name} {KEY_TEXT_PROBLEM}", path)
         if name not in valid_names:
             raise InvalidSetting(f"unknown setting {name!r}; expected one of {', '.join(valid_names)}", path)
-        is_misplaced_boolean = isinstance(value, bool) and name not in booleans
-        if is_misplaced_boolean or not isinstance(value, str | int):
+        if name in booleans:
+            if is_blank(value) or not isinstance(value, bool | str):
+                raise InvalidSetting(f"{name} is {value!r}; expected true or false", path)
+        elif type(value) not in (str, int) or "\0" in str(value):
             raise InvalidSetting(f"{name} is {value!r}; expected a string or an integer", path)
-    context.default_map = {**settings, **(context.default_map or {})}
+    # As text, the values get the same checks as those of flags. click would take an integer for a file descriptor.
+    context.default_map = {name: str(value) for name, value in settings.items()} | dict(context.default_map or {})
 
 
 @click.command(
@@ -121,8 +163,8 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     callback=_load_config,
     help="TOML file whose keys are the names of these flags.",
 )
-@click.option("--dry-run", is_flag=True, hidden=True, help="Check the settings and exit.")
-@click.version_option(package_name="paxos-kvstore", message="%(prog)s %(version)s")
+@click.option("--dry-run", is_flag=True, hidden=True, allow_from_autoenv=False, help="Check the settings and exit.")
+@click.version_option(package_name="paxos-kvstore", message="%(prog)s %(version)s", allow_from_autoenv=False)
 @click.pass_context
 def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> None:
     """Run one node of a replicated key-value store with the etcd v3 API.
@@ -145,8 +187,15 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
     is_embedded = settings["embedded_socket"] is not None
     try:
         _refuse_extra_arguments(context.args, settings["peers"])
+        check_values(context)
+        blank = find_blank_settings(context)
+        if refused := blank.keys() & _NEVER_BLANK:
+            raise ConfigError(f"{blank[min(refused)]} is empty; give it a value, or leave it out to use the default")
         config = _build_config(settings)
         if not dry_run:
+            configure_logging(level=config.log_level, log_format=config.log_format, node_id=config.node_id)
+            warn_of_blank_settings(list(blank.values()))
+            _warn_of_unknown_variables(context.command)
             _run(config)
     except StartError as error:
         if not error.remedies:
@@ -190,12 +239,24 @@ def _build_config(settings: dict[str, Any]) -> ServerConfig:
     return config
 
 
+def _warn_of_unknown_variables(program: click.Command) -> None:
+    """Log the names of the variables that look like settings, but are none. Their values may be secret."""
+    known = _OTHER_VARIABLES | {variable_of(program, str(option.name)) for option in program.params}
+    unknown = [
+        name
+        for name, value in sorted(os.environ.items())
+        if name.upper().startswith("KV_") and name not in known and not _SERVICE_VARIABLE.match(f"{name}={value}")
+    ]
+    if unknown:
+        remedy = "compare their spelling with the flags in kv-server --help"
+        logger.warning("ignoring unknown variables", extra={"variables": unknown, "remedy": remedy})
+
+
 def _run(config: ServerConfig) -> None:
     try:
         failpoints.arm(os.environ.get(failpoints.FAILPOINTS_ENV_VAR, ""))  # lets tests inject crashes
     except ValueError as error:
         raise ConfigError(str(error)) from error
-    configure_logging(level=config.log_level, log_format=config.log_format, node_id=config.node_id)
     try:
         run_node(serve(config))
     except ReplacementNeeded as error:

@@ -12,8 +12,24 @@ from kvstore.server.config.settings import ConfigError, pop_fields, setting
 from kvstore.system.options import SingleOption
 
 _VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
+
+
+class _Boolean(click.types.BoolParamType):
+    """Refuses an empty value, as etcd does. click would take it for false."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if not str(value).strip():
+            self.fail("it is empty; expected true or false", param, ctx)
+        return super().convert(value, param, ctx)
+
+
 # As in etcd, a boolean flag may be given alone, which means true, or with a value.
-_BOOLEAN: Final[dict[str, Any]] = {"type": bool, "is_flag": False, "flag_value": "true", "metavar": "[true|false]"}
+_BOOLEAN: Final[dict[str, Any]] = {
+    "type": _Boolean(),
+    "is_flag": False,
+    "flag_value": "true",
+    "metavar": "[true|false]",
+}
 
 
 def _flag(description: str, metavar: str = "FILE", **option: Any) -> Any:
@@ -24,7 +40,7 @@ def _flag(description: str, metavar: str = "FILE", **option: Any) -> Any:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TlsFlags:
-    """The values of the TLS flags. As in etcd, an empty value is the same as an omitted flag."""
+    """The values of the TLS flags. An empty value, which only `kvstore-etcd` accepts, counts as an omitted flag."""
 
     certs_dir: str | None = setting(
         None,

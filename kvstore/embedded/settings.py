@@ -13,6 +13,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
+from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
+
 Settings = dict[str, str | int]
 
 # The settings that `EmbeddedNode` derives from the directory's path. A caller cannot set them.
@@ -34,6 +36,7 @@ def convert(keywords: Mapping[str, Any]) -> dict[str, str | int | None]:
 
 def merge(kept: Settings, given: Mapping[str, str | int | None]) -> Settings:
     """Override the kept settings with the given ones. A given None removes a setting."""
+    kept = {name: value for name, value in kept.items() if value != ""}  # a node may refuse an empty setting
     if any(given.get(name) for name in ("peers", "join")):
         kept = {name: value for name, value in kept.items() if name not in _MEMBERSHIP}
     return {name: value for name, value in {**kept, **given}.items() if value is not None}
@@ -85,6 +88,8 @@ def resolve(path: str | os.PathLike[str], resolve_links: Callable[[Path], Path] 
 
 def _to_setting(name: str, value: object) -> str | int:
     """Convert a keyword's value to what the configuration file expects."""
+    if has_key_text(value):
+        raise OpenError(f"{name} {KEY_TEXT_PROBLEM}")
     match value:
         case str() | os.PathLike() if name.endswith(("_dir", "_file", "_log")) and value not in ("", "-"):
             return str(resolve(value))  # users may have different working directories

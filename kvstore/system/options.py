@@ -1,13 +1,31 @@
-"""Classes for click options that a user may give more than once.
+"""Classes for click options that a user may give more than once, and a type for directories.
 
 By default, click keeps only the last occurrence of an option and silently drops the other values. `ListOption` joins
 the values instead, and `SingleOption` refuses values that differ. Pass either as `cls=` to `click.option`.
 """
 
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 import click
+
+from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
+
+
+class DirectoryType(click.Path):
+    """The path of a directory. An empty one, which would mean the working directory, is refused, and so is a key."""
+
+    def __init__(self) -> None:
+        super().__init__(path_type=Path, file_okay=False)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the `Path`, or raise a usage error."""
+        if not str(value).strip():
+            self.fail("it is empty; for the working directory, write a dot", param, ctx)
+        if has_key_text(value):
+            self.fail(f"it {KEY_TEXT_PROBLEM}", param, ctx)
+        return super().convert(value, param, ctx)
 
 
 class _RepeatableOption(click.Option):

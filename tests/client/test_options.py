@@ -68,7 +68,7 @@ def test_url_with_everything():
         ("http://u:secret@host?timeout=soon", "timeout"),
         ("http://u:secret@host?exactly_once=maybe", "true or false"),
         ("http://u:secret@host:99999", "port"),
-        ("http://u@host?password_file=/missing", "cannot read /missing"),
+        ("http://u@host?password_file=/etc/missing", "cannot read /etc/missing"),
     ],
 )
 def test_invalid_url_is_explained_without_the_password(url, reason):

@@ -10,6 +10,8 @@ import ssl
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeAlias, cast
 
+from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text, is_surely_path
+
 logger = logging.getLogger(__name__)
 
 File: TypeAlias = str | os.PathLike[str] | None
@@ -57,10 +59,16 @@ class Credentials:
         user: str | None = None,
         password: str | None = None,
     ) -> None:
+        for name, path in {"the CA certificate": ca_cert, "the certificate": cert, "the private key": key}.items():
+            if has_key_text(path):
+                raise ValueError(f"the path of {name} {KEY_TEXT_PROBLEM}")
         if key and not cert:
             raise ValueError("a private key was given without its certificate")
+        if key and not is_surely_path(key):
+            raise ValueError("the private key's file does not exist; its path is not shown, as it may be a secret")
         if user and password is None:
-            raise ValueError(f"the user {user!r} was given without a password")
+            name, _, _ = user.partition(":")  # the commands take NAME:PASSWORD
+            raise ValueError(f"the user {name!r} was given without a password; pass that as a separate argument")
         if password and not user:
             raise ValueError("a password was given without a user")
 

@@ -14,6 +14,7 @@ from typing import Any, Final, NoReturn, TextIO
 import click
 
 from kvclient._connection.endpoints import parse_endpoints, split_urls, url_scheme
+from kvclient._secrets import cut_at_key_text
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.client import Client
 from kvclient.cli import denials, diagnosis
@@ -211,7 +212,7 @@ def prefix_hint(key: bytes) -> str:
 
 def print_error(text: str) -> None:
     """Print `text` as one line on stderr. A failure to print is ignored, so that it cannot change the exit code."""
-    one_line = " ".join(line.strip() for line in text.splitlines())
+    one_line = " ".join(line.strip() for line in cut_at_key_text(text).splitlines())
     try:
         click.echo(f"kv-client: {one_line}", err=True)
     except OSError:

@@ -59,7 +59,10 @@ def parse_duration(text: str, *, flag: str) -> float:
     matched = "".join(number + unit for number, unit in parts)
     if not parts or matched != text:
         raise ConfigError(f"{flag}: {text!r} is not a duration such as 90m, 1h30m or 24h")
-    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
+    seconds = sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
+    if seconds >= 2**64:
+        raise ConfigError(f"{flag}: {text!r} is too long a duration")
+    return seconds
 
 
 def load_toml(path: Path) -> dict[str, Any]:
@@ -608,8 +611,6 @@ def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
             raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
         return HistoryRetention(revisions=int(retention) or None)
 
-    if retention.isdecimal():
-        seconds = int(retention) * _SECONDS_PER_UNIT["h"]
-    else:
-        seconds = parse_duration(retention, flag="--auto-compaction-retention")
+    duration = f"{retention}h" if retention.isdecimal() else retention
+    seconds = parse_duration(duration, flag="--auto-compaction-retention")
     return HistoryRetention(seconds=seconds or None)

@@ -50,7 +50,7 @@ def test_users_roles_and_permissions(cli):
     ("arguments", "reason"),
     [
         ("--user web get k", "KV_PASSWORD"),
-        ("--user web --password-file /missing get k", "/missing"),
+        ("--user web --password-file /etc/missing get k", "/etc/missing"),
         ("--cacert /missing bench put", "/missing"),
         ("user add web", "standard input"),
         ("user get \udcff", "UTF-8"),

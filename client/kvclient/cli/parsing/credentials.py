@@ -3,16 +3,17 @@
 import functools
 import os
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeVar, Unpack
 
 import click
 from click.core import ParameterSource
 
+from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text
 from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
-from kvclient.options import ClientOptions, read_password
+from kvclient.options import ClientOptions, read_password, warn_of_ignored_ca
 
 _AnyClient = TypeVar("_AnyClient", Client, AsyncClient)
 
@@ -32,13 +33,13 @@ class CredentialOptions:
 
     cacert: str | None = None
     cert: str | None = None
-    key: str | None = None
+    key: str | None = field(default=None, repr=False)  # may be the key itself, by mistake
     user: str | None = field(default=None, repr=False)  # may include the password
-    password_file: str | None = None
+    password_file: str | None = field(default=None, repr=False)
     on_command_line: frozenset[str] = frozenset()  # the names of the fields above that were given as options
 
     def connect(
-        self, client_class: type[_AnyClient], endpoints: str | Iterable[str], **options: Unpack[ClientOptions]
+        self, client_class: type[_AnyClient], endpoints: str | Sequence[str], **options: Unpack[ClientOptions]
     ) -> _AnyClient:
         """Create a client. The first call prompts for the password if necessary.
 
@@ -52,6 +53,7 @@ class CredentialOptions:
         try:
             if self.user:
                 options["user"], options["password"] = self._user_and_password
+            warn_of_ignored_ca(endpoints, options)
             return client_class(endpoints, **options)
         except ValueError as error:
             raise click.UsageError(str(error)) from None
@@ -103,8 +105,19 @@ def credential_options(command: Callable[..., None]) -> Callable[..., None]:
     for name, help_text in reversed(_OPTIONS.items()):
         flag = _flag_of(name)
         metavar = "NAME" if name == "user" else "FILE"
-        click.option(flag, envvar=f"KV_{name.upper()}", show_envvar=True, metavar=metavar, help=help_text)(wrapper)
+        variable = f"KV_{name.upper()}"
+        click.option(flag, envvar=variable, show_envvar=True, metavar=metavar, callback=_check, help=help_text)(wrapper)
     return wrapper
+
+
+def _check(_ctx: click.Context, option: click.Parameter, value: str | None) -> str | None:
+    """Refuse the text of a key and, as etcdctl does, an empty path that would turn off TLS (a click callback)."""
+    is_split_key = value == "-----BEGIN"  # a shell splits a variable that is not quoted
+    if option.name != "user" and (is_split_key or has_key_text(value)):
+        raise click.BadParameter(f"it {KEY_TEXT_PROBLEM}")
+    if option.name in ("cacert", "cert", "key") and value == "":
+        raise click.BadParameter("it is empty; give it a path, or leave it out")
+    return value
 
 
 def _flag_of(name: str) -> str:

@@ -6,6 +6,8 @@ from typing import Final
 
 import click
 
+from kvclient._secrets import is_surely_path
+
 _DELETE: Final = ("del", "delete", "remove", "revoke")
 _LIST: Final = ("list", "get --prefix --keys-only", "get --prefix --keys-only ''", "status")
 # Maps a name from another tool to candidate commands. The first candidate that exists in the click group and accepts
@@ -81,9 +83,14 @@ class SuggestingGroup(click.Group):
 
 
 def _without_password(options: list[str]) -> list[str]:
-    """Reduce `--user NAME:PASSWORD` to `--user NAME`, which prompts for the password."""
+    """Reduce `--user NAME:PASSWORD` to `--user NAME`, which prompts, and hide a secret that stands for its file."""
     words = []
     for previous, word in pairwise(["", *options]):
-        names_user = previous == "--user" or word.startswith("--user=")
-        words.append(word.partition(":")[0] if names_user else word)
+        flag, _, value = word.partition("=") if word.startswith("--") else (previous, "", word)
+        if flag == "--user":
+            words.append(word.partition(":")[0])
+        elif flag in ("--key", "--password-file") and value and not is_surely_path(value):
+            words.append(word.removesuffix(value) + "FILE")
+        else:
+            words.append(word)
     return words

@@ -1,0 +1,30 @@
+"""Keeps a key or a password out of messages when it is given in place of a file's path."""
+
+import os
+import re
+from typing import Final
+
+KEY_TEXT_PROBLEM: Final = "holds the text of a key or certificate; save that in a file, and give the file's path"
+
+_KEY_TEXT: Final = re.compile(
+    r"(-----BEGIN [A-Z0-9 ]+|PRIVATE KEY)-----[\s\\\w]"  # PEM, even if a shell has split it or changed its line breaks
+    r"|(?<![\w+/])(MI[GHI]|M[A-H].CAQ|LS0tLS1)[A-Za-z0-9+/]{56}"  # how a DER key, or PEM, begins in base64
+)
+
+
+def has_key_text(value: object) -> bool:
+    """Return whether printing `value` would show a key or a certificate."""
+    return _KEY_TEXT.search(str(value)) is not None
+
+
+def cut_at_key_text(message: str) -> str:
+    """Return `message` up to the first key or certificate in it. A quoted key may lack its last line."""
+    match = _KEY_TEXT.search(message)
+    return message if match is None else f"{message[: match.start()]}... (the text of a key or certificate is left out)"
+
+
+def is_surely_path(path: str | os.PathLike[str]) -> bool:
+    """Return whether the path of a secret's file can be shown, because it is not the secret itself."""
+    text = os.fsdecode(path)
+    is_in_a_directory = os.path.isdir(os.path.dirname(text).rstrip("/"))  # a random password may begin with a slash
+    return (os.path.lexists(text) or is_in_a_directory or text.endswith((".key", ".pem"))) and not has_key_text(text)

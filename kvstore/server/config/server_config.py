@@ -59,7 +59,10 @@ def parse_duration(text: str, *, flag: str) -> float:
     matched = "".join(number + unit for number, unit in parts)
     if not parts or matched != text:
         raise ConfigError(f"{flag}: {text!r} is not a duration such as 90m, 1h30m or 24h")
-    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
+    seconds = sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
+    if seconds >= 2**64:
+        raise ConfigError(f"{flag}: {text!r} is too long a duration")
+    return seconds
 
 
 def load_toml(path: Path) -> dict[str, Any]:
@@ -401,6 +404,15 @@ class ServerConfig:
             plaintext += self.peer_listeners
         return [address for address in plaintext if not address.is_loopback]
 
+    def exposed_addresses_without_client_certificates(self) -> list[Address]:
+        """Return the client addresses that other machines can use without a certificate. This resolves host names."""
+        tls = self.client_tls
+        is_required = tls is not None and tls.trusted_ca_file is not None and tls.require_certificate
+        addresses = [
+            address for address in self.client_listeners if not is_required or address in self.plaintext_addresses
+        ]
+        return [address for address in addresses if not address.is_loopback]
+
     @classmethod
     def build(
         cls, *, client_tls: TlsConfig | None = None, peer_tls: TlsConfig | None = None, **settings: Any
@@ -599,8 +611,6 @@ def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
             raise ConfigError(f"--auto-compaction-retention: {retention!r} is not a number of revisions")
         return HistoryRetention(revisions=int(retention) or None)
 
-    if retention.isdecimal():
-        seconds = int(retention) * _SECONDS_PER_UNIT["h"]
-    else:
-        seconds = parse_duration(retention, flag="--auto-compaction-retention")
+    duration = f"{retention}h" if retention.isdecimal() else retention
+    seconds = parse_duration(duration, flag="--auto-compaction-retention")
     return HistoryRetention(seconds=seconds or None)

@@ -12,8 +12,11 @@ groups:
           runbook: docs/guides/runbook.md#kvstorenodedown
 
       - alert: KvstoreNoLeader
-        # `0 * up` supplies a zero for each node that is down, so that the alert also fires when all of them are.
-        expr: max by (job, namespace) (etcd_server_is_leader{job=~".*kvstore.*"} or 0 * up{job=~".*kvstore.*"}) == 0
+        # `up` supplies a zero for each node of the last hour, so that the alert also fires when all are down or gone.
+        expr: |
+          max by (job, namespace) (
+            etcd_server_is_leader{job=~".*kvstore.*"} or 0 * max_over_time(up{job=~".*kvstore.*"}[1h])
+          ) == 0
         for: 30s
         labels: { severity: critical }
         annotations:

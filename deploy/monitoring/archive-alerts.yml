@@ -3,11 +3,24 @@ groups:
   - name: kvstore-archive
     rules:
       - alert: KvstoreArchiveLagging
-        expr: abs(time() - kvstore_archive_restorable_timestamp_seconds) > 180 or absent(kvstore_archive_restorable_timestamp_seconds)
+        # An archiver lags; or it is down; or a job has fewer archivers than it had for ten minutes of the last day, as
+        # when a pod is gone; or there is none at all. Counting them lets one pod replace another.
+        expr: |
+          abs(time() - kvstore_archive_restorable_timestamp_seconds) > 180
+          or up{job=~"kv-archive.*"} == 0
+          or on (job, namespace) (
+            (
+              count by (job, namespace) (kvstore_archive_restorable_timestamp_seconds)
+              or 0 * count by (job, namespace) (count_over_time(kvstore_archive_restorable_timestamp_seconds[1d]))
+            ) < max_over_time(
+              min_over_time(count by (job, namespace) (kvstore_archive_restorable_timestamp_seconds)[10m:5m])[1d:5m]
+            )
+          )
+          or on () absent_over_time(kvstore_archive_restorable_timestamp_seconds[1d])
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: The archiver is down, or the archive cannot restore the last three minutes.
+          summary: An archiver is down, or its archive cannot restore the last three minutes.
           runbook: docs/guides/point-in-time.md#alerts
       - alert: KvstoreArchiveDrillOverdue
         expr: avg_over_time(kvstore_archive_due{task="drill"}[1h]) > 0.9

@@ -565,6 +565,7 @@ def test_once_does_whatever_is_due(kv_cluster, kv_client, directory):
         assert Manifest.read(rig.storage).drill_ms > base.time_ms - 3_600_000
 
 
+@pytest.mark.long
 @pytest.mark.needs("promtool")
 def test_alerts(rig, tmp_path):
     path = ROOT / "deploy/monitoring/archive-alerts.yml"
@@ -581,22 +582,46 @@ def test_alerts(rig, tmp_path):
         ("Lagging", {RESTORABLE: "0x240"}),
         ("Lagging", {RESTORABLE: "2592000+60x240"}),
         ("Lagging", {RESTORABLE: "0+60x9"}),
+        ("Lagging", {RESTORABLE: "_x240"}),
         ("Damaged", {"problems": "1x240"}),
         ("DrillOverdue", {'due{task="drill"}': "0x99 1x120 0 1x19"}),
         ("TaskOverdue", {'due{task="prune"}': "1x240"}),
         ("WindowShrank", {"oldest_timestamp_seconds": "1x179 9000x60"}),
     ]
-    tests = []
-    for alert, series in scenarios:
-        inputs = [
-            {"series": f"kvstore_archive_{name}", "values": values} for name, values in (healthy | series).items()
-        ]
-        assert {each["series"].partition("{")[0] for each in inputs} <= served
-        expected = [{"labels": f'{{alertname="KvstoreArchive{alert}"}}', "value": 1}] if alert else []
-        check = {"expr": 'sum by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "4h", "exp_samples": expected}
-        tests.append({"interval": "1m", "input_series": inputs, "promql_expr_test": [check]})
-    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(path)], "tests": tests}))
-    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+    def archiver(labels: str, series: dict[str, str], up: str = "") -> list[dict[str, str]]:
+        inputs = [{"series": f"up{{{labels}}}", "values": up}] if up else []
+        for selector, values in (healthy | series).items():
+            name, _, own_labels = selector.partition("{")
+            assert f"kvstore_archive_{name}" in served
+            inputs.append({"series": f"kvstore_archive_{name}{{{labels},{own_labels or '}'}", "values": values})
+        return inputs
+
+    def evaluate(cases: list[tuple[str | None, list[dict[str, str]]]], *, every: str) -> None:
+        firing, tests = 'sum by (alertname) (ALERTS{alertstate="firing"})', []
+        for alert, inputs in cases:
+            expected = [{"labels": f'{{alertname="KvstoreArchive{alert}"}}', "value": 1}] if alert else []
+            check = {"expr": firing, "eval_time": "4h", "exp_samples": expected}
+            tests.append({"interval": "1m", "input_series": inputs, "promql_expr_test": [check]})
+        suite = {"rule_files": [str(path)], "evaluation_interval": every, "tests": tests}
+        (tmp_path / "test.yml").write_text(yaml.safe_dump(suite))
+        subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+    own = 'job="kv-archive",namespace="a",instance="1"'
+    evaluate([(alert, archiver(own, series)) for alert, series in scenarios], every="1m")
+
+    cases = []
+    # The archiver of another cluster hides nothing, however it is scraped.
+    for labels in (own.replace("kv-archive", "other"), own.replace('"a"', '"b"'), own.replace('"1"', '"2"')):
+        other = archiver(labels, {}, up="1x240")
+        for alert, series in scenarios:
+            has_ever_answered = not series.get(RESTORABLE, "").startswith("_")
+            cases.append((alert, other + archiver(own, series, up="" if has_ever_answered else "0x240")))
+        cases.append(("Lagging", other + archiver(own, {RESTORABLE: "0+60x99 stale"}, up="1x99 0x140")))
+    # A new pod replaces the old one, and both are seen for a moment.
+    successor = archiver(own.replace('"1"', '"2"'), {RESTORABLE: "_x98 5880+60x142"})
+    cases.append((None, archiver(own, {RESTORABLE: "0+60x101 stale"}) + successor))
+    evaluate(cases, every="30m")
 
 
 # The commands

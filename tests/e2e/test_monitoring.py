@@ -59,6 +59,8 @@ def links(values):
 SCENARIOS = [
     ("NodeDown NoLeader", {"up{}": "0"}),
     ("NoLeader", {"up{}": "1", "etcd_server_is_leader{}": "0"}),
+    ("NoLeader", {"up{}": "1 1 stale _", "etcd_server_is_leader{}": "1 1 stale _"}),  # no pod is left to be scraped
+    ("", {'up{pod="old"}': "1 1 stale _", 'up{pod="new"}': "1", 'etcd_server_is_leader{pod="new"}': "1"}),
     ("NoFailureTolerance", {"kvstore_cluster_failure_tolerance{}": "0", "kvstore_cluster_voters{}": "3"}),
     ("", {"kvstore_cluster_failure_tolerance{}": "0", "kvstore_cluster_voters{}": "1"}),
     ("DiskStalled", {'kvstore_impaired{reason="stalled_log"}': "1"}),
@@ -92,6 +94,17 @@ SCENARIOS = [
     ("CertificateReloadFailed", {"kvstore_tls_reload_failed{}": "1"}),
 ]
 
+HEALTHY = {
+    "up": 1,
+    "etcd_server_is_leader": 1,
+    "kvstore_voting": 1,
+    "etcd_server_is_learner": 0,
+    "kvstore_cluster_failure_tolerance": 1,
+    "kvstore_cluster_voters": 3,
+    "etcd_server_quota_backend_bytes": 1000,
+    "kvstore_index_quota_bytes": 1000,
+}
+
 
 def test_each_alert_has_a_runbook_entry():
     for rule in RULES:
@@ -105,6 +118,9 @@ def test_rules_fire_on_synthetic_series(tmp_path):
     for number, (alerts, series) in enumerate(SCENARIOS):
         job = f'job="kvstore-{number}"'
         inputs += [{"series": name.replace("{", f"{{{job},"), "values": f"{series[name]}x20"} for name in series]
+        # A healthy cluster in another namespace, or in another job, must hide nothing.
+        for labels in (f'{job},namespace="other"', f'job="kvstore-healthy-{number}"'):
+            inputs += [{"series": f"{name}{{{labels}}}", "values": f"{HEALTHY[name]}x20"} for name in HEALTHY]
         expected += [
             {"labels": f'{{{job},alertname="Kvstore{name}"}}', "value": count}
             for name, count in Counter(alerts.split()).items()

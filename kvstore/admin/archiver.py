@@ -544,7 +544,7 @@ class Archiver(Collector):
         try:
             if file.kind == "base":
                 with self._location.fetched(file.name) as path:
-                    state, runs, _ = verify_backup(path)
+                    state, runs, *_ = verify_backup(path)
                 check_base_name(
                     self._location, file, end=state.applied_end, revision=state.revision, time_ms=state.time_ms
                 )

@@ -30,7 +30,7 @@ from kvstore.acceptor_log.opening import (
 )
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, UnusableBackup, describe_kept_states, require_file
-from kvstore.admin.restore import restore
+from kvstore.admin.restore import read_cluster_id, restore
 from kvstore.recovery.replica import advise_without_peers, describe_missing_data, knows_peers, try_read_log_metadata
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
@@ -62,6 +62,7 @@ class BackupStatus(CheckResult):
     keys: int
     size_bytes: int  # of the file
     hash: str
+    cluster_id: str | None  # in hexadecimal; None if the file does not say
 
 
 def check_backup(backup: Path, *, progress: Callable[[int], None] = lambda _bytes: None) -> BackupStatus:
@@ -82,14 +83,18 @@ def check_backup(backup: Path, *, progress: Callable[[int], None] = lambda _byte
         summary = restore(backup, Path(scratch) / "trial", bump_revision=0, progress=progress)
     size_bytes = backup.stat().st_size
     state_hash = summary.state_hash.hex()[:16]
+    cluster_id = read_cluster_id(backup)
+    cluster = f"{cluster_id:016x}" if cluster_id else None
+    contents = f"revision {summary.revision}, {summary.keys} keys, {size_bytes} bytes, hash {state_hash}"
     return BackupStatus(
         name="backup",
         ok=True,
-        detail=f"revision {summary.revision}, {summary.keys} keys, {size_bytes} bytes, hash {state_hash}",
+        detail=f"{contents}, cluster {cluster or 'not recorded'}",
         revision=summary.revision,
         keys=summary.keys,
         size_bytes=size_bytes,
         hash=state_hash,
+        cluster_id=cluster,
     )
 
 

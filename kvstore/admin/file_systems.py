@@ -5,8 +5,6 @@ function to every method, so that the caller decides when to retry, and the impl
 operation is repeated.
 """
 
-import os
-import secrets
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -15,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import fsspec
+from kvclient._partial_files import PartialFile
 
 from kvstore.acceptor_log.directory import sync_directory
 from kvstore.system import platform
@@ -126,19 +125,15 @@ class LocalDirectory(FsspecDirectory):
         """Write a private `.part` file, sync it and rename it. A write by fsspec is neither atomic nor durable."""
         path = Path(self._root, name)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        part = path.with_name(f"{path.name}.{secrets.token_hex(4)}.part")
-        try:
-            with open(part, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-                if isinstance(content, bytes):
-                    file.write(content)
-                else:
-                    with content.open("rb") as source:
-                        shutil.copyfileobj(source, file)
-                file.flush()
-                platform.fsync(file.fileno())
-            part.replace(path)
-        finally:
-            part.unlink(missing_ok=True)
+        with PartialFile(path) as part:
+            if isinstance(content, bytes):
+                part.file.write(content)
+            else:
+                with content.open("rb") as source:
+                    shutil.copyfileobj(source, part.file)
+            part.file.flush()
+            platform.fsync(part.file.fileno())
+            part.publish()
         sync_directory(path.parent)
 
 

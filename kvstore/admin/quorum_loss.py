@@ -55,6 +55,7 @@ class SalvageSummary:
     replayed_slots: int
     log_error: str | None
     configurations: tuple[ClusterConfiguration, ...]
+    cluster_id: int = 0  # 0 if the log is unusable
 
 
 def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
@@ -76,7 +77,7 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
         try:
             _copy_state(state_db, copy)
             summary = _update_from_log(copy, data_dir)
-            write_backup(copy, backup)
+            write_backup(copy, backup, cluster_id=summary.cluster_id)
         except StateCorrupt as error:
             raise AdminError(f"{state_db} is corrupt ({error}); {_CORRUPT_STATE_ADVICE}") from error
         except (StateUnusable, UnknownCommand) as error:
@@ -100,15 +101,19 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
     with closing(open_state(copy)) as connection:
         store = Store(connection)
         configurations = tuple(ClusterConfiguration.of(entry.configuration) for entry in load_configurations(store))
+        cluster_id = 0
         try:
             with open_verified_log(data_dir) as (log, meta):
                 if meta.cluster_info is not None:
+                    cluster_id = int.from_bytes(meta.cluster_info.cluster_id, "big")
                     configurations += (meta.cluster_info.configuration,)
                 replayed_slots = _replay_log(log, store)
         except (AdminError, StorageError) as error:
             summary = SalvageSummary(replayed_slots=0, log_error=str(error), configurations=configurations)
         else:
-            summary = SalvageSummary(replayed_slots=replayed_slots, log_error=None, configurations=configurations)
+            summary = SalvageSummary(
+                replayed_slots=replayed_slots, log_error=None, configurations=configurations, cluster_id=cluster_id
+            )
             store.checkpoint()
         if store.applied_end == 0:
             raise AdminError(

@@ -84,9 +84,12 @@ class BackupIdentity(NamedTuple):
     progress: Progress  # the state's counters, such as `applied_end` and the revision
     runs: tuple[Run, ...]  # the timeline
     restored_from: str  # identifies the backup from which the cluster itself was restored, if any
+    cluster_id: int  # 0 if the backup does not say
 
     def continues(self, older: "BackupIdentity") -> bool:
         """Return whether `older` is known to be an earlier or equal state in this backup's history."""
+        if self.cluster_id and older.cluster_id and self.cluster_id != older.cluster_id:
+            return False
         end = older.progress.applied_end
         is_same_history = last_run_below(self.runs, end) == last_run_below(older.runs, end)
         return is_same_history and end <= self.progress.applied_end and self.restored_from == older.restored_from
@@ -97,16 +100,31 @@ def verify_backup(backup: Path) -> BackupIdentity:
     identity = None
     try:
         with backup.open("rb") as source:
+            cluster_id = _read_cluster_id(source)
             for frame in _read_frames(source, hashlib.sha256(), lambda _bytes: None):
                 if frame.kind is FrameKind.TABLES:
                     with closing(open_frame(frame.payload)) as tables:
                         runs = tuple(Run(slot, digest) for slot, _, digest in RUNS.read(tables, "ORDER BY first_slot"))
-                        identity = BackupIdentity(read_progress(tables), runs, describe_restored_backup(tables))
+                        restored_from = describe_restored_backup(tables)
+                        identity = BackupIdentity(read_progress(tables), runs, restored_from, cluster_id)
     except _DAMAGE as error:
         raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
     if identity is None:
         raise UnusableBackup(f"{backup} is not a valid backup: it has no tables")
     return identity
+
+
+def read_cluster_id(backup: Path) -> int:
+    """Return the id of the cluster that a backup is from, or 0 if it does not say. This verifies nothing."""
+    with backup.open("rb") as source:
+        return _read_cluster_id(source)
+
+
+def _read_cluster_id(source: BinaryIO) -> int:
+    offset = os.fstat(source.fileno()).st_size - BackupTrailer.SIZE_MIN_BYTES
+    if offset < 0 or os.pread(source.fileno(), len(SNAPSHOT_MAGIC), 0) != SNAPSHOT_MAGIC:
+        return 0
+    return BackupTrailer.parse_cluster_id(os.pread(source.fileno(), BackupTrailer.SIZE_MIN_BYTES, offset))
 
 
 @contextmanager
@@ -318,10 +336,14 @@ def _bump_revision(store: Store, bump_revision: int | None) -> str:
     return f"--bump-revision {bump_revision}"
 
 
-def write_backup(state_db: Path, backup: Path) -> None:
-    """Verify a closed, temporary database and save it as the file `backup` on the same file system, atomically."""
+def write_backup(state_db: Path, backup: Path, *, cluster_id: int = 0) -> None:
+    """Verify a closed, temporary database and save it as the new file `backup` on the same file system, atomically.
+
+    Raises:
+        AdminError: If `backup` exists.
+    """
     partial_backup = state_db.with_suffix(".backup")
-    trailer = BackupTrailer()
+    trailer = BackupTrailer(cluster_id)
     with closing(open_state(state_db)) as connection, partial_backup.open("xb") as file:
         reader = SnapshotReader(Store(connection), partial(open_state_read_only, state_db))
         frame = None
@@ -333,7 +355,13 @@ def write_backup(state_db: Path, backup: Path) -> None:
         file.writelines(trailer.finish())
         file.flush()
         platform.fsync(file.fileno())
-    partial_backup.rename(backup)
+    try:
+        os.link(partial_backup, backup)  # unlike a rename, this never replaces a backup that has appeared meanwhile
+    except OSError:
+        if backup.exists():
+            raise AdminError(f"{backup} already exists; choose another file") from None
+        partial_backup.rename(backup)  # the file system has no hard links
+    partial_backup.unlink(missing_ok=True)
     sync_directory(backup.parent)
 
 

@@ -1,49 +1,88 @@
 """Names and prunes the backups in a directory, for `kv-admin backup --keep`.
 
-A backup is named by its time in UTC, as in `kvstore-20250131T120000Z.db`. Files with other names are never touched.
+A backup is named by its time in UTC, its cluster's id and a random number, as in
+`kvstore-20250131T120000Z-5f1c0d9e8b7a6543-9f3a01bc.db`. The id, or both it and the number, may be absent. Files with
+other names are never touched.
+
+Several runs may use one directory at once, without a lock. Each deletes only backups that were there before it began,
+so no two runs delete each other's.
 """
 
-from collections.abc import Callable
+import re
+import secrets
+import time
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from kvclient._partial_files import remove_abandoned
+
 from kvstore.acceptor_log.directory import sync_directory
 from kvstore.admin.errors import UnusableBackup
-from kvstore.admin.restore import verify_backup
+from kvstore.admin.restore import read_cluster_id, verify_backup
 
-_PATTERN: Final = f"kvstore-{'[0-9]' * 8}T{'[0-9]' * 6}Z.db"
+_NAME: Final = re.compile(r"kvstore-\d{8}T\d{6}Z((-[0-9a-f]{16})?-[0-9a-f]{8})?\.db")
+# Earlier builds do not lock their downloads, so only its age shows that such a file is abandoned.
+_UNLOCKED_DOWNLOADS: Final = f"kvstore-{'[0-9]' * 8}T{'[0-9]' * 6}Z.db.part"
+_ABANDONED_AFTER_S: Final = 3600
+
+
+def list_backups(directory: Path) -> list[Path]:
+    """Return the backups of all clusters, by name."""
+    return sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
 
 
 def prepare_backup_path(directory: Path) -> Path:
-    """Delete the partial downloads of killed runs, and return the path for a new backup."""
-    for partial in directory.glob(f"{_PATTERN}.part"):
-        partial.unlink()
-    return directory / f"kvstore-{datetime.now(UTC):%Y%m%dT%H%M%SZ}.db"
+    """Delete the partial downloads of killed runs, and return the path for a new backup, whose cluster is not known."""
+    remove_abandoned(directory, _NAME.pattern)
+    for download in directory.glob(_UNLOCKED_DOWNLOADS):
+        with suppress(FileNotFoundError):
+            if time.time() - download.stat().st_mtime > _ABANDONED_AFTER_S:
+                download.unlink()
+    return directory / f"kvstore-{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}.db"
 
 
-def prune_backups(saved: Path, *, keep: int, warn: Callable[[str], None]) -> list[Path]:
-    """Delete the oldest backups beside the new backup `saved` until `keep` remain. Return the deleted paths.
+def add_cluster_to_name(saved: Path) -> Path:
+    """Rename a backup that was saved at the path from `prepare_backup_path`, and return its new path."""
+    cluster_id = read_cluster_id(saved)
+    if not cluster_id:
+        return saved
+    start, _, end = saved.name.rpartition("-")
+    return saved.rename(saved.with_name(f"{start}-{cluster_id:016x}-{end}"))
+
+
+def prune_backups(saved: Path, earlier: Iterable[Path], *, keep: int, warn: Callable[[str], None]) -> list[Path]:
+    """Delete the oldest of `earlier` until `keep` backups remain, the new backup `saved` among them.
 
     Only intact backups of earlier states in the history of `saved` are counted or deleted. A cluster that was emptied
     or rolled back therefore never displaces the backups that could repair it. Backups are ordered by their position in
     the log, since a clock can be wrong.
+
+    Args:
+        earlier: The result of `list_backups` from before the download of `saved` began.
+
+    Returns:
+        The deleted paths.
     """
-    sync_directory(saved.parent)  # the new backup must be durable before an old one is deleted
     newest = verify_backup(saved)
+    sync_directory(saved.parent)  # the new backup must be durable before an old one is deleted
     ancestors = []
-    for path in sorted(set(saved.parent.glob(_PATTERN)) - {saved}):
+    for path in earlier:
         try:
             older = verify_backup(path)
             if newest.continues(older):
                 ancestors.append((older.progress.applied_end, path))
             else:
                 warn(f"{path} is from another cluster, or from a history that this one has lost; it is never deleted")
+        except FileNotFoundError:
+            continue  # another run has deleted it
         except (UnusableBackup, OSError) as error:
             warn(f"{error}; it is never deleted")
 
     newest_first = [path for _, path in sorted(ancestors, reverse=True)]
     expired = newest_first[keep - 1 :]  # `saved` counts towards `keep`
     for path in expired:
-        path.unlink()
+        path.unlink(missing_ok=True)
     return expired

@@ -6,6 +6,7 @@ Most of these calls concern the node that receives them, not the whole cluster. 
 
 import asyncio
 import re
+import struct
 from collections.abc import AsyncIterator
 from contextlib import aclosing, closing
 from dataclasses import replace
@@ -54,9 +55,17 @@ _LOG_PAGE_BYTES = 2 << 20  # approximate memory of a page of the log, as read an
 
 
 class BackupTrailer:
-    """Computes the end of a backup. etcd's clients expect data padded to a multiple of 512 bytes, then its SHA-256."""
+    """Computes the end of a backup. etcd's clients expect data padded to a multiple of 512 bytes, then its SHA-256.
 
-    def __init__(self) -> None:
+    The padding ends with the cluster's id, or 0 if that is unknown. A restore ignores the padding, in every release.
+    """
+
+    _CLUSTER_TAG = b"cluster:"
+    _CLUSTER = struct.Struct(">8sQ")  # the tag and the id
+    SIZE_MIN_BYTES = _CLUSTER.size + sha256().digest_size
+
+    def __init__(self, cluster_id: int = 0) -> None:
+        self._cluster_id = cluster_id
         self._digest = sha256()
         self._size_bytes = 0
 
@@ -67,9 +76,16 @@ class BackupTrailer:
 
     def finish(self) -> tuple[bytes, bytes]:
         """Return the padding, and the digest that follows it."""
-        padding = bytes(-self._size_bytes % 512)
+        cluster = self._CLUSTER.pack(self._CLUSTER_TAG, self._cluster_id)
+        padding = bytes(-(self._size_bytes + len(cluster)) % 512) + cluster
         self._digest.update(padding)
         return padding, self._digest.digest()
+
+    @classmethod
+    def parse_cluster_id(cls, end: bytes) -> int:
+        """Return the cluster id in the last `SIZE_MIN_BYTES` of a backup, or 0 if there is none."""
+        tag, cluster_id = cls._CLUSTER.unpack_from(end)
+        return int(cluster_id) if tag == cls._CLUSTER_TAG else 0
 
 
 class MaintenanceService(Service):
@@ -189,7 +205,7 @@ class MaintenanceService(Service):
         await context.account.wait_until(context.account.can_build_large_response)
 
         store = self._backend.store
-        trailer = BackupTrailer()
+        trailer = BackupTrailer(self._backend.header_fields().cluster_id)
         revision = store.revision
         remaining_bytes = store.used_pages_bytes()
         with closing(Reservation(context.account, _BACKUP_BYTES)):

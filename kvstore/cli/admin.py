@@ -52,7 +52,7 @@ from kvstore.admin.ownership import keeping_owner
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import prepare_rebuild
 from kvstore.admin.restore import RestoreSummary, hold_for_restore, restore
-from kvstore.admin.retention import prepare_backup_path, prune_backups
+from kvstore.admin.retention import add_cluster_to_name, list_backups, prepare_backup_path, prune_backups
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
@@ -140,7 +140,8 @@ def check(ctx: click.Context, *, source: str, output: str) -> None:
 
     SOURCE is a node's data directory, or a backup: a file, a URL such as s3://bucket/name, or - for standard input.
     It is only read, and the node may be running. A backup is restored for a trial into $TMPDIR, which needs room for
-    it, and its revision, number of keys, size and hash are printed. For an archive, use `kv-admin spans --verify`.
+    it, and its revision, number of keys, size, hash and cluster are printed. For an archive, use
+    `kv-admin spans --verify`.
 
     The exit status is 1 if a check fails, and 3 if it cannot be made.
     """
@@ -309,7 +310,7 @@ def _format_cells(row: dict[str, Any]) -> list[str]:
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="PATH is a directory: save kvstore-TIME.db in it, then delete all but this cluster's newest N.",
+    help="PATH is a directory: save kvstore-TIME-CLUSTER-RANDOM.db in it, and keep only this cluster's newest N.",
 )
 @credential_options
 def backup(*, endpoints: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
@@ -326,9 +327,11 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
             f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
         )
     target = path
+    earlier_backups = []
     if keep:
         require_suitable_sqlite()
         resolve_directory(Path(path))  # refuses a directory in which another user could delete or replace the backups
+        earlier_backups = list_backups(Path(path))
         target = str(prepare_backup_path(Path(path)))
 
     with (
@@ -339,12 +342,14 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
         size_bytes = client.maintenance.snapshot(
             backup, progress=lambda done, remaining: progress("downloading a snapshot", done, done + remaining)
         )
+        if keep:
+            target = str(add_cluster_to_name(backup))
 
     is_stdout = path == "-"
     destination = "standard output" if is_stdout else hide_secrets(target)
     click.echo(f"saved {size_bytes} bytes to {destination}", err=is_stdout)
     if keep:
-        for old in prune_backups(backup, keep=keep, warn=_warn):
+        for old in prune_backups(Path(target), earlier_backups, keep=keep, warn=_warn):
             click.echo(f"deleted {old}")
 
 

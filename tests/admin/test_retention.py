@@ -1,5 +1,6 @@
 """Backups and restores that run unattended: `kv-admin backup --keep` and `kv-admin restore --skip-existing`."""
 
+import os
 import shutil
 from functools import partial
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 
-from kvstore.admin.retention import prune_backups
+from kvstore.admin.retention import list_backups, prune_backups
 from tests.admin.archives import foreign_backup
 from tests.cli.test_admin import admin
 from tests.waiting import WAIT_S
@@ -28,12 +29,17 @@ def create_backups(directory: Path, *years: int, client: Client | None = None) -
     return paths
 
 
+def prune(saved: Path, **options) -> list[Path]:
+    return prune_backups(saved, [path for path in list_backups(saved.parent) if path != saved], **options)
+
+
 @pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 def test_only_old_and_partial_backups_are_deleted(kv_cluster, kv_client, tmp_path_factory) -> None:
     directory = tmp_path_factory.mktemp("backups")
     oldest, newer = create_backups(directory, 2001, 2002, client=kv_client)
-    oldest.with_suffix(".db.part").touch()
+    (download := oldest.with_suffix(".db.part")).touch()
+    os.utime(download, (0, 0))
     (directory / "kvstore-before-upgrade.db").touch()
     assert admin("backup", kv_cluster.endpoint(1), directory, "--keep=2").exit_code == 0
     kept, saved, unrelated = sorted(directory.iterdir())
@@ -56,7 +62,7 @@ def test_failed_backup_deletes_nothing(tmp_path: Path, monkeypatch: pytest.Monke
 @pytest.mark.kv_cluster(nodes=1)
 def test_wrong_clock_does_not_decide_what_is_kept(kv_client, tmp_path: Path) -> None:
     future, _, saved = create_backups(tmp_path, 2999, 2002, 2001, client=kv_client)
-    assert prune_backups(saved, keep=2, warn=pytest.fail) == [future]
+    assert prune(saved, keep=2, warn=pytest.fail) == [future]
 
 
 @pytest.mark.slow
@@ -67,9 +73,9 @@ def test_only_intact_backups_of_the_same_history_count(kv_cluster, kv_client, tm
     for slots, path in zip((1, 100), create_backups(tmp_path, 2005, 2006), strict=True):  # behind and ahead
         path.write_bytes(foreign_backup(slots))
     warnings: list[str] = []
-    assert prune_backups(reverted, keep=2, warn=warnings.append) == []
+    assert prune(reverted, keep=2, warn=warnings.append) == []
     assert len(warnings) == 4
-    assert prune_backups(reverted, keep=1, warn=warnings.append) == [good]
+    assert prune(reverted, keep=1, warn=warnings.append) == [good]
 
     # A restored cluster has the same history, but is another one.
     kv_cluster.kill(1)

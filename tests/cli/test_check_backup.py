@@ -52,7 +52,7 @@ def test_intact_backup_is_described_wherever_it_comes_from(backup: Path, tmp_pat
     assert result == check(backup.as_uri()) == check("-", backup.read_bytes())
     assert check(tmp_path / "state.db")["hash"] == result["hash"]
     assert f"hash {result['hash']}:" in CliRunner().invoke(cli, ["check", str(tmp_path), "-o", "plain"]).output
-    assert result["detail"] in CliRunner().invoke(cli, ["check", str(backup)]).output
+    assert result["detail"] in " ".join(CliRunner().invoke(cli, ["check", str(backup)]).output.split())
 
 
 @pytest.mark.parametrize("content", ["backups/backup.db", "state.db"])

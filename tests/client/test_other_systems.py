@@ -1,6 +1,7 @@
 """The client where the rules of Windows or macOS apply, imitated on Linux."""
 
 import errno
+import fcntl
 import os
 import sys
 from pathlib import Path
@@ -15,12 +16,13 @@ pytestmark = pytest.mark.kv_cluster(nodes=1)
 
 
 async def test_snapshot_is_closed_before_it_is_renamed_or_deleted(virtual_cluster, tmp_path, monkeypatch):
-    files, create = [], maintenance._create_private
-    monkeypatch.setattr(maintenance, "_create_private", lambda path: files.append(create(path)) or files[-1])
+    parts, create = [], maintenance.PartialFile
+    monkeypatch.setattr(maintenance, "PartialFile", lambda path: parts.append(create(path)) or parts[-1])
+    monkeypatch.setattr("kvclient._partial_files.sys", SimpleNamespace(platform="win32"))
 
     def unless_open(operation):
         def call(path, *arguments, **options):
-            if any(file.name == str(path) and not file.closed for file in files):
+            if any(part.file.name == str(path) and not part.file.closed for part in parts):
                 raise PermissionError(f"{path} is in use")
             return operation(path, *arguments, **options)
 
@@ -43,7 +45,7 @@ async def test_snapshot_flushes_the_drive_on_macos(virtual_cluster, tmp_path, mo
         raise OSError(next(failures), "F_FULLFSYNC failed")
 
     monkeypatch.setattr(maintenance, "sys", SimpleNamespace(platform="darwin"))
-    monkeypatch.setitem(sys.modules, "fcntl", SimpleNamespace(F_FULLFSYNC=51, fcntl=fail))
+    monkeypatch.setitem(sys.modules, "fcntl", SimpleNamespace(**vars(fcntl) | {"F_FULLFSYNC": 51, "fcntl": fail}))
     async with AsyncClient(virtual_cluster.endpoints) as client:
         await client.maintenance.snapshot(tmp_path / "on-a-network-share.db")
         with pytest.raises(OSError, match="F_FULLFSYNC"):

@@ -4,9 +4,9 @@ import asyncio
 import errno
 import hashlib
 import os
+import re
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
@@ -26,6 +26,7 @@ from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.process import run_in_thread
 from kvclient._connection.retry import Failure, leaves_write_in_doubt, to_error
 from kvclient._data_files import refuse_node_file
+from kvclient._partial_files import PartialFile, remove_abandoned
 from kvclient.api.history import Moment, to_revision
 from kvclient.errors import Code, Compacted, FutureRevision, NoLeader, UnknownOutcome
 from kvclient.model.arguments import Duration
@@ -127,10 +128,10 @@ async def _download_from(
     return size
 
 
-def _create_private(path: Path) -> BinaryIO:
-    """Create a file that only its owner can read, because a backup holds every key and password hash."""
-    path.unlink(missing_ok=True)  # a leftover file would keep its permissions
-    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
+def _begin_backup(target: Path) -> PartialFile:
+    refuse_node_file(target)
+    remove_abandoned(target.parent, re.escape(target.name))
+    return PartialFile(target)
 
 
 def _sync(file: BinaryIO) -> None:
@@ -324,18 +325,10 @@ class AsyncMaintenance:
         Raises:
             OSError: If the file cannot be written, or is one of those in a node's data directory.
         """
-        target = Path(path)
-        await run_in_thread(refuse_node_file, target)
-        partial_path = target.with_name(f"{target.name}.part")
-        try:
-            with await run_in_thread(_create_private, partial_path) as file:
-                size = await _download(self._connections, file, progress)
-                await run_in_thread(_sync, file)
-            partial_path.replace(target)  # Windows can neither rename nor delete an open file
-        except BaseException:
-            with suppress(OSError):
-                partial_path.unlink()
-            raise
+        with await run_in_thread(_begin_backup, Path(path)) as partial_file:
+            size = await _download(self._connections, partial_file.file, progress)
+            await run_in_thread(_sync, partial_file.file)
+            partial_file.publish()
         return size
 
     async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:

@@ -3,7 +3,7 @@
 An archive has *bases*, which are ordinary backups, and *segments*, which hold the decided values of consecutive slots.
 Applying is deterministic, so replaying segments on a base rebuilds the whole state. These files never change, and their
 names are the only index. The *manifest*, `archive.json`, names the cluster and the current archiver, and records how
-much of the log has been copied.
+much of the log has been copied. `retention.json` records how far back the archive must be able to restore.
 
 A file is named FIRST-END-REVISION-TIME.KIND (see `File`). For example, with the numbers shortened:
 
@@ -51,6 +51,8 @@ from kvstore.state.store import Store
 from kvstore.state.transactions.put_batch import split_entry
 
 MANIFEST: Final = "archive.json"
+# A file of its own, because earlier builds take a manifest with an unknown field for a damaged one.
+RETENTION: Final = "retention.json"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
 _GARBAGE_ROWS: Final = 10_000  # compacted rows to delete in one step
@@ -85,6 +87,20 @@ class Manifest(NamedTuple):
     def write(self, location: Location) -> None:
         """Replace the stored manifest. Raises the errors of `Location.write`."""
         location.write(MANIFEST, json.dumps(self._asdict()).encode())
+
+
+def read_retention_s(location: Location) -> float | None:
+    """Return the archive's retention, or None if the record is missing or damaged."""
+    with suppress(ValueError, TypeError, KeyError):
+        keep_s = json.loads(location.read(RETENTION) or b"")["keep_s"]
+        if type(keep_s) in (int, float) and keep_s >= 0:
+            return float(keep_s)
+    return None
+
+
+def write_retention(location: Location, keep_s: float) -> None:
+    """Record the archive's retention. Raises the errors of `Location.write`."""
+    location.write(RETENTION, json.dumps({"keep_s": keep_s}).encode())
 
 
 def describe_lost_manifest(location: Location) -> str:

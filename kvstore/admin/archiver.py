@@ -13,9 +13,10 @@ The archiver has three steps, which run in separate threads so that a slow step 
   counts as archived only once it has been read back, even if this archiver wrote it.
 - `maintain` runs the jobs that the report lists as due: a new base, pruning, or a *drill*, which is a trial restore.
 
-Only one archiver runs on an archive. A new archiver takes over once the manifest has stopped changing, and an archiver
-exits if it finds another owner in the manifest. A brief overlap is harmless, because both copy the same value for each
-slot. A new archiver therefore starts copying while it waits to take over, before the cluster truncates the log.
+Only the archiver that has *claimed* an archive, by naming itself in the manifest, writes to it. A new archiver takes
+over once the manifest has stopped changing, and an archiver exits if it finds another owner there. While a new archiver
+waits, it copies the log into a temporary directory, before the cluster truncates it. An archiver that cannot read the
+log gives up its claim, so that one that can is not refused, and claims the archive again once the cluster answers.
 """
 
 import logging
@@ -27,16 +28,19 @@ from concurrent.futures import Future, wait
 from contextlib import suppress
 from itertools import pairwise
 from math import inf
+from pathlib import Path
 from threading import Event, Lock
 from typing import Any, Final, NamedTuple
 
-from kvclient import Client, KvError
+from kvclient import Client, KvError, PermissionDenied
+from kvclient.errors import Unauthenticated
 from kvproto.log_pb2 import LogReadResponse
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from kvstore.admin.archive import (
     MANIFEST,
+    RETENTION,
     Archive,
     File,
     Manifest,
@@ -46,8 +50,10 @@ from kvstore.admin.archive import (
     check_base_name,
     describe_lost_manifest,
     list_files,
+    read_retention_s,
     read_segment,
     runs_of,
+    write_retention,
 )
 from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
@@ -60,6 +66,8 @@ logger = logging.getLogger(__name__)
 
 _SEGMENT_BYTES: Final = 8 << 20  # a segment ends with the page that reaches this size
 _PRESENT: Final = 2**63  # a slot beyond the log, to ask only for the node's position
+_NEW_ARCHIVE_KEEP_S: Final = 48 * 3600.0
+_DENIALS: Final = (Unauthenticated, PermissionDenied)  # retrying cannot help
 
 # The bounds of the pause between two reconciliations.
 _RECONCILE_MIN_S = 5.0
@@ -71,6 +79,13 @@ _RETRY_MAX_S = 900.0
 _CLOCK_TOLERANCE_MS: Final = 60_000  # a base from further in the future does not count as recent
 _RELEASE_WAIT_S: Final = 2.0  # how long an archiver that must stop waits for the storage
 _RECENT_SLOTS: Final = (1_000, 30_000)  # `_find_tip` lists the files of this many recent slots before it lists all
+
+
+class _NoClaim(AdminError):
+    """This archiver may not write, but no other has the archive either, so it may claim the archive again."""
+
+    def __init__(self, location: Location) -> None:
+        super().__init__(f"this archiver no longer has the claim on {location.url}")
 
 
 class Report(NamedTuple):
@@ -112,7 +127,8 @@ class Archiver(Collector):
     Args:
         interval_s: Time between two segments.
         base_interval_s: Time between two bases.
-        keep_s: How far back the archive must be able to restore.
+        keep_s: How far back the archive must be able to restore, which it then records. With None, the archive keeps
+            its retention, and a new one gets 48 hours. Nothing is deleted from an archive that has no record of it.
         drill_interval_s: Time between two drills; 0 for none.
         takeover_s: How long the manifest must stay unchanged before its owner counts as dead.
         clock: Monotonic seconds, for waits and retries. Bases, pruning and drills follow the cluster's clock.
@@ -125,7 +141,7 @@ class Archiver(Collector):
         *,
         interval_s: float = 1.0,
         base_interval_s: float = 6 * 3600,
-        keep_s: float = 48 * 3600,
+        keep_s: float | None = None,
         drill_interval_s: float = 0.0,
         takeover_s: float = 15.0,
         clock: Callable[[], float] = time.monotonic,
@@ -136,11 +152,14 @@ class Archiver(Collector):
         self._interval_s = interval_s
         self._takeover_s = takeover_s
         self._base_interval_ms = base_interval_s * 1000
-        self._keep_ms = keep_s * 1000
+        self._requested_keep_s = keep_s
+        self._keep_s = keep_s  # None while the retention is unknown
         self._drill_interval_ms = drill_interval_s * 1000
         self._jobs = {"base": self._take_base, "prune": self._prune, "drill": self._drill}
 
         # Ownership of the archive.
+        self._id = f"{socket.gethostname()}/{secrets.token_hex(4)}"
+        self._has_claim = False
         self._manifest = Manifest()  # as this archiver last wrote it, or tried to
         self._claimed_at_renewal = 0  # the manifest's `renewals` when this archiver became the owner
         self._manifest_lock = Lock()
@@ -160,11 +179,11 @@ class Archiver(Collector):
         Raises:
             AdminError: If the archive belongs to another cluster, history or archiver, or with `once` if a job other
                 than pruning fails.
-            KvError: If a call to the cluster fails during `claim`, or at any time with `once`. Otherwise it is retried.
-            StorageUnavailable: If the archive's storage fails, in the same cases.
+            KvError: If the cluster denies access. Other failures are retried, except at the start or with `once`.
+            StorageUnavailable: If the archive's storage fails at the start, or at any time with `once`.
         """
-        self.claim(stop)
         try:
+            self.claim(stop)
             if once:
                 self._run_once()
             else:
@@ -175,13 +194,9 @@ class Archiver(Collector):
         self._release()
 
     def _release(self) -> None:
-        """Clear the manifest's owner, so that the next archiver need not wait to take over.
-
-        Background steps end at their next `_check_running`.
-        """
+        """Give up the claim for good. Background steps end at their next `_check_running`."""
         self._is_stopping = True
-        with suppress(AdminError):
-            self._renew(owner="")
+        self._give_up_claim()
 
     def _run_once(self) -> None:
         for _ in range(2):  # the second round copies the slots up to a new base
@@ -201,9 +216,17 @@ class Archiver(Collector):
             """Return the result of `step`. After a temporary failure, return True, so that the loop waits."""
             try:
                 return step()
-            except (KvError, StorageUnavailable, OSError) as error:
+            except _DENIALS:
+                raise
+            except (KvError, StorageUnavailable, OSError, _NoClaim) as error:
                 logger.warning("will retry: %s", error)
                 return True
+
+        def claim_and_follow() -> bool:
+            if not self._has_claim:
+                self._read_log(_PRESENT)  # leave the storage alone until the cluster answers
+                self.claim(stop)
+            return self.follow()
 
         running: dict[object, Future[object]] = {}
 
@@ -216,7 +239,7 @@ class Archiver(Collector):
 
         while not stop.is_set():
             began = self._clock()
-            should_wait = attempt(self.follow)
+            should_wait = attempt(claim_and_follow)
             has_due_jobs = bool(self.report.due)
             run_in_background(self.reconcile, is_due=began >= self._reconcile_at)
             run_in_background(self.maintain, is_due=has_due_jobs)
@@ -227,10 +250,11 @@ class Archiver(Collector):
         """Yield the metrics."""
         report = self.report
         span = self.report.span or Span([])
+        keep_s = inf if self._keep_s is None else self._keep_s
         for name, description, value in (
             ("restorable_timestamp_seconds", "The latest time that can be restored.", span.until_ms / 1000),
             ("oldest_timestamp_seconds", "Every time since this one can be restored.", span.since_ms / 1000),
-            ("keep_seconds", "How far back a restore should be possible.", self._keep_ms / 1000),
+            ("keep_seconds", "How far back a restore should be possible.", keep_s),
             ("gaps", "Periods that cannot be restored.", report.gap_count),
             ("problems", "Files that are missing, damaged or foreign.", len(report.problems)),
             ("drill_timestamp_seconds", "The time of the last successful drill.", self._manifest.drill_ms / 1000),
@@ -246,7 +270,8 @@ class Archiver(Collector):
     def claim(self, stop: Event) -> None:
         """Become the archive's owner, and find where its log ends. This precedes all other steps."""
         stored = Manifest.read(self._location)
-        self._manifest = stored or Manifest()
+        renewals = self._manifest.renewals
+        self._manifest = stored or Manifest(cluster_id=self._manifest.cluster_id)
         self._tip = self._find_tip(self._manifest)
         if self._tip is not None:
             if stored is None:
@@ -254,19 +279,67 @@ class Archiver(Collector):
             self._manifest = self._manifest._replace(cluster_id=self._tip.page.header.cluster_id)
 
         cluster_id = self._read_log(_PRESENT).header.cluster_id
-        if stored is not None and stored.owner:
-            self._wait_for_takeover(stored, stop)
-        self._delete_unfinished_files()
+        is_first_claim = not self._claimed_at_renewal
+        with temporary_file() as directory:
+            pending = Location(str(directory))
+            if stored is not None and stored.owner not in ("", self._id):
+                self._wait_for_takeover(stored, stop, pending)
+            self._adopt_retention()
+            self._write_claim(stored, cluster_id=cluster_id, renewals=renewals)
+            try:
+                self._record_retention()
+                self._upload(pending)
+            except Exception:
+                self._give_up_claim()  # the tip may be ahead of the archive
+                raise
+        if is_first_claim:  # later, such a file may be a base that this archiver is writing
+            self._delete_unfinished_files()
 
-        owner = f"{socket.gethostname()}/{secrets.token_hex(4)}"
-        self._claimed_at_renewal = self._manifest.renewals + 1
-        self._manifest = self._manifest._replace(cluster_id=cluster_id, owner=owner, renewals=self._claimed_at_renewal)
-        self._manifest.write(self._location)
+    def _write_claim(self, stored: Manifest | None, *, cluster_id: int, renewals: int) -> None:
+        """Name this archiver in the manifest, or raise `AdminError` if another has written since it was `stored`."""
+        with self._manifest_lock:
+            current = self._read_unchanged_manifest(stored)
+            self._claimed_at_renewal = max(renewals, current.renewals if current else 0) + 1
+            self._manifest = self._manifest._replace(
+                cluster_id=cluster_id, owner=self._id, renewals=self._claimed_at_renewal
+            )
+            self._manifest.write(self._location)
+            self._has_claim = True
+
+    def _give_up_claim(self) -> None:
+        """Clear the manifest's owner, so that the next archiver need not wait to take over."""
+        with suppress(AdminError):
+            self._renew(owner="")
+        self._has_claim = False
+
+    def _adopt_retention(self) -> None:
+        """Use the archive's own retention, unless this archiver was given one."""
+        if self._requested_keep_s is not None:
+            return
+        keep_s = read_retention_s(self._location)
+        if keep_s is None and self._keep_s is None and self._tip is None and not list_files(self._location):
+            keep_s = _NEW_ARCHIVE_KEEP_S
+        if keep_s not in (None, self._keep_s):
+            with self._reconcile_lock:
+                self._keep_s = keep_s
+                self.report = Report()  # its expired files were chosen by the previous retention
+
+    def _record_retention(self) -> None:
+        if self._keep_s is not None and read_retention_s(self._location) != self._keep_s:
+            self._check_claim()
+            write_retention(self._location, self._keep_s)
+            logger.info("the retention of %s is now %g hours", self._location.url, self._keep_s / 3600)
+
+    def _upload(self, pending: Location) -> None:
+        """Copy the files from the wait for the takeover into the archive, in order."""
+        for file in list_files(pending):
+            self._renew()
+            self._location.write(file.name, pending.read(file.name) or b"")
 
     def _delete_unfinished_files(self) -> None:
         with suppress(StorageUnavailable):
             for name in self._location.unfinished_files():
-                is_archive_file = name.startswith(MANIFEST) or name[:16].isdigit()
+                is_archive_file = name.startswith((MANIFEST, RETENTION)) or name[:16].isdigit()
                 if is_archive_file:
                     self._location.delete(name)
 
@@ -287,21 +360,35 @@ class Archiver(Collector):
                         return _Tip(file, read_segment(self._location, file, manifest.cluster_id))
         return None
 
-    def _wait_for_takeover(self, stored: Manifest, stop: Event) -> None:
-        """Copy the log until the manifest has been unchanged for long enough, or raise `AdminError` if it changes."""
+    def _wait_for_takeover(self, stored: Manifest, stop: Event, pending: Location) -> None:
+        """Copy the log to `pending` until the owner gives up or counts as dead. Raise `AdminError` if it goes on."""
         logger.info("taking over in %g s, unless %s still runs", self._takeover_s, stored.owner)
         deadline = self._clock() + self._takeover_s
         while self._clock() < deadline:
             is_behind = False
             if self._tip is not None:
                 try:
-                    self._tip = self._copy_log()
+                    self._tip = self._copy_log(pending.write)
                     is_behind = self._tip.file.end < self._tip.page.applied_end
-                except KvError as error:
+                except _DENIALS:
+                    raise
+                except (KvError, StorageUnavailable) as error:
                     logger.warning("will retry: %s", error)
-            is_stopped = stop.wait(0 if is_behind else self._interval_s)
-            if is_stopped or Manifest.read(self._location) != stored:
+            if stop.wait(0 if is_behind else self._interval_s):
                 raise self._in_use(stored)
+            if self._read_unchanged_manifest(stored) != stored:
+                return
+
+    def _read_unchanged_manifest(self, stored: Manifest | None) -> Manifest | None:
+        """Read the manifest. Raise `AdminError` unless it is still `stored`, or its owner has merely given it up."""
+        current = Manifest.read(self._location)
+        if current == stored:
+            return current
+        if stored is not None and current is not None:
+            was_given_up = current == stored._replace(owner="", renewals=current.renewals)
+            if was_given_up:
+                return current
+        raise self._in_use(current or stored or Manifest())
 
     def _renew(self, **changes: Any) -> None:
         """Write the manifest with `changes`, or raise `AdminError` if another archiver or cluster has the archive.
@@ -309,21 +396,35 @@ class Archiver(Collector):
         If the stored manifest differs from the last write, other files may be lost too, so a reconciliation is due.
         """
         with self._manifest_lock:
+            if not self._has_claim:
+                raise _NoClaim(self._location)
             last = self._manifest
             self._manifest = last._replace(renewals=last.renewals + 1, **changes)
-            stored = Manifest.read(self._location)
-            if stored != last:
+            if self._check_claim() != last:
                 self._reconcile_at = -inf
-            if stored is not None:
-                self._check_cluster(stored.cluster_id, last.cluster_id)
-                # A previous archiver's write of the manifest may have timed out, and still take effect now.
-                is_late_write = stored.renewals < self._claimed_at_renewal
-                if stored.owner not in ("", last.owner) and not is_late_write:
-                    raise self._in_use(stored)
             self._manifest.write(self._location)
 
+    def _check_claim(self) -> Manifest | None:
+        """Return the stored manifest, or raise `AdminError` unless this archiver may write to the archive."""
+        stored = Manifest.read(self._location)
+        if not self._has_claim:
+            raise _NoClaim(self._location)
+        if stored is not None:
+            self._check_cluster(stored.cluster_id, self._manifest.cluster_id)
+            # A previous archiver's write of the manifest may have timed out, and still take effect now.
+            is_late_write = stored.renewals < self._claimed_at_renewal
+            if stored.owner != self._id and not is_late_write:
+                self._has_claim = False
+                raise self._in_use(stored) if stored.owner else _NoClaim(self._location)
+        return stored
+
+    def _write_as_owner(self, name: str, content: bytes | Path) -> None:
+        self._check_claim()  # another archiver may have taken over while this process was paused
+        self._location.write(name, content)
+
     def _in_use(self, manifest: Manifest) -> AdminError:
-        return AdminError(f"the archiver {manifest.owner} writes to {self._location.url}; stop it or use another URL")
+        archiver = f"the archiver {manifest.owner}" if manifest.owner else "another archiver"
+        return AdminError(f"{archiver} writes to {self._location.url}; stop it or use another URL")
 
     def _check_cluster(self, archived: int, actual: int) -> None:
         if archived not in (0, actual):
@@ -356,8 +457,12 @@ class Archiver(Collector):
     def follow(self) -> bool:
         """Write the next segment, if there are new slots. Return whether it reaches the end of the log."""
         try:
-            tip = self._tip = self._copy_log()
-        except (KvError, StorageUnavailable):
+            tip = self._tip = self._copy_log(self._write_as_owner)
+        except KvError:
+            logger.warning("cannot read the log; giving up the claim on %s until that works", self._location.url)
+            self._give_up_claim()
+            raise
+        except StorageUnavailable:
             self._renew()  # keep the manifest changing, so that no other archiver takes over
             raise
         is_current = tip.file.end >= tip.page.applied_end
@@ -365,10 +470,10 @@ class Archiver(Collector):
         self._renew(end=max(tip.file.end, self._manifest.end), **changes)
         return is_current
 
-    def _copy_log(self) -> _Tip:
+    def _copy_log(self, write: Callable[[str, bytes], None]) -> _Tip:
         """Write the slots after the tip as one segment, and return the new tip."""
         if self._tip is None:
-            return self._write_start(self._read_log(_PRESENT))
+            return _write_start(self._read_log(_PRESENT), write)
 
         last = self._tip.file
         first = last.end
@@ -379,7 +484,7 @@ class Archiver(Collector):
             if page.is_truncated and not segment.values:
                 logger.error("gap after %s: all nodes have truncated their logs; taking a new base", last.moment)
                 self._reconcile_at = -inf
-                return self._write_start(page)
+                return _write_start(page, write)
             segment.ClearField("runs")
             segment.MergeFrom(page)
             size_bytes += page.ByteSize()
@@ -395,23 +500,8 @@ class Archiver(Collector):
             # The page's revision and time belong to the end of the log, which this segment does not reach.
             time_ms = max(last.time_ms, *map(batch_time_ms, segment.values))
             file = File(first, end, last.revision, time_ms, "log")
-        self._write(file, segment)
+        write(file.name, _encode(file, segment))
         return _Tip(file, page)  # not `segment`, which would then stay in memory while the next one is built
-
-    def _write_start(self, present: LogReadResponse) -> _Tip:
-        """Record that copying begins at the current end of the log, and return the new tip."""
-        end = present.applied_end
-        start = File(end, end, present.header.revision, present.time_ms, "start")
-        self._write(start, present)
-        return _Tip(start, present)
-
-    def _write(self, file: File, segment: LogReadResponse) -> None:
-        run = last_run_below(runs_of(segment), file.end)  # the last run is enough to identify the history
-        segment.ClearField("runs")
-        if run is not None:
-            segment.runs.add(first_slot=run.first_slot, digest=run.digest)
-        content = segment.SerializeToString()
-        self._location.write(file.name, content + file.digest(content))
 
     # Reconciling
 
@@ -460,6 +550,8 @@ class Archiver(Collector):
         foreign = " ".join(file.name for file in versions if file in verdicts and verdicts[file].is_foreign)
         if foreign != manifest.foreign:
             self._renew(foreign=foreign)
+        with suppress(StorageRefused, _NoClaim):  # without the record, the next archiver merely deletes nothing
+            self._record_retention()  # again, if the archive was emptied
 
         report = self._report_coverage(list(versions), verdicts, manifest, now_ms=present.time_ms)
         if report.oldest_kept is not None:
@@ -497,7 +589,7 @@ class Archiver(Collector):
         since_drill_ms = abs(now_ms - self._manifest.drill_ms)
         due = {
             "base": not has_recent_base,
-            "prune": bool(report.expired),
+            "prune": bool(report.expired) or self._keep_s is None,  # which fails, so that the operator learns of it
             "drill": report.is_whole and 0 < self._drill_interval_ms <= since_drill_ms,
         }
         return frozenset(job for job, is_due in due.items() if is_due)
@@ -567,6 +659,9 @@ class Archiver(Collector):
         by the clock, and by the sum of the intervals between it and the successive later bases. A jump makes one
         interval look long. Each interval therefore counts for at most `base_interval_s`, and the longest is left out.
         """
+        if self._keep_s is None:
+            return None
+        keep_ms = self._keep_s * 1000
         limit_ms = self._base_interval_ms
         age_ms = 0.0
         longest_ms = 0.0
@@ -574,7 +669,7 @@ class Archiver(Collector):
             interval_ms = min(max(later.time_ms - base.time_ms, -limit_ms), limit_ms)
             age_ms += interval_ms
             longest_ms = max(longest_ms, interval_ms)
-            if min(age_ms - longest_ms, now_ms - base.time_ms) >= self._keep_ms:
+            if min(age_ms - longest_ms, now_ms - base.time_ms) >= keep_ms:
                 return base
         return None
 
@@ -605,10 +700,15 @@ class Archiver(Collector):
             state = verify_backup(path).progress
             time_ms = max(present.time_ms, state.time_ms)
             base = File(state.applied_end, state.applied_end, state.revision, time_ms, "base")
-            self._location.write(base.name, path)
+            self._write_as_owner(base.name, path)
         logger.info("saved a base at %s", base.moment)
 
     def _prune(self) -> None:
+        if self._keep_s is None:
+            raise AdminError(
+                f"{self._location.url} has no record of its retention, so nothing is deleted; "
+                "run the archiver once with --keep-hours"
+            )
         report = self.report
         base = report.oldest_kept
         if base is None:
@@ -619,6 +719,13 @@ class Archiver(Collector):
             self._read_again([base])
             raise UnusableBackup(verdict.problem)
 
+        self._check_claim()
+        logger.info(
+            "pruning %d files from before %s, for a retention of %g hours",
+            len(report.expired),
+            base.moment,
+            self._keep_s / 3600,
+        )
         for file in report.expired:
             # Delete the bases first, oldest first, so that a crash never leaves a base without its segments.
             if file.kind == "base":
@@ -628,6 +735,8 @@ class Archiver(Collector):
 
     def _delete(self, file: File) -> None:
         self._check_running()
+        if not self._has_claim:
+            raise _NoClaim(self._location)
         self._location.delete(file.name)
 
     def _drill(self) -> None:
@@ -651,6 +760,24 @@ class Archiver(Collector):
         with self._reconcile_lock:
             for file in files:
                 self._verdicts.pop(file, None)
+
+
+def _write_start(present: LogReadResponse, write: Callable[[str, bytes], None]) -> _Tip:
+    """Record that copying begins at the current end of the log, and return the new tip."""
+    end = present.applied_end
+    start = File(end, end, present.header.revision, present.time_ms, "start")
+    write(start.name, _encode(start, present))
+    return _Tip(start, present)
+
+
+def _encode(file: File, segment: LogReadResponse) -> bytes:
+    """Return the contents of a segment or a start file. This removes all but one run from `segment`."""
+    run = last_run_below(runs_of(segment), file.end)  # the last run is enough to identify the history
+    segment.ClearField("runs")
+    if run is not None:
+        segment.runs.add(first_slot=run.first_slot, digest=run.digest)
+    content = segment.SerializeToString()
+    return content + file.digest(content)
 
 
 def _intact_bases(verdicts: dict[File, _Verdict]) -> list[File]:

@@ -18,7 +18,6 @@ from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from socketserver import ThreadingTCPServer
 from threading import Event
 from typing import Any, Final, TextIO
 
@@ -30,7 +29,8 @@ from kvclient._data_files import refuse_node_file
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
-from prometheus_client import REGISTRY, MetricsHandler
+from kvclient.errors import Unauthenticated
+from prometheus_client import REGISTRY
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import Progress
@@ -56,13 +56,12 @@ from kvstore.admin.retention import add_cluster_to_name, list_backups, prepare_b
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
-from kvstore.net.listener import bind_socket
+from kvstore.cli.metrics_server import serving_metrics
 from kvstore.net.tls import TlsConfigError
 from kvstore.replica.membership.changes import format_nodes
 from kvstore.system.output import DroppedLines, stderr_in_background
 from kvstore.system.safe_paths import resolve_directory
 from kvstore.system.sqlite import is_database
-from kvstore.system.threads import start_in_own_thread
 
 _PROGRESS_LINE_INTERVAL_S: Final = 5.0
 
@@ -359,7 +358,12 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
 )
 @_endpoints
 @click.argument("url", callback=_check_destination)
-@click.option("--keep-hours", type=click.FloatRange(min=0), default=48, help="How far back a restore must be possible.")
+@click.option(
+    "--keep-hours",
+    type=click.FloatRange(min=0),
+    help="How far back a restore must be possible. The archive remembers this.  "
+    "[default: unchanged, and 48 for a new archive]",
+)
 @click.option("--base-hours", type=click.FloatRange(min=0.001), default=6, help="Time between two full backups.")
 @click.option(
     "--drill-hours",
@@ -374,7 +378,7 @@ def archive(
     *,
     endpoints: str,
     url: str,
-    keep_hours: float,
+    keep_hours: float | None,
     base_hours: float,
     drill_hours: float,
     metrics_port: int | None,
@@ -406,36 +410,20 @@ def archive(
             # The directory must be private, or another user who created it first could delete or replace the archive.
             Location(url, logger.warning, progress, is_private=True),
             base_interval_s=base_hours * 3600,
-            keep_s=keep_hours * 3600,
+            keep_s=None if keep_hours is None else keep_hours * 3600,
             drill_interval_s=drill_hours * 3600,
         )
         if metrics_port is not None:
             for collector in (archiver, DroppedLines()):
                 REGISTRY.register(collector)
                 context.call_on_close(partial(REGISTRY.unregister, collector))
-            context.with_resource(_serving_metrics(metrics_port))
+            context.with_resource(serving_metrics(metrics_port))
         try:
             archiver.run(Event(), once=once)
         except PermissionDenied as error:
             raise AdminError(f"{error}; the archiver needs a user with the role root") from error
-
-
-@contextlib.contextmanager
-def _serving_metrics(port: int) -> Iterator[None]:
-    """Serve the metrics on all addresses of IPv4 and IPv6, as a node does."""
-    with ThreadingTCPServer(("", port), MetricsHandler, bind_and_activate=False) as server:
-        server.daemon_threads = True
-        server.socket.close()  # replace the default socket, which serves only IPv4
-        try:
-            server.socket = bind_socket(f"[::]:{port}")
-            server.server_activate()
-        except OSError as error:
-            raise AdminError(f"cannot listen on --metrics-port {port}: {error.strerror}") from error
-        start_in_own_thread(partial(server.serve_forever, poll_interval=0.1))
-        try:
-            yield
-        finally:
-            server.shutdown()
+        except Unauthenticated as error:
+            raise AdminError(f"{error}; start the archiver with the current login in --user or $KV_USER") from error
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin spans s3://backups/kvstore --verify")

@@ -277,6 +277,14 @@ def render(name: str = "kv", /, **values: object) -> dict[str, dict]:
     return {each["kind"]: each for each in objects if each and each["metadata"]["name"] == name}
 
 
+@pytest.mark.parametrize("values", [{}, {"keepHours": 0}, {"keepHours": 720}])
+def test_retention_of_the_archive_changes_only_if_it_is_set(values: dict[str, int]) -> None:
+    objects = render("kv-archive", archive={"url": "s3://bucket/prefix"} | values)
+    (container,) = objects["Deployment"]["spec"]["template"]["spec"]["containers"]
+    flags = [argument for argument in container["args"] if argument.startswith("--keep-hours")]
+    assert flags == [f"--keep-hours={hours}" for hours in values.values()]
+
+
 def test_prometheus_scrapes_the_archiver() -> None:
     archive = {"url": "s3://bucket/prefix"}
     objects = render("kv-archive", archive=archive, serviceMonitor={"enabled": True, "labels": {"release": "metrics"}})

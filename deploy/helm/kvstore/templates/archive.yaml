@@ -24,7 +24,9 @@ spec:
           args:
             - "{{ include "kvstore.clientHost" . }}:2379"
             - {{ quote .Values.archive.url }}
+            {{- if not (kindIs "invalid" .Values.archive.keepHours) }}
             - --keep-hours={{ .Values.archive.keepHours }}
+            {{- end }}
             - --drill-hours={{ .Values.archive.drillHours | default 0 }}
             - --metrics-port=2382
           ports:

@@ -1,0 +1,273 @@
+"""Who may write to an archive, and who decides what is deleted from it."""
+
+import shutil
+import socket
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from threading import Event
+from types import SimpleNamespace
+
+import psutil
+import pytest
+from kvclient import Client, PermissionDenied, Unavailable
+from kvclient.errors import AuthenticationFailed, Code
+
+from kvstore.admin.archive import MANIFEST, Manifest
+from kvstore.admin.archiver import Archiver
+from kvstore.admin.errors import AdminError
+from kvstore.net.ports import free_base_port
+from tests.admin.archives import Rig, rigged
+from tests.admin.test_slow_storage import started
+from tests.cli.test_admin import admin
+from tests.metrics import scrape
+from tests.virtual.threaded import InProcessCluster
+from tests.waiting import WAIT_S, block_until
+
+pytestmark = pytest.mark.kv_cluster(nodes=1, auto_compaction_retention="0")
+
+
+@pytest.fixture(autouse=True)
+def _patient_commands(monkeypatch):
+    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+
+
+@pytest.fixture
+def directory(tmp_path):
+    return tmp_path / "archive"
+
+
+@pytest.fixture
+def rig(kv_client, directory):
+    with rigged(kv_client, str(directory)) as rig:
+        yield rig
+
+
+def contents(directory: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in directory.iterdir()}
+
+
+# The retention
+
+
+@pytest.fixture
+def once(kv_cluster, rig, directory, caplog):
+    """Provide a function that runs `archive --once` after each of some days, and returns the number of bases."""
+
+    def run(*options: str, days: int = 1) -> int:
+        for _ in range(days):
+            rig.clock_offset_h += 24.1
+            rig.client.put("k", "v")
+            before = {*rig.files("base"), *rig.files("log")}
+            caplog.clear()
+            result = admin("archive", kv_cluster.endpoint(1), directory, "--once", "--base-hours=24", *options)
+            assert result.exit_code == 0, result.output
+            assert ("pruning" in caplog.text) == bool(before - {*rig.files("base"), *rig.files("log")})
+        return len(rig.files("base"))
+
+    return run
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("accident", ["none", "manifest lost", "others lost", "others damaged"])
+def test_only_the_flag_shortens_the_retention(once, directory, caplog, accident):
+    once("--keep-hours=720")
+    if accident == "manifest lost":
+        (directory / MANIFEST).unlink()
+    for path in set(directory.glob("*.json")) - {directory / MANIFEST}:
+        if accident == "others lost":  # as in an archive of a build that recorded no retention
+            path.unlink()
+        elif accident == "others damaged":
+            path.write_text('{"keep_s": false}')
+    assert once(days=5) == 6
+    assert ("--keep-hours" in caplog.text) == accident.startswith("others")
+    assert once("--keep-hours=24") == 3
+    assert once(days=2) == 3
+
+
+@pytest.mark.slow
+def test_new_archive_keeps_two_days(once):
+    assert once(days=6) == 4
+
+
+@pytest.mark.slow
+def test_running_archiver_records_the_retention_again_in_an_emptied_archive(rig, directory):
+    rig.start(keep_s=720 * 3600)
+    rig.step()
+    shutil.rmtree(directory)
+    rig.put("a")
+    rig.start()
+    assert rig.metric("keep_seconds") == 720 * 3600
+
+
+# Refusals
+
+
+@pytest.fixture
+def clone(kv_cluster, rig, tmp_path) -> Iterator[Client]:
+    """Provide a client of a copy of the node, which has all that is archived so far, and a write of its own."""
+    rig.start()
+    rig.put("original")
+    with InProcessCluster(tmp_path / "clone", nodes=1) as other:
+        other.kill(1)
+        kv_cluster.kill(1)
+        shutil.rmtree(other.node_dir(1))
+        shutil.copytree(kv_cluster.node_dir(1), other.node_dir(1), ignore=shutil.ignore_patterns("*.sock"))
+        other.restart(1)
+        other.wait_settled()
+        with Client(other.endpoints, timeout=WAIT_S) as client:
+            client.put("k", "clone")
+            yield client
+
+
+@pytest.mark.slow
+def test_archiver_of_a_clone_is_refused_and_writes_nothing(rig, clone, directory):
+    before = contents(directory)
+
+    class OwnerRenews(Event):
+        def wait(self, timeout=None):
+            manifest = Manifest.read(rig.storage)
+            manifest._replace(renewals=manifest.renewals + 1).write(rig.storage)
+            before[MANIFEST] = rig.storage.read(MANIFEST)
+            return False
+
+    with pytest.raises(AdminError, match="stop it or use another URL"):
+        Archiver(clone, rig.location, keep_s=0).run(OwnerRenews())
+    assert contents(directory) == before
+    assert rig.restore()[1] == {"k": "original"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("successor", ["another/1", ""], ids=["running", "finished"])
+@pytest.mark.parametrize("work", ["segment", "base", "prune", "drill"])
+def test_archiver_that_was_replaced_while_it_paused_writes_nothing(rig, directory, successor, work):
+    rig.start(keep_s=0 if work == "prune" else 1e6, drill_interval_s=3600 * (work == "drill"))
+    rig.location.denied = {"delete"}
+    rig.put("a")
+    rig.put("b", hours=7)
+    rig.location.denied.clear()
+    rig.monotonic_s += 1000
+    rig.clock_offset_h += {"base": 7, "drill": 2}.get(work, 0)
+    rig.archiver.follow()
+    assert rig.archiver.reconcile().due == {work} - {"segment"}
+    rig.client.put("k", "c")
+
+    manifest = Manifest.read(rig.storage)
+    manifest._replace(owner=successor, renewals=manifest.renewals + 5).write(rig.storage)
+    before = contents(directory)
+    for step in (rig.archiver.maintain, rig.archiver.follow):
+        with suppress(AdminError):
+            step()
+    assert contents(directory) == before
+
+
+@pytest.mark.slow
+def test_archiver_that_is_overtaken_while_it_starts_writes_nothing(rig, kv_client, directory):
+    first, written = Rig(kv_client, str(directory)), {}
+    rig.location.meanwhile["list"] = lambda: (first.start(), written.update(contents(directory)))
+    with pytest.raises(AdminError, match="stop it or use another URL"):
+        rig.start(keep_s=0)
+    assert contents(directory) == written
+
+
+# Giving up the claim
+
+
+@contextmanager
+def running(client: Client, rig: Rig) -> Iterator[Future[None]]:
+    archiver, stop = Archiver(client, rig.storage, interval_s=0.02), Event()
+    with ThreadPoolExecutor(1) as pool:
+        future = pool.submit(archiver.run, stop)
+        try:
+            block_until(lambda: rig.files("base") and archiver.report.is_whole)
+            yield future
+        finally:
+            stop.set()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["password", "role", "user"])
+def test_denied_archiver_exits_and_leaves_no_claim(kv_cluster, kv_client, rig, change):
+    kv_client.auth.add_role("root")
+    for name in ("root", "archiver"):
+        kv_client.auth.add_user(name, password="secret")
+        kv_client.auth.grant_role(name, "root")
+    kv_client.auth.enable()
+    connect = partial(Client, kv_cluster.endpoints, password="secret", timeout=WAIT_S)
+    with connect(user="root") as root, connect(user="archiver") as client, running(client, rig) as archiver:
+        if change == "password":
+            root.auth.change_password("archiver", "changed")
+        elif change == "role":
+            root.auth.revoke_role("archiver", "root")
+        else:
+            root.auth.delete_user("archiver")
+        assert isinstance(archiver.exception(WAIT_S), AuthenticationFailed | PermissionDenied)
+    assert not Manifest.read(rig.storage).owner
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("second", ["none", "finishes", "stays"])
+def test_archiver_that_is_cut_off_makes_way(kv_client, rig, second):
+    is_cut_off = Event()
+
+    def read_log(first_slot):
+        if is_cut_off.is_set():
+            raise Unavailable(code=Code.UNAVAILABLE, message="cut off", endpoint="node")
+        return kv_client.maintenance.read_log(first_slot)
+
+    client = SimpleNamespace(maintenance=SimpleNamespace(read_log=read_log, snapshot=kv_client.maintenance.snapshot))
+    with running(client, rig) as first:
+        is_cut_off.set()
+        block_until(lambda: not Manifest.read(rig.storage).owner)
+        kv_client.put("k", "a")
+        if second == "finishes":
+            Archiver(kv_client, rig.storage).run(Event(), once=True)
+        elif second == "stays":
+            rig.start()
+        is_cut_off.clear()
+        revision = kv_client.put("k", "b").revision
+        if second == "stays":
+            block_until(lambda: rig.archiver.follow() and first.done())
+            assert "stop it or use another URL" in str(first.exception())
+        block_until(lambda: any(file.revision == revision for file in rig.files("log")))
+        assert (rig.restore()[1], rig.warnings, len(rig.files("start"))) == ({"k": "b"}, [], 1)
+
+
+@pytest.mark.slow
+def test_waiting_archiver_takes_over_as_soon_as_the_claim_is_given_up(rig):
+    class OwnerGivesUp(Event):
+        def wait(self, timeout=None):
+            manifest = Manifest.read(rig.storage)
+            manifest._replace(owner="", renewals=manifest.renewals + 1).write(rig.storage)
+            return False
+
+    rig.start()
+    rig.put("a")
+    rig.client.put("k", "b")
+    Archiver(rig.client, rig.storage, takeover_s=WAIT_S).claim(OwnerGivesUp())
+    assert rig.restore()[1] == {"k": "b"}
+
+
+# The metrics port
+
+
+@pytest.mark.long
+@pytest.mark.e2e
+@pytest.mark.parametrize("sent", [b"", b"GET /metrics HTTP/1.1\r\n"], ids=["idle", "unfinished"])
+def test_connections_to_the_metrics_port_stop_nothing(kv_cluster, rig, directory, sent):
+    port = free_base_port(nodes=1)
+    with (
+        started("archive", kv_cluster.endpoint(1), directory, "--metrics-port", int(port)) as archiver,
+        ExitStack() as connections,
+    ):
+        assert any("saved a base" in line for line in archiver.stderr)
+        psutil.Process(archiver.pid).rlimit(psutil.RLIMIT_NOFILE, (100, 100))
+        for _ in range(150):
+            connections.enter_context(socket.create_connection(("127.0.0.1", int(port)), WAIT_S)).sendall(sent)
+        assert scrape(f"127.0.0.1:{int(port)}")("kvstore_archive_problems") == 0
+        revision = rig.client.put("k", "v").revision
+        block_until(lambda: any(file.revision == revision for file in rig.files("log")))
+        archiver.terminate()
+        assert "Traceback" not in archiver.communicate(timeout=WAIT_S)[1]

@@ -459,7 +459,7 @@ class Archiver(Collector):
         try:
             tip = self._tip = self._copy_log(self._write_as_owner)
         except KvError:
-            logger.warning("cannot read the log; giving up the claim on %s until that works", self._location.url)
+            logger.warning("cannot read the log; giving up the claim on %s", self._location.url)
             self._give_up_claim()
             raise
         except StorageUnavailable:
@@ -707,7 +707,7 @@ class Archiver(Collector):
         if self._keep_s is None:
             raise AdminError(
                 f"{self._location.url} has no record of its retention, so nothing is deleted; "
-                "run the archiver once with --keep-hours"
+                "restart the archiver with --keep-hours"
             )
         report = self.report
         base = report.oldest_kept

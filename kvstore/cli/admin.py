@@ -18,7 +18,6 @@ from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
-from socketserver import ThreadingTCPServer
 from threading import Event
 from typing import Any, Final, TextIO
 
@@ -30,7 +29,8 @@ from kvclient._data_files import refuse_node_file
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
-from prometheus_client import REGISTRY, MetricsHandler
+from kvclient.errors import Unauthenticated
+from prometheus_client import REGISTRY
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import Progress
@@ -52,17 +52,16 @@ from kvstore.admin.ownership import keeping_owner
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import prepare_rebuild
 from kvstore.admin.restore import RestoreSummary, hold_for_restore, restore
-from kvstore.admin.retention import prepare_backup_path, prune_backups
+from kvstore.admin.retention import add_cluster_to_name, list_backups, prepare_backup_path, prune_backups
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
-from kvstore.net.listener import bind_socket
+from kvstore.cli.metrics_server import serving_metrics
 from kvstore.net.tls import TlsConfigError
 from kvstore.replica.membership.changes import format_nodes
 from kvstore.system.output import DroppedLines, stderr_in_background
 from kvstore.system.safe_paths import resolve_directory
 from kvstore.system.sqlite import is_database
-from kvstore.system.threads import start_in_own_thread
 
 _PROGRESS_LINE_INTERVAL_S: Final = 5.0
 
@@ -140,7 +139,8 @@ def check(ctx: click.Context, *, source: str, output: str) -> None:
 
     SOURCE is a node's data directory, or a backup: a file, a URL such as s3://bucket/name, or - for standard input.
     It is only read, and the node may be running. A backup is restored for a trial into $TMPDIR, which needs room for
-    it, and its revision, number of keys, size and hash are printed. For an archive, use `kv-admin spans --verify`.
+    it, and its revision, number of keys, size, hash and cluster are printed. For an archive, use
+    `kv-admin spans --verify`.
 
     The exit status is 1 if a check fails, and 3 if it cannot be made.
     """
@@ -309,7 +309,7 @@ def _format_cells(row: dict[str, Any]) -> list[str]:
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="PATH is a directory: save kvstore-TIME.db in it, then delete all but this cluster's newest N.",
+    help="PATH is a directory: save kvstore-TIME-CLUSTER-RANDOM.db in it, and keep only this cluster's newest N.",
 )
 @credential_options
 def backup(*, endpoints: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
@@ -326,9 +326,11 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
             f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
         )
     target = path
+    earlier_backups = []
     if keep:
         require_suitable_sqlite()
         resolve_directory(Path(path))  # refuses a directory in which another user could delete or replace the backups
+        earlier_backups = list_backups(Path(path))
         target = str(prepare_backup_path(Path(path)))
 
     with (
@@ -339,12 +341,14 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
         size_bytes = client.maintenance.snapshot(
             backup, progress=lambda done, remaining: progress("downloading a snapshot", done, done + remaining)
         )
+        if keep:
+            target = str(add_cluster_to_name(backup))
 
     is_stdout = path == "-"
     destination = "standard output" if is_stdout else hide_secrets(target)
     click.echo(f"saved {size_bytes} bytes to {destination}", err=is_stdout)
     if keep:
-        for old in prune_backups(backup, keep=keep, warn=_warn):
+        for old in prune_backups(Path(target), earlier_backups, keep=keep, warn=_warn):
             click.echo(f"deleted {old}")
 
 
@@ -354,7 +358,12 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
 )
 @_endpoints
 @click.argument("url", callback=_check_destination)
-@click.option("--keep-hours", type=click.FloatRange(min=0), default=48, help="How far back a restore must be possible.")
+@click.option(
+    "--keep-hours",
+    type=click.FloatRange(min=0),
+    help="How far back a restore must be possible. The archive remembers this.  "
+    "[default: unchanged, and 48 for a new archive]",
+)
 @click.option("--base-hours", type=click.FloatRange(min=0.001), default=6, help="Time between two full backups.")
 @click.option(
     "--drill-hours",
@@ -369,7 +378,7 @@ def archive(
     *,
     endpoints: str,
     url: str,
-    keep_hours: float,
+    keep_hours: float | None,
     base_hours: float,
     drill_hours: float,
     metrics_port: int | None,
@@ -401,36 +410,20 @@ def archive(
             # The directory must be private, or another user who created it first could delete or replace the archive.
             Location(url, logger.warning, progress, is_private=True),
             base_interval_s=base_hours * 3600,
-            keep_s=keep_hours * 3600,
+            keep_s=None if keep_hours is None else keep_hours * 3600,
             drill_interval_s=drill_hours * 3600,
         )
         if metrics_port is not None:
             for collector in (archiver, DroppedLines()):
                 REGISTRY.register(collector)
                 context.call_on_close(partial(REGISTRY.unregister, collector))
-            context.with_resource(_serving_metrics(metrics_port))
+            context.with_resource(serving_metrics(metrics_port))
         try:
             archiver.run(Event(), once=once)
         except PermissionDenied as error:
             raise AdminError(f"{error}; the archiver needs a user with the role root") from error
-
-
-@contextlib.contextmanager
-def _serving_metrics(port: int) -> Iterator[None]:
-    """Serve the metrics on all addresses of IPv4 and IPv6, as a node does."""
-    with ThreadingTCPServer(("", port), MetricsHandler, bind_and_activate=False) as server:
-        server.daemon_threads = True
-        server.socket.close()  # replace the default socket, which serves only IPv4
-        try:
-            server.socket = bind_socket(f"[::]:{port}")
-            server.server_activate()
-        except OSError as error:
-            raise AdminError(f"cannot listen on --metrics-port {port}: {error.strerror}") from error
-        start_in_own_thread(partial(server.serve_forever, poll_interval=0.1))
-        try:
-            yield
-        finally:
-            server.shutdown()
+        except Unauthenticated as error:
+            raise AdminError(f"{error}; start the archiver with the current login in --user or $KV_USER") from error
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin spans s3://backups/kvstore --verify")

@@ -40,6 +40,7 @@ def checkout(tmp_path_factory) -> Path:
     return directory
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("flags", [["--wheel"], []], ids=["from the checkout", "from the source archive"])
 @pytest.mark.parametrize("project", PACKAGES)
 def test_wheel_has_exactly_the_sources_and_the_license(checkout, tmp_path, project, flags):
@@ -56,6 +57,7 @@ def test_wheel_has_exactly_the_sources_and_the_license(checkout, tmp_path, proje
         assert wheel.read(license_file) == (ROOT / "LICENSE").read_bytes()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("project", PACKAGES)
 def test_editable_install_imports_from_the_checkout(checkout, tmp_path, project):
     python = tmp_path / "venv/bin/python"

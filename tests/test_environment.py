@@ -46,7 +46,7 @@ def test_socket_that_a_failed_test_leaves_open_fails_no_other(tmp_path):
     assert "2 failed, 1 passed in" in output, output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("workers", ["0", "1"])
 def test_settings_of_the_user_reach_no_test(tmp_path, workers):
     (tmp_path / "test_probe.py").write_text(PROBE)

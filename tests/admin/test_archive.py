@@ -76,6 +76,7 @@ DAMAGE = {
 # Following the log
 
 
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=3, auto_compaction_retention="0")
 def test_random_revisions_equal_the_cluster_while_nodes_crash(kv_cluster, kv_client, directory):
     stop = Event()
@@ -171,6 +172,7 @@ class LateWriteLocation(Location):
         return super().read(name)
 
 
+@pytest.mark.long
 def test_any_write_may_take_effect_again_later(kv_client, tmp_path):
     for late_index in count():
         location = LateWriteLocation(str(tmp_path / str(late_index)), late_index)
@@ -239,6 +241,7 @@ def test_other_cluster_is_refused(rig, tmp_path):
             rig.storage.delete(MANIFEST)
 
 
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1, log_retention_slots=100)
 @pytest.mark.parametrize("new_writes", [0, 3, 300])  # the cluster is behind, ahead, or has truncated the fork
 def test_reverted_node_is_refused(kv_cluster, rig, tmp_path, new_writes):
@@ -506,6 +509,7 @@ def test_nothing_is_pruned_behind_a_base_that_has_decayed(rig, directory):
     assert rig.restore(1)[1] == {}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("jumps_h", "restarts"), [([720], False), ([720, 1440, 0, 720], True), ([-720], False)])
 def test_wrong_clock_loses_nothing(rig, jumps_h, restarts):
     rig.start(keep_s=18 * 3600)
@@ -678,6 +682,7 @@ def test_secrets_in_the_errors_of_libraries_are_hidden(monkeypatch):
     assert not any(part in str(raised.value) for part in ("Hunter", "2go"))
 
 
+@pytest.mark.long
 def test_backup_through_a_pipe(kv_cluster, kv_client, tmp_path):
     kv_client.put("k", "v")
     command = script_path("kv-admin")

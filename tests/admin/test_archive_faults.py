@@ -153,11 +153,13 @@ def run_trial(url: str, seed: int, rounds: int) -> None:
         Trial(rig, seed).run(rounds)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 30), fresh("generated", 60)])
 def test_directory(tmp_path, seed, rounds):
     run_trial(str(tmp_path / "archive"), seed, rounds)
 
 
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1, auto_compaction_retention="0")
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 30), fresh("generated", 60)])
 def test_manifest_and_segments_disagree(kv_client, tmp_path, seed, rounds):

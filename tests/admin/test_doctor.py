@@ -111,7 +111,7 @@ def test_state_hashes_of_different_slots_are_not_compared():
     assert finding.problem == "the state hash at slot 7 differs: 00000001 on node 1, 00000003 on node 3"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_diverged_node_of_a_quiet_cluster_is_found_and_the_remedy_works(tmp_path):
     fault = "from kvstore.state.slots.state_hash import StateHash\nStateHash.add_time = lambda *_: None\n"
     (tmp_path / "sitecustomize.py").write_text(fault)
@@ -174,7 +174,7 @@ def test_single_secured_node(kv_cluster, kv_client, tmp_path):
     assert '"root"' not in bundle.read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # nodes look for their release here first, and an install may leave it in the clone
     site = tmp_path / "site"

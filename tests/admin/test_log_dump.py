@@ -122,7 +122,7 @@ def test_missing_tail_is_reported(directory: Path) -> None:
     assert "records were lost (high-water file: sequence 40; database: sequence 39)" in result.output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([5], "bit-flips"))
 def test_random_bit_flips_never_crash_the_dump(directory: Path, seed: int) -> None:
     log, rng = directory / "acceptor.db", Random(seed)
@@ -138,7 +138,7 @@ def test_random_bit_flips_never_crash_the_dump(directory: Path, seed: int) -> No
     assert failures > 30
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("pattern", [rb",", pytest.param(rb"(?s).", marks=pytest.mark.release("bit-flips"))])
 def test_no_flipped_bit_in_the_definition_of_the_table_crashes_the_dump(tmp_path: Path, pattern: bytes) -> None:
     """Without one of its commas, the definition is still valid, but has fewer columns."""

@@ -245,6 +245,7 @@ STARTS = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "size"), ADMIN_COMMANDS + STARTS)
 def test_kill_at_each_step_and_damage_to_each_file(name: str, size: int, backup: Path, tmp_path: Path) -> None:
     scenario = Scenario(name, size, backup, tmp_path)
@@ -276,6 +277,7 @@ def test_kill_at_each_step_and_damage_to_each_file(name: str, size: int, backup:
     assert not faults
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "size"), ADMIN_COMMANDS)
 def test_start_beside_each_step(name: str, size: int, backup: Path, tmp_path: Path) -> None:
     scenario = Scenario(name, size, backup, tmp_path)
@@ -491,6 +493,7 @@ def test_empty_pipe_counts_as_a_failed_download(backup: Path, tmp_path: Path) ->
     assert scenario.start() == {Outcome.REFUSES}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_cluster", [True, False])
 def test_auto_join_with_a_trace_of_data_joins_but_lets_nobody_found(has_cluster: bool, tmp_path: Path) -> None:
     nodes = Nodes(tmp_path, auto_join=True)

@@ -59,7 +59,7 @@ def test_survivor_becomes_a_cluster_that_others_join(kv_cluster, caplog):
         assert [member.member_id for member in client.members()] == [2, 4]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_interrupted_recovery_is_finished_by_another_run(kv_cluster, survivor, tmp_path, monkeypatch):
     """Fail the first file rename, then the second, and so on, until a run has none left to fail."""
     original, rename = shutil.copytree(survivor, tmp_path / "original"), Path.rename
@@ -105,7 +105,7 @@ def test_corrupt_log_is_a_warning_and_corrupt_state_an_error(kv_cluster):
         assert (result.exit_code, "Error: " in result.output) == (3, True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("log_fate", ["whole", "truncated", "reset", "corrupt"])
 def test_deleted_state_is_refused_unless_the_log_replaces_it(survivor, tmp_path, log_fate):
     backup = tmp_path / "backup.db"

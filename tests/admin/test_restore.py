@@ -28,7 +28,7 @@ def count_passes(job: Callable[[], object], file: Path) -> float:
     return (psutil.Process().io_counters().read_chars - before) / file.stat().st_size
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "groups",  # of consecutive rows: how many, and the bytes of each value
     [

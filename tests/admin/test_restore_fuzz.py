@@ -47,7 +47,7 @@ def contents(path: Path) -> tuple:
         )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([150], "bit-flips"))
 def test_damaged_backup(tmp_path, seed):
     rng, backup, target = Random(seed), tmp_path / "backup", tmp_path / "restored"

@@ -134,7 +134,7 @@ def test_baseline_that_ran_separately_shows_its_own_result(tmp_path: Path) -> No
     assert "| 2.0% of a core | was 4.0% of a core |" in report.format_table(scaling.SUITE, {"idle": result})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_benchmark_without_etcd_runs_again_on_the_baseline(tmp_path: Path) -> None:
     server, starts = tmp_path / "kv-server", tmp_path / "starts"
     server.write_text(f'#!/bin/sh\necho started >> "{starts}"\nexec "{sys.executable}" -m kvstore.cli.server "$@"\n')
@@ -171,7 +171,7 @@ def test_missing_programs_are_reported() -> None:
     assert "install etcd" in result.output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_charts_are_deterministic(tmp_path: Path) -> None:
     def draw() -> dict[str, bytes]:
         report.draw_charts(report.load_results(), tmp_path)

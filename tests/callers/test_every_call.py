@@ -169,6 +169,7 @@ async def interrupt_in_every_way(node: Node, case: Case) -> None:
     await node.wait_until_idle()
 
 
+@pytest.mark.long
 @every_call
 async def test_cancelled_call_leaves_no_garbage_and_no_charge(virtual_cluster: VirtualCluster, cases: list[Case]):
     node, garbage = Node(virtual_cluster), {}
@@ -206,6 +207,7 @@ async def peak_growth(node: Node, case: Case, *, connections: int, calls: int = 
     return memory_bytes("VmHWM") - before
 
 
+@pytest.mark.long
 @every_call
 async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCluster, cases: list[Case]):
     node, growth = Node(virtual_cluster), {}
@@ -221,6 +223,7 @@ async def test_unread_responses_stay_within_the_limit(virtual_cluster: VirtualCl
     assert {name: size // MB for name, size in growth.items() if size > GROWTH_MAX} == {}
 
 
+@pytest.mark.long
 async def test_responses_that_wait_for_their_turn_leave_room_for_their_copies(
     virtual_cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch
 ):
@@ -262,6 +265,7 @@ async def uncharged_bytes(node: Node, case: Case, *, streams: int) -> int | None
     return size
 
 
+@pytest.mark.long
 async def test_streams_keep_nothing_uncharged_once_their_responses_are_read(virtual_cluster: VirtualCluster):
     node, uncharged = Node(virtual_cluster), {}
     for case in [case for case in CASES if case.protocol == "grpc" and case.method.handler is None]:
@@ -277,6 +281,7 @@ LARGE_REQUESTS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", LARGE_REQUESTS)
 async def test_waves_of_abandoned_calls_do_not_pile_up(virtual_cluster: VirtualCluster, name: str):
     node = Node(virtual_cluster)

@@ -178,7 +178,7 @@ every_rpc = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @every_rpc
 @pytest.mark.skipif(sys.platform != "linux", reason="only on Linux can the process be measured")
 async def test_caller_is_charged_what_it_makes_the_node_hold(method, flood_of, large_values):
@@ -187,7 +187,7 @@ async def test_caller_is_charged_what_it_makes_the_node_hold(method, flood_of, l
         assert resident_bytes() - before - scheduler.held_bytes < UNCHARGED_BYTES_MAX
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @every_rpc
 async def test_no_step_is_long(method, flood_of, many_items):
     async with receiving(many_items, flood_of(method, 1)) as scheduler:

@@ -105,7 +105,7 @@ async def test_calls_that_share_a_batch_keep_their_own_permissions_and_address(t
     assert sorted(record["address"] for record in read_audit_log(tmp_path / "audit.log")) == sorted(addresses[::2])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sync_s", "slice_s", "connections", "latency_max_s"),
     [pytest.param(0.1, 0.0001, 1, 0.5, id="light load"), pytest.param(0.02, 0.002, 40, 1, id="busy processor")],
@@ -228,7 +228,7 @@ def download(method: str, request):
     return call_and_read_late
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "client",
     [
@@ -397,7 +397,7 @@ async def tls_crowd(tmp_path, scheduler: Scheduler, clients: int):
         assert server.frontend.connections == clients
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("clients", [pytest.param(200), pytest.param(2500, marks=pytest.mark.release("scale"))])
 async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeypatch, clients):
     """They need more than the anonymous pool may hold, so some have to wait in the kernel."""
@@ -406,7 +406,7 @@ async def test_tls_clients_that_connect_at_once_are_all_served(tmp_path, monkeyp
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_slow_node_finishes_handshakes_before_it_begins_all_others(tmp_path, monkeypatch):
     node, unfinished, counts = Node(), set(), []
     continue_handshake = TlsTransport._continue_handshake

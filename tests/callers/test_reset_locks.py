@@ -41,6 +41,7 @@ async def reset_after(node: Node, request: LockRequest, steps: int):
                 yield
 
 
+@pytest.mark.long
 @either_lease
 async def test_reset_calls_are_charged_until_they_have_cleaned_up(virtual_cluster: VirtualCluster, lease: int):
     node = Node(virtual_cluster)

@@ -83,7 +83,7 @@ def offsets_to_damage(intact: bytes, stride: int) -> Iterator[int]:
     yield from range(0, len(intact), stride)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("stride", [4093, pytest.param(509, marks=pytest.mark.release("bit-flips"))])
 def test_flipped_bit_or_truncation_fails(backup: Path, stride: int) -> None:
     intact = backup.read_bytes()

@@ -40,7 +40,7 @@ def run(command: str, tmp_path: Path) -> "subprocess.CompletedProcess[str]":
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "command",
     [
@@ -57,7 +57,7 @@ def test_program_refuses_to_start(command: str, tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_client_and_the_download_of_a_backup_work(kv_cluster, tmp_path: Path) -> None:
     endpoint = kv_cluster.endpoint(1)
     assert run(f"kv-client --endpoints {endpoint} --timeout {WAIT_S} put key value", tmp_path).returncode == 0

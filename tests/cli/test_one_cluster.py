@@ -187,7 +187,7 @@ def check_seed(seed: int, follow: Callable[..., Iterator[ServerConfig]], monkeyp
     return is_complete
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("first_seed", [pytest.param(0, id="few"), fresh("generated")])
 def test_at_most_one_cluster_forms(follow, monkeypatch, first_seed: int) -> None:
     seeds = range(first_seed, first_seed + 300)

@@ -86,7 +86,7 @@ def follow(config_or_exit_status, capsys, monkeypatch) -> Callable[..., list[Ser
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_every_spelling_leads_to_the_right_cluster(follow, layout: str, size: int) -> None:

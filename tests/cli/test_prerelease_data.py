@@ -108,6 +108,7 @@ def test_files_after_a_prerelease_base_are_verified(files: Path, tmp_path: Path,
     assert (segment.name in result.stderr) == is_damaged
 
 
+@pytest.mark.long
 def test_servers_refuse_a_directory(old: Path, config_or_exit_status, monkeypatch, capsys) -> None:
     before = contents(old)
     peer = f"127.0.0.1:{free_base_port(nodes=1) + 1}"

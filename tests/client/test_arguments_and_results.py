@@ -235,7 +235,7 @@ HOLDERS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("holder", HOLDERS)
 @pytest.mark.parametrize("values", [JSON, TEXT, Codec(str, lambda raw: str(int(raw)))], ids=["json", "text", "own"])
 def test_typed_namespace_can_be_read_while_it_holds_something(kv, values, holder):

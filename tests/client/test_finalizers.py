@@ -166,6 +166,7 @@ def interrupt_at(position: int, call: Callable, finalizer: Callable) -> bool:
     return next(lines) > position
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("outer", "is_first_call"), [("incr", False), ("members", True)])
 @pytest.mark.parametrize("inner", ["incr", "members", "close"])
 def test_finalizer_at_every_line_of_a_call(kv_cluster, outer, inner, is_first_call):
@@ -191,6 +192,7 @@ def test_finalizer_at_every_line_of_a_call(kv_cluster, outer, inner, is_first_ca
             break
 
 
+@pytest.mark.long
 def test_finalizer_at_every_line_of_a_local_read(tmp_path):
     with kvstore.open(tmp_path / "store", timeout=WAIT_S) as client:
         client.put_many({str(number): "v" for number in range(500)})

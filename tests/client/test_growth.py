@@ -103,6 +103,7 @@ def in_the_client(client: object) -> Counter[str]:
     return counts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "repeats", [pytest.param(12, marks=pytest.mark.slow), pytest.param(50, marks=pytest.mark.release("scale"))]
 )

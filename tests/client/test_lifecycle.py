@@ -252,7 +252,7 @@ with kvclient.Client(sys.argv[1], timeout=100) as client:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("call", ["client.put('a', '1')", "client.get('a')", "client.get('', prefix=True)"])
 def test_client_is_usable_after_keyboard_interrupt(server, call):
     server.lose_quorum()
@@ -386,7 +386,7 @@ class FromTwoLoops(BlockingProxy):
         return call
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_call_from_another_loop_is_refused_without_an_effect(loop):
     """The uses end as they do on one loop: with the same number of writes, and with nothing held."""
     revisions = []

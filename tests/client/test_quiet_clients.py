@@ -178,6 +178,7 @@ async def test_renewals_keep_their_streams_on_a_limited_number_of_connections(
         assert all(lease.is_held for lease in leases)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("down", "callers"), [((1, 2), 0), ((1, 2), 5), ((1, 2, 3), 0)])
 async def test_outage_costs_about_one_dial_a_second_and_delays_no_later_call(tmp_path, traffic, down, callers):
     async def keep_calling() -> None:
@@ -205,6 +206,7 @@ async def test_outage_costs_about_one_dial_a_second_and_delays_no_later_call(tmp
         assert await mirror.wait_for(put.revision, timeout=0.3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("ttl_s", "returning"), [(2, (1, 2)), (10, (2, 3)), (10, (1, 2, 3))])
 async def test_members_go_on_unnoticed_after_an_outage(tmp_path, caplog, ttl_s, returning):
     async with FaultyCluster(tmp_path) as cluster:
@@ -223,6 +225,7 @@ async def test_members_go_on_unnoticed_after_an_outage(tmp_path, caplog, ttl_s, 
         assert caplog.text.count("with the same lease") == len(members)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ttl_s", [2, 10, 30])
 async def test_backoff_costs_no_lease_if_a_node_returns_at_the_last_moment(tmp_path, monkeypatch, ttl_s):
     async with FaultyCluster(tmp_path) as cluster:

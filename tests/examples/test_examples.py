@@ -62,7 +62,7 @@ def test_fibonacci_rejects_too_few_terms() -> None:
     assert "at least 20 terms" in process.stderr
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["kill", "partition"])
 def test_fibonacci_workers_agree_after_leader_failure(
     kv_cluster: InProcessCluster, kv_client: Client, fault: str, monkeypatch: pytest.MonkeyPatch

@@ -146,6 +146,7 @@ class Week:
         await asyncio.sleep(TTL_S)  # until then, the restored keys can look as if all were well
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([0], "generated", per_run=2))
 async def test_service_survives_a_week(virtual_cluster, seed):
     week = Week(virtual_cluster, seed)

@@ -31,7 +31,7 @@ def test_a_seed_catches_the_mutant(mutant: Mutant) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("description", "command"),
     [

@@ -17,7 +17,7 @@ from tests.waiting import until
 _NARROW_BYTES_PER_S = 20_000
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("slow", [1, 2])
 async def test_joining_node_fetches_its_snapshot_from_a_near_peer(slow: int, tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:
@@ -119,7 +119,7 @@ async def test_client_of_one_follower_leaves_a_leader_that_is_cut_off(tmp_path: 
             await client.put("key", "after")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("links", [{"delay_s": 0.3}, {"bytes_per_s": 200_000}], ids=["slow", "narrow"])
 async def test_leader_whose_own_links_are_slow_advises_a_move_that_helps(
     links: dict[str, float], tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -7,7 +7,7 @@ import pytest
 from tests.outages.run import run_seed
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [200, 201, 202, 203])
 def test_seed_has_no_outage(seed: int, tmp_path: Path) -> None:
     outcome = run_seed(seed, tmp_path)

@@ -75,7 +75,7 @@ def test_no_test_takes_a_seed_from_the_system_or_the_clock() -> None:
     assert not [path for path in paths if pattern.search(path.read_text())]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_random_examples_depend_on_the_seed_alone(tmp_path) -> None:
     (tmp_path / "test_draws.py").write_text(
         "import random\n"

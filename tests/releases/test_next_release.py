@@ -151,6 +151,7 @@ def test_new_cluster_starts_at_the_newest_version(nodes, upgraded):
     append(node.start("--id", 1, "--peers", peer_list(node), **upgraded).wait_voting())
 
 
+@pytest.mark.long
 def test_embedded_store_rises_by_itself_unless_told_to_hold(upgraded, tmp_path):
     store = tmp_path / "store"
 
@@ -178,6 +179,7 @@ def test_embedded_store_rises_by_itself_unless_told_to_hold(upgraded, tmp_path):
     assert open_upgraded(hold=True) == str(NEXT_VERSION)
 
 
+@pytest.mark.long
 def test_quorum_loss_with_the_previous_release_leaves_the_upgrade_pending(nodes, upgraded):
     node = nodes[0]
     node.start("--id", 1, "--peers", peer_list(node)).wait_voting().stop()

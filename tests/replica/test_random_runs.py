@@ -150,6 +150,7 @@ def run_overtaken_changes(rng: Random) -> int:
     )
 
 
+@pytest.mark.long
 def test_change_is_made_once_however_many_others_overtake_its_copy(seed: int) -> None:
     assert sum(run_overtaken_changes(Random(seed + offset)) for offset in range(RUNS)) > 0
 
@@ -186,6 +187,7 @@ def run_diverging_states(rng: Random) -> None:
     assert not any(member.quarantine_reports for member in cluster.up)
 
 
+@pytest.mark.long
 def test_only_the_minority_whose_state_differs_is_quarantined(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.replica.storage.corruption.CHECK_INTERVAL_SLOTS", 5)
     for offset in range(RUNS):

@@ -18,7 +18,7 @@ def mutant(description: str) -> Mutant:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name",
     [

@@ -81,7 +81,7 @@ def describe(calls: Counter[tuple[str, str]], requests: int) -> str:
     return "\n".join([f"\n{calls.total() / requests:.0f} calls per request: {totals}", *lines])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("method", "connections", "budget"),
     [("Put", 1, 1700), ("Range", 1, 700), ("Txn", 1, 1800), ("Put", 384, 120)],

@@ -28,6 +28,7 @@ FIRST_CALLS = {
 FIRST_READS = {"get": lambda client: client.get("key"), "members": lambda client: client.members()}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("needs_login", [False, True])
 async def test_first_call_of_a_client_succeeds_within_the_default_timeout(tmp_path, needs_login):
     async with DistantCluster(tmp_path, round_trip_s=1.4) as cluster:
@@ -52,6 +53,7 @@ async def test_first_call_of_a_client_succeeds_within_the_default_timeout(tmp_pa
         assert not failures
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("exactly_once", [False, True])
 async def test_first_call_goes_to_the_node_that_issued_the_token(tmp_path, exactly_once):
     """Another node may not know the token yet, and would spend two more round trips on a read index."""
@@ -81,6 +83,7 @@ def prefix_txn(number: int) -> Call[bool]:
     return Call(TXN_METHOD, request, rpc.TxnResponse, lambda response: response.succeeded, is_read=False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("at_leader", "exactly_once"), [(True, False), (False, False), (True, True)])
 async def test_transactions_that_scan_share_round_trips_and_delay_no_put(tmp_path, at_leader, exactly_once):
     round_trip_s, workers, rounds = 0.04, 24, 5
@@ -107,6 +110,7 @@ async def test_transactions_that_scan_share_round_trips_and_delay_no_put(tmp_pat
         assert median(put_latencies_s) < 2 * round_trip_s
 
 
+@pytest.mark.long
 async def test_large_writes_share_round_trips(tmp_path):
     round_trip_s, count = 0.5, 6
     async with DistantCluster(tmp_path, round_trip_s=round_trip_s, max_request_bytes=3 << 20) as cluster:
@@ -118,6 +122,7 @@ async def test_large_writes_share_round_trips(tmp_path):
         assert time.monotonic() - started_at < count / 2 * round_trip_s
 
 
+@pytest.mark.long
 async def test_one_stream_renews_thousands_of_leases_in_a_few_round_trips(tmp_path):
     """Clients renew leases of 10 s every 3.3 s."""
     lease_ids = list(range(1, 6001))

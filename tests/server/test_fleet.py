@@ -68,6 +68,7 @@ async def count_slots_per_second(cluster: VirtualCluster, *, seconds: float = 3)
     return (store.applied_end - before) / seconds
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [15, 100])
 async def test_idle_fleet_takes_ten_slots_a_second_whatever_its_size(virtual_cluster: VirtualCluster, size: int):
     async with running_fleet(virtual_cluster.endpoints, size) as fleet:
@@ -97,6 +98,7 @@ async def test_lone_renewal_is_answered_at_once(virtual_cluster: VirtualCluster)
                 await asyncio.sleep(pause_s)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keeps_connections", [True, False])
 @pytest.mark.parametrize("node_count", [1, 2, 3])
 async def test_loop_with_a_new_stream_for_each_renewal_keeps_its_leases(
@@ -182,6 +184,7 @@ async def test_fleet_counts_a_wait_of_over_a_ttl_as_a_loss(
         assert (fleet.lost_leases, fleet.ended_leases) == (lost, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 3])
 async def test_stop_of_all_nodes_does_not_use_up_leases(tmp_path: Path, nodes: int) -> None:
     """A client that is sent away has nowhere to renew, so the lease clock must stop soon after the first one is."""

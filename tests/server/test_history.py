@@ -21,6 +21,7 @@ pytestmark = pytest.mark.slow
 QUOTA_BYTES = 12 << 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("retention", [None, "1h"])
 async def test_deleted_keys_do_not_fill_the_store(tmp_path, caplog, retention) -> None:
     settings = {"auto_compaction_retention": retention} if retention else {}
@@ -56,6 +57,7 @@ async def fill(cluster: VirtualCluster, client: AsyncClient, share: float, *, ke
         await client.put(key or f"live/{store.revision}", bytes(100_000))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("live_share", "writers", "size_bytes"), [(0, 1, 1_000_000), (0.74, 4, 100_000)])
 async def test_steady_rewriting_of_ten_quotas_is_never_refused(tmp_path, live_share, writers, size_bytes) -> None:
     async with VirtualCluster(tmp_path, quota_backend_bytes=QUOTA_BYTES) as cluster:
@@ -73,6 +75,7 @@ async def test_steady_rewriting_of_ten_quotas_is_never_refused(tmp_path, live_sh
         await asyncio.gather(*(rewrite(f"hot/{number}") for number in range(writers)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("stalls_leader", [True, False])
 async def test_records_that_wait_for_a_stalled_log_take_nothing_of_the_quota(tmp_path, stalls_leader) -> None:
     async with FaultyCluster(tmp_path, quota_backend_bytes=QUOTA_BYTES) as cluster:
@@ -117,6 +120,7 @@ async def test_old_setting_is_readable_until_the_alarm_ends_and_the_deleted_keys
         await client.rollback("setting", to=good.revision)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("source", "rewritten_share"), [("follower", 1.5), ("leader", 0.3)])
 @pytest.mark.kv_cluster(quota_backend_bytes=QUOTA_BYTES)
 async def test_backup_of_a_nearly_full_store_survives_compactions(virtual_cluster, source, rewritten_share) -> None:
@@ -134,6 +138,7 @@ async def test_backup_of_a_nearly_full_store_survives_compactions(virtual_cluste
     await until(lambda: not node.store.has_garbage)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("defragments", [True, False])
 @pytest.mark.kv_cluster(quota_backend_bytes=QUOTA_BYTES, auto_compaction_retention="0")
 async def test_compact_defragment_and_disarm_while_an_application_retries(virtual_cluster, defragments) -> None:
@@ -186,6 +191,7 @@ class SlowVolume:
         return 3 + sum(page - 1 not in pages for page in pages)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "physical"), [(20_000, False), (6000, True)])
 async def test_garbage_collection_yields_to_writes_on_slow_volumes(virtual_cluster, count, physical) -> None:
     cluster, client, loop = virtual_cluster, virtual_cluster.client(), asyncio.get_running_loop()

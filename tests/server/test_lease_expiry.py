@@ -23,7 +23,7 @@ async def restart_cluster(cluster: VirtualCluster) -> None:
     await cluster.restart(*cluster.node_ids)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("disturb", [move_leader, restart_cluster])
 async def test_key_expires_although_the_leader_keeps_changing(
     virtual_cluster: VirtualCluster, disturb: Callable[[VirtualCluster], Awaitable[None]]
@@ -53,7 +53,7 @@ async def test_renewing_holder_keeps_its_lease_when_the_leader_is_killed(virtual
         assert await client.get("key") is not None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("stop", [VirtualCluster.kill, VirtualCluster.terminate])
 async def test_first_call_sees_no_lease_that_ran_out_while_the_only_voter_was_down(virtual_cluster, stop) -> None:
@@ -70,7 +70,7 @@ async def test_first_call_sees_no_lease_that_ran_out_while_the_only_voter_was_do
     assert 3490 <= (await client.get_lease(lease.lease_id)).ttl_s < 3495
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_every_node_counts_down_a_lease_that_the_leader_renews_in_memory(virtual_cluster: VirtualCluster) -> None:
     clients = [virtual_cluster.client(node_id) for node_id in virtual_cluster.node_ids]
     lease = await clients[0].grant_lease(30)

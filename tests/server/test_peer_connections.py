@@ -114,14 +114,14 @@ def cluster(tmp_path: Path) -> ProxiedCluster:
     return ProxiedCluster(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["reset", "black_hole", "stall_upstream"])
 async def test_nodes_recover_quickly_from_a_fault_on_any_connection(cluster: ProxiedCluster, fault: str) -> None:
     for indexes in (*([index] for index in _ALL), _ALL):
         await cluster.check(fault, indexes)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["half_close", "stall_downstream", "stall_handshake"])
 async def test_nodes_recover_quickly_from_rarer_faults(cluster: ProxiedCluster, fault: str) -> None:
     for indexes in ([_CONSENSUS_TO_FOLLOWER], _ALL):

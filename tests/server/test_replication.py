@@ -128,7 +128,7 @@ async def test_returning_follower_catches_up_without_an_election(cluster: Virtua
     assert (await cluster.settled(), cluster.node(leader).replica.promised) == (leader, ballot)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=5)
 async def test_minority_with_the_leader_cannot_read_or_write_and_catches_up(cluster: VirtualCluster) -> None:
     minority, majority = [cluster.leader, cluster.followers[0]], cluster.followers[1:]
@@ -172,7 +172,7 @@ async def test_pending_write_fails_when_its_node_crashes(cluster: VirtualCluster
             await write
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_abandoned_write_is_followed_until_it_is_lost_and_is_not_sent_again(cluster: VirtualCluster) -> None:
     follower = cluster.followers[0]
     client, writes = cluster.client(follower, exactly_once=False), cluster.node(follower).replica.writes
@@ -232,7 +232,7 @@ async def test_auto_compaction(tmp_path, mode: str, retention: str, writes: int)
         assert (await client.get("key", revision=results[-1].revision)).value == b"%d" % (writes - 1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(log_retention_slots=10**9)
 async def test_history_is_linearizable_under_crashes_and_partitions(cluster: VirtualCluster) -> None:
     recorder = Recorder()

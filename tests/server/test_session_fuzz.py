@@ -86,7 +86,7 @@ def cluster(request) -> Iterator[InProcessCluster]:
         yield cluster
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("seed", "rounds"), [(3, 3), (40, 40), fresh("fuzzers", 40)])
 def test_random_session_messages_leave_every_node_serving(cluster: InProcessCluster, seed: int, rounds: int) -> None:
     rng = Random(seed)

@@ -107,6 +107,7 @@ async def test_client_cannot_join_copy_data_or_forge_members(
     assert (await call_join()).configuration == before.configuration
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_down", [True, False], ids=["down", "partitioned"])
 def test_lagging_node_follows_a_leader_that_was_added_meanwhile(monkeypatch, is_down):
     use_host_certificates(monkeypatch)
@@ -130,6 +131,7 @@ def test_lagging_node_follows_a_leader_that_was_added_meanwhile(monkeypatch, is_
             assert lagging.get("key").value == b"value"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [{"allowed_cns": ("db1", "db2")}, {"allowed_hostnames": (NODE_HOST,)}], ids=str)
 def test_allowed_name_joins_without_member_add_even_if_it_is_a_user(monkeypatch, settings):
     use_host_certificates(monkeypatch, **settings)

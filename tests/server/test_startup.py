@@ -85,7 +85,7 @@ async def test_copy_from_before_the_cluster_grew_is_refused(tmp_path: Path) -> N
         assert await start_and_count_members(first) == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_distant_node_joins_over_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The nodes are 350 ms apart, and their names also have an IPv6 address, on which they do not listen."""
     loop = asyncio.get_running_loop()
@@ -155,7 +155,7 @@ async def test_empty_node_with_a_peer_address_founds_no_cluster(tmp_path: Path, 
     assert await start_and_count_members(advised) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("prefix", ["", "1=", "{}="])
 async def test_remedies_for_a_name_of_all_nodes_form_one_cluster(tmp_path: Path, monkeypatch, prefix: str) -> None:
     hosts, port = ["127.0.0.3", "127.0.0.1", "127.0.0.2"], free_base_port(nodes=1) + 1

@@ -112,12 +112,12 @@ async def check_volumes(directory: Path, **workload) -> None:
             await cluster.settled()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_rows_of_just_over_half_a_page(tmp_path: Path) -> None:
     await check_volumes(tmp_path, key_bytes=10, value_bytes=8300, share=0.3, order="random")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("seed", seeds([0], "generated"))
 async def test_generated_rewriting(tmp_path: Path, seed: int, order: str) -> None:
@@ -128,7 +128,7 @@ async def test_generated_rewriting(tmp_path: Path, seed: int, order: str) -> Non
     await check_volumes(tmp_path, key_bytes=key_bytes, value_bytes=value_bytes, share=share, order=order)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_writer_on_a_slow_disk_is_slowed_and_not_refused(tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path, nodes=1, quota_backend_bytes=QUOTA_BYTES) as cluster:
         writer = Writer(cluster, key_bytes=10, value_bytes=1000, share=0.4, order="random")

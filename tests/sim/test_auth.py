@@ -96,7 +96,7 @@ def submit_write(world: World, node_id: int, request: Request) -> None:
         submit(world, node_id, Entry(**{name: request.fields}, principal=principal))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([0, 1], "simulator", per_run=2))
 def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int) -> None:
     """Restarts and snapshots empty a replica's permission caches, which must not change any outcome."""
@@ -121,7 +121,7 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
     assert min(stores[0].revision, stores[0].auth.revision) > 30, "too few requests were permitted"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_random_runs_permit_some_writes_and_deny_others() -> None:
     seeds = [seed for seed in range(1, 40) if SimulationConfig.from_seed(seed).uses_auth]
     assert seeds

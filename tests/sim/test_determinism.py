@@ -32,7 +32,7 @@ def _trace(seed: int, *, lines_max: float = inf) -> list[str]:
     return lines
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([1], "simulator"))
 def test_trace_is_independent_of_process_and_hash_seed(seed: int) -> None:
     expected = hashlib.sha256("".join(f"{line}\n" for line in _trace(seed)).encode()).hexdigest()
@@ -53,7 +53,7 @@ def test_different_seeds_give_different_traces() -> None:
     assert _trace(3, lines_max=500) != _trace(4, lines_max=500)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_subscribers_do_not_affect_the_run() -> None:
     simulation = Simulation(5)
     simulation.trace.subscribe(format_event)

@@ -57,7 +57,7 @@ def fork(world: World, *, writes_before: int, writes_after: int, commit_s: float
     return old, new
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize(
     ("writes_before", "writes_after"), [(9, 1), (3, 3), (1, 9), (1, 90)], ids=["ahead", "level", "behind", "far behind"]

@@ -63,7 +63,7 @@ def test_priority_zero_lets_the_others_campaign_first(power_lost: bool) -> None:
     assert 3 not in elected
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_priority_zero_leads_only_while_no_other_voter_can() -> None:
     world = start_world(nodes=5, leader_priorities=(0, 1, 1, 1, 1))
     wait_for_election(world)

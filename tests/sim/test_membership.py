@@ -96,7 +96,7 @@ def test_wiped_node_rejoins_only_with_the_replace_flag() -> None:
     assert make_acceptor_id(node_id, generation=1) in world.consensus_checker.newest_configuration.voters
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_membership_profile_completes_several_changes() -> None:
     """`membership_profile` selects short runs with few client operations and many membership changes."""
     reports = [

@@ -63,7 +63,7 @@ def test_follower_serves_after_only_the_leaders_consensus_stream_is_reset() -> N
     assert world.leader() == leader
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["reset", "half-close", "stall", "black hole", "stalled handshake"])
 def test_every_node_serves_after_any_subset_of_a_pairs_connections_fails(fault: str) -> None:
     world = start_world()
@@ -95,7 +95,7 @@ def _wait_until_a_node_leads(world: World, *, within_s: float) -> int:
     return leader
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "round_trip_s"), [(3, 0.25), (5, 0.5), (3, 1.0), (5, 2.5)])
 def test_leader_is_stable_at_high_latency(nodes: int, round_trip_s: float) -> None:
     world = start_world(

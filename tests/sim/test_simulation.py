@@ -45,7 +45,7 @@ def test_median_run_has_enough_activity(reports: list[Report]) -> None:
     assert statistics.median(report.leader_changes for report in reports) >= 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_some_runs_keep_clock_drift_bounded() -> None:
     seed = next(seed for seed in range(1, 100) if SimulationConfig.from_seed(seed).world.clock_drift)
     simulation = Simulation(seed)
@@ -67,14 +67,14 @@ def test_every_fault_kind_and_healing_mode_occurs(reports: list[Report]) -> None
     assert {len(report.healed_nodes) == report.nodes for report in reports} == {True, False}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_leader_is_stable_without_faults() -> None:
     simulation = Simulation(22, SimulationConfig.from_seed(22, nodes=(3,), kinds=()))
     report = simulation.run()
     assert (report.leader_changes, sum(report.faults.values())) == (0, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_shortened_plan_gives_same_trace_prefix() -> None:
     full = Simulation(23)
     plan = full.config.plan
@@ -101,13 +101,13 @@ def test_time_for_recovery_starts_once_the_disks_have_finished_their_slow_writes
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 4])
-@pytest.mark.slow
+@pytest.mark.long
 @each_seed
 def test_single_node_and_even_sized_clusters(seed: int, nodes: int) -> None:
     Simulation(seed, SimulationConfig.from_seed(seed, nodes=(nodes,))).run()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @each_seed
 def test_reads_while_leaders_and_configurations_change(seed: int) -> None:
     """Leaders are cut off, followers restart, and the members change."""
@@ -137,7 +137,7 @@ def test_invariants_hold_with_a_tiny_apply_budget_and_backlog(seed: int) -> None
     assert Simulation(seed, replace(config, world=world)).run().completed_operations > 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @each_seed
 def test_invariants_hold_with_wrong_wall_clocks(seed: int) -> None:
     """Every node has a wall clock, which is off by up to three years. No lease may end early or late for that."""
@@ -155,7 +155,7 @@ def hash_of(store: Store) -> int:
     return finish(store.hash_kv_in_steps(store.begin_hash_kv(revision=0)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
     config = SimulationConfig.from_seed(seed, nodes=(3,))

@@ -84,7 +84,7 @@ def heartbeat_delay_s(deliveries: list[MessageDelivered]) -> float:
     return max(event.at - event.sent_at for event in deliveries if isinstance(event.message, Heartbeat))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("behind", "link", "queue_s", "writes", "value_bytes", "settings"),
     [

@@ -202,7 +202,7 @@ def test_stalled_receiver_stops_holding_the_senders_history_and_log() -> None:
     assert sender.disk.files.first_slot > end
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_transfer_that_the_log_outruns_continues_with_a_newer_snapshot() -> None:
     world, lagging = start_with_lagging_follower()
     sender = world.machines[begin_slow_transfer(world, lagging, delay_s=2.0)]
@@ -230,7 +230,7 @@ def test_transfer_finishes_on_a_link_that_keeps_breaking() -> None:
     check_caught_up(world, lagging, b"old")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("has_state", [True, False])
 @pytest.mark.parametrize("fills_up_later", [True, False])
 def test_node_without_room_says_so_and_waits_for_room(has_state: bool, fills_up_later: bool) -> None:

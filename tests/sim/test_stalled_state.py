@@ -65,7 +65,7 @@ TROUBLES: dict[str, Callable[[World, int], object]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("trouble", TROUBLES)
 @pytest.mark.parametrize("priorities", [(1, 1, 1), (3, 2, 1), (3, 1, 0)], ids=str)
 def test_leader_hands_over_whatever_else_is_wrong(trouble: str, priorities: tuple[int, ...]) -> None:

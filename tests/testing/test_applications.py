@@ -107,7 +107,7 @@ def test_delete():
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1, secure=True)
 @pytest.mark.parametrize("tests", [UNDER_FIXTURES, AT_IMPORT], ids=["under fixtures", "at import"])
 def test_exported_cluster_is_left_alone(kv_cluster, kv_client, pytester, monkeypatch, tests) -> None:

@@ -9,7 +9,7 @@ from kvstore.testing.devcluster.base import next_node_id
 from tests.waiting import WAIT_S, block_until
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_changed_membership_survives_a_restart(kv_cluster, kv_client):
     kv_client.put("key", "value", timeout=WAIT_S)
     for node_id in kv_cluster.node_ids:

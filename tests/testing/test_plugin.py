@@ -22,7 +22,7 @@ def kv_cluster_class() -> type:
     return ProcessCluster
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(election_timeout_ms=1000)
 def test_write_survives_partition_and_crash(kv_cluster: ProcessCluster, kv_client: Client) -> None:
     kv_client.put("greeting", "hello", timeout=30)
@@ -40,7 +40,7 @@ def test_write_survives_partition_and_crash(kv_cluster: ProcessCluster, kv_clien
     assert entry.value == b"hello"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=2, max_txn_ops=1)
 def test_marker_sets_size_and_settings(kv_cluster: ProcessCluster, kv_client: Client, tmp_path: Path) -> None:
     assert kv_cluster.node_ids == (1, 2)
@@ -51,7 +51,7 @@ def test_marker_sets_size_and_settings(kv_cluster: ProcessCluster, kv_client: Cl
         kv_client.txn().then(Put("a", ""), Put("b", "")).commit()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_stall_causes_no_election_and_a_kill_needs_no_timeout(tmp_path: Path) -> None:
     with ProcessCluster(tmp_path / "default") as cluster:
         leader = cluster.leader()

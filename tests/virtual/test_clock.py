@@ -44,7 +44,7 @@ async def test_timers_fire_while_a_job_waits_for_them() -> None:
     assert await asyncio.to_thread(fired.wait, WAIT_S)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_lease_outlives_a_partitioned_leader_and_then_expires(virtual_cluster: VirtualCluster) -> None:
     old_leader, others = virtual_cluster.leader, virtual_cluster.followers
     client = virtual_cluster.client(*others, exactly_once=False)
@@ -79,7 +79,7 @@ def test_stall_causes_no_election_in_a_background_thread() -> None:
         assert replica.promised == before
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(secure=True)
 async def test_nodes_crash_restart_and_join(virtual_cluster: VirtualCluster) -> None:
     client, old_leader = virtual_cluster.client(), virtual_cluster.leader

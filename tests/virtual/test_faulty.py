@@ -45,7 +45,7 @@ async def test_call_waits_for_the_end_of_a_fault(fault: str, tmp_path: Path) -> 
         await put
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_leader", [False, True])
 @pytest.mark.parametrize("fault", ["cut", "slow disk"])
 async def test_node_that_is_killed_during_its_stop_can_start_again(fault: str, is_leader: bool, tmp_path: Path) -> None:

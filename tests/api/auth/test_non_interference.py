@@ -99,7 +99,7 @@ async def run_workload(cluster: VirtualCluster, senders: tuple[str, ...]) -> lis
     return [*states, errors, changes, node.configuration().voters, cluster.leader == leader]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @RETENTIONS
 async def test_others_see_no_trace_of_denied_calls_near_a_quota(tmp_path, settings):
     seen = []
@@ -145,7 +145,7 @@ async def observations_of_strangers(secrets: list) -> dict[tuple[str, str], obje
         return seen
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_memory_short", [False, True], ids=["ample memory", "short memory"])
 async def test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data(monkeypatch, is_memory_short):
     def measure_and_find_pressure(scheduler: Scheduler, measure=Scheduler.measure_memory) -> None:

@@ -147,7 +147,7 @@ async def observe(directory: Path, way: str, condition: str, calls: list, record
         return [*seen, Observation(None, [], state())]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([1], "fuzzers"))
 @pytest.mark.parametrize("condition", ["leader", "follower", "no quorum", "stalled", "full"])
 async def test_every_way_in_has_the_same_results_errors_audit_records_and_effects(

@@ -117,6 +117,7 @@ def name_of(method, path: Path) -> str:
     return ".".join([method.name, *(field.name for field in path)])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("user", ["nobody", pytest.param("root", marks=pytest.mark.release("fuzzers"))])
 async def test_message_with_the_longest_list_is_not_walked(user):
     async with secured_node() as node:
@@ -152,6 +153,7 @@ def deep(operation) -> TxnRequest:
     return request
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("user", ["nobody", "alice"])
 @pytest.mark.parametrize("shape", [wide, deep])
 @pytest.mark.parametrize("operation", [put, get])

@@ -141,7 +141,7 @@ async def test_stalled_upload_is_told_why_it_is_closed_once_another_needs_its_me
         await until(lambda: scheduler.held_bytes < 30_000)  # `server.channel`
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_idle_connections_use_little_memory():
     idle_count = 5000
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

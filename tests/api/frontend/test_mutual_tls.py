@@ -123,7 +123,7 @@ async def test_versions_and_cipher_suites(certs):
         assert writer.get_extra_info("cipher")[0] == "ECDHE-ECDSA-CHACHA20-POLY1305"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("connections_max", "memory_max"), [(9, 512 << 20), (100, 2 * (8 * 70 + 69) << 10)])
 async def test_unfinished_handshakes_displace_only_each_other(certs, monkeypatch, connections_max, memory_max):
     # Remove the grace period during which a connection cannot be closed to make room for another.

@@ -157,7 +157,7 @@ def test_rollback_without_a_moment_undoes_the_last_change(client, seed):
         assert after(client.rollback("a/", prefix=True, dry_run=True), now) == previous
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([1, 2, 3], "parity"))
 def test_a_value_that_compaction_kept_can_be_restored_but_a_compacted_prefix_cannot(client, seed):
     *_, states = write_at_random(client, random.Random(seed), 14)

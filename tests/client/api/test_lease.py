@@ -256,7 +256,7 @@ async def test_slow_renewal_still_counts_after_the_next_endpoint_is_tried():
             silent.replica.regain_quorum()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=2_000_000)
 async def test_rewriting_keys_with_a_long_ttl_does_not_fill_the_store(virtual_cluster):
     client = virtual_cluster.client()

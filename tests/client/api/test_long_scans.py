@@ -65,6 +65,7 @@ async def test_scans_work_while_the_first_endpoint_is_down(virtual_cluster):
     assert [item.error is None for item in hashes] == [False, True, True]
 
 
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=3)
 @pytest.mark.parametrize("scan", ["usage"], indirect=True)
 async def test_usage_starts_over_elsewhere_if_its_node_dies(virtual_cluster, scan):

@@ -120,6 +120,7 @@ def assert_shows(plan, before, after):
     assert shown == {key: (old, new) for key, (old, new) in pairs.items() if old != new}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([1, 2], "parity"))
 async def test_concurrent_plans_run_as_if_alone_or_are_refused(endpoint, seed, monkeypatch):
     async with (
@@ -140,6 +141,7 @@ async def test_concurrent_plans_run_as_if_alone_or_are_refused(endpoint, seed, m
         assert world.written_plans > 50
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([1], "parity"))
 async def test_rollback_gives_the_earlier_state_or_is_refused(endpoint, seed):
     async with AsyncClient(endpoint, timeout=WAIT_S) as client:

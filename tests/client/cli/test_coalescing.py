@@ -85,6 +85,7 @@ def put(node, key: str, value: str = "") -> int:
         return retry(client.put, key, value).revision
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("keys", [["app/k"], ["--prefix", "app/"], ["--prefix", ""]], ids=" ".join)
 def test_changes_during_a_run_cause_one_more(endpoint, tmp_path, keys):
     with Client(endpoint, timeout=WAIT_S) as client, Watcher(tmp_path, endpoint, *keys) as watcher:
@@ -150,6 +151,7 @@ def test_run_follows_an_outage_a_compaction_and_a_restore(tmp_path):
         assert watcher.next_run() > latest
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("lost", "new"),
     [(["other", "other"], []), (["k"], ["k"]), (["k"], ["other", "other"])],

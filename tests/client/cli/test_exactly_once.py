@@ -45,6 +45,7 @@ def run_and_check(cli: CliRunner, client: Client, write) -> None:
     assert (client.get("k", prefix=True).revision, len(client.list_leases())) == (3 + revisions, 1 + leases)
 
 
+@pytest.mark.long
 @each_write
 def test_write_is_applied_once_if_the_leader_dies_before_it_answers(monkeypatch, write):
     with InProcessCluster() as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:

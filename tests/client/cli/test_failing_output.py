@@ -55,6 +55,7 @@ WRITES = [
 READS = ["get k", "ls", "export", "history k", "diff k --since 1", "status", "member list", "rollback k --dry-run"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("streams", [["stdout"], ["stdout", "stderr"]], ids="+".join)
 def test_exit_code_tells_whether_a_command_may_have_written(monkeypatch, tmp_path, streams):
     def run(command):

@@ -66,7 +66,7 @@ def to_toml(value) -> str:
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.dictionaries(paths, texts | lists, max_size=6))
 def test_any_text_keys_survive_an_export(keys):
     values = {f"app/{key}".encode(): value.encode() for key, value in keys.items()}

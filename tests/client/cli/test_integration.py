@@ -140,7 +140,7 @@ def test_lock_wait_timeout_exits_with_1(cli, client):
         assert error_line(result.err) == f"door: not acquired within 0.0 s; held by {lock.key.decode()}"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "shown"),
     [((), "({host} pid {pid} since "), (("--holder", "a\x1b"), "(a\\x1b since "), (("--holder", ""), "")],

@@ -55,6 +55,7 @@ def test_command_without_effect_says_so(cli):
         assert cli.ok(*line.split()) == b""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_compacted", [False, True])
 def test_rollback_of_a_wrong_name_fails(cli, is_compacted):
     cli.ok("put", "shop/prod/k", "good")

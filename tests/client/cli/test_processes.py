@@ -120,7 +120,7 @@ def test_all_processes_end_before_the_release_if_the_supervisor_is_killed(start_
     assert process.wait(WAIT_S) == ExitCode.FAILED
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT], ids=lambda number: number.name)
 def test_signal_to_a_watch_ends_its_command(environment, client, tmp_path, ending):
     client.put("x", "")
@@ -141,7 +141,7 @@ def test_filter_of_the_output_may_finish_after_the_command(environment, tmp_path
     assert (tmp_path / "last").read_text() == "20000\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGSTOP], ids=lambda number: number.name)
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 def test_all_processes_end_before_the_lease_of_a_dead_holder(start_job, client, tmp_path, send, signal_number):
@@ -257,7 +257,7 @@ def read_line(process: subprocess.Popen[bytes]) -> str:
     return process.stdout.readline().decode().strip()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "script",
     [
@@ -316,7 +316,7 @@ def signal_history(start, wrapper: list[str], seed: int) -> list[object]:
     return [*seen, process.wait(WAIT_S), process.stdout.read()]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(9))
 def test_signals_and_exit_status_are_as_without_the_wrapper(start, client, seed):
     wrapper = under(list(HOLDERS)[seed // 3 % 3])
@@ -324,7 +324,7 @@ def test_signals_and_exit_status_are_as_without_the_wrapper(start, client, seed)
     assert not client.get("x/", prefix=True).count
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGTERM), (os.kill, signal.SIGHUP)]
 )
@@ -530,7 +530,7 @@ def test_suspending_a_job_without_a_terminal_always_suspends_its_renewals(start)
         os.killpg(process.pid, signal.SIGCONT)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)])
 @pytest.mark.parametrize("script", ['exec "$@"', '"$@"; :'], ids=["command", "step"])
 def test_request_to_stop_ends_a_command_that_has_suspended_itself(start, script, send, number):
@@ -565,7 +565,7 @@ os._exit(int(input()))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("holder", "session"), [("lock", "same session"), ("group", "own session")])
 @pytest.mark.parametrize("ending", ["success", "error", "told to stop", "killed"])
 def test_end_of_the_first_process_decides_about_the_others(start, client, holder, session, ending):
@@ -598,7 +598,7 @@ def test_end_of_the_first_process_decides_about_the_others(start, client, holder
     wait_for_release(client)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("target", "number"),
     [("client", signal.SIGTERM), ("job", signal.SIGINT), ("job", signal.SIGHUP), ("script", signal.SIGTERM)],
@@ -621,7 +621,7 @@ def test_interrupted_script_keeps_its_daemon_but_not_its_current_step(start, cli
     assert not client.lock("x").locked()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)])
 @pytest.mark.parametrize("background", ["sleep 600", "env --default-signal sleep 600"])
 def test_interrupted_wait_for_background_work_is_no_success(start, background, send, number):

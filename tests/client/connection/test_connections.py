@@ -40,7 +40,7 @@ CALLS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_call_outlasts_a_frozen_cluster(tmp_path):
     def with_new_client(call) -> None:
         with Client(cluster.endpoints, timeout=15) as client:
@@ -109,7 +109,7 @@ async def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(vir
         assert ((await client.get("a")).version, len(await client.list_leases())) == (1, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(advertise_client="127.0.0.1:1")  # only the balancer can be reached
 @pytest.mark.parametrize("activity", ["lock", "watch", "put", "get", "grant"])
 async def test_client_of_a_balancer_leaves_a_node_that_is_cut_off(virtual_cluster, activity):

@@ -254,7 +254,7 @@ async def test_write_whose_response_was_lost_is_not_repeated_after_a_new_login(v
         assert ((await put).revision, (await app.get("a")).version) == (applied.revision, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_rejected_credentials_raise_typed_errors(endpoint):
     async with client_as_user(endpoint, "root") as root:
         await enable_auth(root)

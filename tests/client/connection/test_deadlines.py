@@ -64,7 +64,7 @@ async def test_each_request_gets_only_the_remaining_time(client, monkeypatch):
 
 
 # With less time left than the first backoff, a call fails without suspending. Repeating it must let the loop run.
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("wait_s", [1, BACKOFF_INITIAL_S * 0.9])
 @pytest.mark.parametrize(("exactly_once", "until_seen"), [(False, 3), (True, 1)])
 async def test_acquire_gives_up_at_any_step(client, monkeypatch, wait_s, exactly_once, until_seen):

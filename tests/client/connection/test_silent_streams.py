@@ -65,6 +65,7 @@ def balancer(monkeypatch) -> Balancer:
     return Balancer(monkeypatch)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ttl_s", [3, 30])
 @pytest.mark.parametrize("is_marked_down_late", [False, True])
 async def test_every_holder_keeps_its_lease(virtual_cluster, balancer, ttl_s, is_marked_down_late):
@@ -88,6 +89,7 @@ async def test_slow_renewals_are_not_abandoned(tmp_path):
             assert not await lease.wait_until_lost(timeout=10)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", QUEUEING_KINDS)
 @pytest.mark.parametrize(("method", "limit_s"), [("Watch", 11), ("", 21)], ids=["its watch", "all its streams"])
 async def test_every_waiter_learns_that_it_is_first(virtual_cluster, balancer, kind, method, limit_s):
@@ -250,6 +252,7 @@ async def test_watch_is_left_alone_on_a_node_without_memory_for_another(virtual_
         assert len(balancer.streams("Watch")) == 1
 
 
+@pytest.mark.long
 async def test_probes_do_not_grow_with_the_number_of_watches(virtual_cluster, balancer, monkeypatch):
     monkeypatch.setattr("kvclient._connection.grpc.STREAMS_MAX", 1)  # each watch stands for a full connection
     client = virtual_cluster.client()

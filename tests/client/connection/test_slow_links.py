@@ -44,7 +44,7 @@ def megabytes_carried(proxies: list[TcpProxy]) -> float:
     return sum(proxy.forwarded_bytes for proxy in proxies) / MB
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @each_transport
 @pytest.mark.parametrize(
     ("megabytes", "bytes_per_s", "timeout_s"),
@@ -80,7 +80,7 @@ CALLS = {  # each moves one megabyte
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @each_transport
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
 async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster, tmp_path, exactly_once, call):
@@ -103,7 +103,7 @@ async def test_call_that_needs_most_of_its_timeout_is_sent_once(virtual_cluster,
     assert 1 < megabytes_carried(proxies) < 1.3
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @each_transport
 async def test_upload_is_sent_once_wherever_its_last_probe_falls(tmp_path, monkeypatch, exactly_once):
     """A probe restarts the count of bytes to the next mark, so within an upload it must count as progress too."""
@@ -125,7 +125,7 @@ async def test_upload_is_sent_once_wherever_its_last_probe_falls(tmp_path, monke
     assert [size // sizes.step for size in sent if size > sizes.start] == [size // sizes.step for size in sizes]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @each_transport
 async def test_download_that_stops_is_fetched_from_another_node(virtual_cluster, exactly_once):
     await fill(virtual_cluster, 1)
@@ -137,7 +137,7 @@ async def test_download_that_stops_is_fetched_from_another_node(virtual_cluster,
         assert (await get).value == VALUE
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1)
 async def test_upload_may_take_minutes(virtual_cluster):
     async with behind_slow_links(virtual_cluster, 80_000, timeout=300, exactly_once=False) as (client, proxies):

@@ -17,11 +17,13 @@ def run(*arguments: str) -> str:
     return result.stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", programs.SCENARIOS)
 def test_scenario(client, name):
     run(name, *client.endpoints)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("calls", [40_000, pytest.param(200_000, marks=pytest.mark.release("scale"))])
 def test_memory_is_flat(client, calls):
     grown_bytes, grown_objects = map(int, run("measure_memory", *client.endpoints, str(calls)).split())

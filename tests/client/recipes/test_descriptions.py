@@ -68,6 +68,7 @@ def test_holder_can_stay_anonymous(client, kind, nothing):
         assert [kv.value for kv in client.scan("")] in ([b""], [b"read"], [b"permit"])
 
 
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1)
 async def test_exactly_the_holders_are_named_in_every_short_queue(virtual_cluster):
     kinds = [kind for kind in KINDS if kind != "writer"]

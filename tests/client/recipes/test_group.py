@@ -88,7 +88,7 @@ def test_member_rejoins_after_losing_its_lease(endpoint) -> None:
             assert not member.wait_until_lost(timeout=0)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_member_rejoins_after_an_outage_unless_replaced(virtual_cluster: VirtualCluster, caplog) -> None:
     client = virtual_cluster.client()
     group = client.group("web", ttl=3)
@@ -139,7 +139,7 @@ async def test_member_repairs_its_edited_key(virtual_cluster) -> None:
         assert await client.group("web").members() == {"a": b"mine"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1)
 async def test_id_is_listed_for_as_long_as_any_of_its_copies_lives(virtual_cluster) -> None:
     client = virtual_cluster.client()

@@ -335,19 +335,19 @@ async def search(cluster: VirtualCluster, monkeypatch, directory: Path, seed: in
 
 
 @pytest.mark.kv_cluster(nodes=1)
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(range(4), "generated", per_run=2))
 async def test_holders_follow_the_model(virtual_cluster, monkeypatch, tmp_path, seed):
     await search(virtual_cluster, monkeypatch, tmp_path, seed, with_faults=False)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", seeds(range(2), "generated"))
 async def test_holders_follow_the_model_through_faults(virtual_cluster, monkeypatch, tmp_path, seed):
     await search(virtual_cluster, monkeypatch, tmp_path, seed, with_faults=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "lease"])
@@ -412,7 +412,7 @@ async def test_shared_holder_has_one_lease_until_its_last_block_ends(virtual_clu
     assert await client.list_leases() == ()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["waiting", "cancelled"])
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "reader", "leader"])

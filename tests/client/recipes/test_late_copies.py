@@ -14,6 +14,7 @@ from tests.virtual.faulty import FaultyCluster
 pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("exactly_once", [False, True])
 @pytest.mark.parametrize("kind", holders.KINDS)
 async def test_late_copy_of_any_repeatable_write_changes_no_key(virtual_cluster, monkeypatch, kind, exactly_once):

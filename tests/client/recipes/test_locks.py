@@ -231,7 +231,7 @@ async def test_overwritten_key_blocks_others_until_its_lease_ends(virtual_cluste
     assert await waiter
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("has_standby", [False, True])
 @pytest.mark.parametrize("edit", ["no lease", "same lease", "other lease", "delete", "recreate"])

@@ -15,6 +15,7 @@ from tests.waiting import until
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("exactly_once", [False, True])
 @pytest.mark.parametrize("is_queued", [False, True])
 @pytest.mark.parametrize("outage", ["no quorum", "no node", "silence"])
@@ -61,6 +62,7 @@ async def test_short_wait_of_a_distant_script_leaves_no_key(tmp_path, delay_s):
         assert [kv.key for kv in await cluster.client().get("door/", prefix=True)] == [first.key]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_at_leader", [False, True])
 @pytest.mark.parametrize("silent_after_s", [2.0, 2.5, 2.9, 2.99])
 async def test_script_that_gives_up_during_a_failover_leaves_no_key(tmp_path, silent_after_s, is_at_leader):
@@ -79,6 +81,7 @@ async def test_script_that_gives_up_during_a_failover_leaves_no_key(tmp_path, si
         assert [kv.key for kv in await client.get("door/", prefix=True)] == [first.key]
 
 
+@pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.parametrize("exactly_once", [False, True])
 async def test_short_wait_for_a_free_lock_outlasts_a_slow_name_lookup(virtual_cluster, monkeypatch, exactly_once):
@@ -109,6 +112,7 @@ async def test_short_wait_of_a_client_that_never_reached_the_cluster_ends(tmp_pa
                     await client.lock("door").acquire(timeout=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("kind", "is_first_call"), [("lock", False), ("leader", True)])
 @pytest.mark.parametrize("outage_at_s", [0, 4, 5.5])
 async def test_script_that_gives_up_in_a_short_outage_leaves_no_key(tmp_path, outage_at_s, is_first_call, kind):

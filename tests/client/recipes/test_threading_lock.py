@@ -47,7 +47,7 @@ async def call_both(reference: threading.Lock, lock: Any, method: str, *argument
     return actual
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])
 @pytest.mark.parametrize("kind", ["lock", "writer", "leader"])
 @pytest.mark.parametrize("seed", seeds([0], "generated"))

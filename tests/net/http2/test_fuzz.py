@@ -30,6 +30,7 @@ def test_mutated_valid_frames(seed):
         fuzz_connection(bytes([rng.randrange(256)]) + data)
 
 
+@pytest.mark.long
 @pytest.mark.needs(module="atheris")
 @pytest.mark.parametrize(("seed", "runs"), [(1, 15000), fresh("fuzzers", 60_000)])
 def test_coverage_guided(tmp_path, seed, runs):

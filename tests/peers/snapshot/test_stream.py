@@ -111,7 +111,7 @@ def test_resumed_snapshot_is_the_state_at_the_resumption(store: Store, path: Pat
     assert contents(write_frames(first + rest)) == contents(store)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("frames_before_break", range(1, 6))
 @pytest.mark.parametrize("change", ["grows", "shrinks"])
 def test_snapshot_resumes_after_a_table_has_changed_its_size(

@@ -136,7 +136,7 @@ def fill(cluster: Cluster, leader: Member, share: float) -> None:
         assert write(cluster, leader, put(f"live/{leader.store.revision}", VALUE))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("live_share", "pause_s"), [(0.0, 0.0), (0.5, 0.05), (0.85, 0.0)])
 def test_rewriting_ten_quotas_keeps_the_room_as_history(live_share: float, pause_s: float) -> None:
     """Without pauses no time passes, so no timer helps."""

@@ -137,6 +137,7 @@ def test_small_keys_that_were_deleted_by_mistake_stay_readable_while_they_are_pu
     assert node.count(revision) == count
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("order", ORDERS)
 @pytest.mark.parametrize("seed", seeds(range(3), "generated", per_run=3))
 def test_rewriting_is_never_refused_and_costs_no_room(seed: int, order: str) -> None:

@@ -43,7 +43,7 @@ def pick(cluster: VirtualCluster, role: str) -> tuple[int, list[int]]:
     return node_id, [other for other in cluster.node_ids if other != node_id]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("role", ["leader", "follower"])
 async def test_watches_and_waiters_move_to_another_node(virtual_cluster: VirtualCluster, role: str) -> None:
     cluster = virtual_cluster
@@ -73,7 +73,7 @@ async def test_watches_and_waiters_move_to_another_node(virtual_cluster: Virtual
             await stall.__aexit__(None, None, None)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("exactly_once", [True, False])
 async def test_node_refuses_exactly_the_calls_that_would_wait(
     virtual_cluster: VirtualCluster, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
@@ -125,7 +125,7 @@ async def test_session_leaves_the_node_before_its_own_timeout(virtual_cluster: V
                 assert (await anext(watch)).value == b"value"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("priority", [1, 2])
 async def test_writes_resume_beside_a_slow_follower_after_each_stall(tmp_path: Path, priority: int) -> None:
     cluster = FaultyCluster(tmp_path)

@@ -81,6 +81,7 @@ async def stop(cluster: VirtualCluster, _patch: pytest.MonkeyPatch) -> None:
     await cluster.terminate(1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("action", [back_up, defragment, suspect_a_stuck_reader, stop])
 @pytest.mark.parametrize("hold", [uncommitted, in_slot, checkpointing])
 async def test_node_survives(

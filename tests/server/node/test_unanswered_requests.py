@@ -13,7 +13,7 @@ from tests.waiting import until
 LARGE = 1_000_000
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("role", "value_bytes"), [("leader", LARGE), ("follower", 1)])
 async def test_write_in_flight_is_answered_after_its_node_had_no_leader(
     virtual_cluster: VirtualCluster, role: str, value_bytes: int
@@ -51,7 +51,7 @@ def delay_consensus(cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch, de
             monkeypatch.setattr(node, name, delayed(getattr(node, name)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("endpoints", [1, 3])
 async def test_session_works_although_every_node_is_slower_than_the_stall_timeout(
     virtual_cluster: VirtualCluster, monkeypatch: pytest.MonkeyPatch, endpoints: int

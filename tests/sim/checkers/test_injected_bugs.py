@@ -61,7 +61,7 @@ def _raise_in_apply(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Store, "apply_in_steps", Mock(side_effect=ValueError("injected failure")))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("inject_bug", "invariant"),
     [

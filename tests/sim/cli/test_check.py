@@ -13,14 +13,14 @@ from kvstore.sim.cli.common import FAULT_NAMES, parallel_map
 from tests.sim.cli.helpers import break_value_selection, kv_sim, kv_sim_subprocess
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_passing_run_reports_coverage() -> None:
     output = kv_sim("check --seeds 2 --nodes 3 --jobs 1")
     for row in (*INVARIANTS, *FAULT_NAMES.values(), "client operations", "leader changes"):
         assert f"│ {row} " in output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_result_is_independent_of_job_count() -> None:
     serial, parallel = (
         kv_sim_subprocess(f"check --seeds 2 --profile membership --nodes 3 --jobs {jobs} -o json") for jobs in (1, 2)
@@ -33,7 +33,7 @@ def test_parallel_map_preserves_order() -> None:
     assert list(parallel_map(abs, iter(range(-40, 0)), processes=2)) == list(range(40, 0, -1))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     ["--nodes 3,5 --faults crash,pause,loss,partition", "--profile membership --nodes 3 --faults partition --minimize"],

@@ -39,7 +39,7 @@ def test_quorum_requires_two_way_links(text: str, nodes: tuple[int, ...]) -> Non
     assert parse_graph(text).quorum_connected == nodes
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("graph", DISTINCT_GRAPHS, ids=str)
 def test_writable_iff_a_node_is_quorum_connected(graph: Graph) -> None:
     result = check_graph(graph, seed=1)

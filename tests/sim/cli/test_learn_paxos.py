@@ -43,7 +43,7 @@ def test_exercise_ends_in_two_chosen_values(number: int) -> None:
         check_transcript(kv_sim("--scenario single-value", exit_code=1), transcript)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
     [*(f"--scenario {name}" for name in ("duel", "leader-crash", "adoption", "gap")), "check --seeds 10 --jobs 1"],

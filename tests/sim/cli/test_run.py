@@ -9,7 +9,7 @@ from kvstore.sim.cli.main import cli
 from tests.sim.cli.helpers import break_value_selection, kv_sim, kv_sim_subprocess
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "options",
     ["--rounds 3 --nodes 5", "--proposers 2 --rounds 2 --faults all --seed 9", "--scenario adoption -o json"],

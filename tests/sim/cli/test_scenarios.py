@@ -151,7 +151,7 @@ def test_rounds_converge_after_faults(seed: int) -> None:
     assert all(set(row.decided_by) >= set(world.members()) for row in result.log)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", FaultKind)
 def test_only_selected_fault_is_injected(kind: FaultKind) -> None:
     result = run_write_rounds(rounds=6, faults=(kind,), seed=2).result

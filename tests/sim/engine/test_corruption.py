@@ -60,7 +60,7 @@ def assert_recovers(world: World, node_id: int) -> None:
     assert read(world, node_id, b"k") == b"after"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 5))
 @pytest.mark.parametrize("name", CORRUPTIONS)
 def test_corrupt_log_is_reset_and_node_recovers(name: str, seed: int) -> None:

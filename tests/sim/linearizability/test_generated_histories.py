@@ -46,7 +46,7 @@ def test_valid_history_is_accepted(seed, parameters):
     assert find_linearization(execution.history) is not None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=700, deadline=None)
 @given(seed=st.integers(0, 2**32), parameters=PARAMETERS, mutations=st.integers(1, 3))
 def test_checkers_agree_on_mutated_history(seed, parameters, mutations):
@@ -87,7 +87,7 @@ def execution():
     return make_history(Random(1), 100_000, clients=64, keys=50, unknown_chance=0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("with_logs", [False, True], ids=["no logs", "logs"])
 def test_large_history_is_checked_quickly(execution, with_logs):
     started_at = time.process_time()
@@ -147,7 +147,7 @@ def test_unknown_delete_is_inferred_from_missing_key():
     assert check(History(operations, revision=1, entries=entries)).ok
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_step_limit_gives_inconclusive_verdict():
     """The revisions allow 15 of 30 unknown puts, but a read counts 16 keys. Too many subsets exist to refute all."""
     count = 30

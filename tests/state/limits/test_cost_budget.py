@@ -262,7 +262,7 @@ def run_and_count_work(store: Store, request):
     return results[0], units
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(
     max_examples=30,
     phases=set(Phase) - {Phase.shrink, Phase.explain},

@@ -189,7 +189,7 @@ def test_fails_over_after_persistent_rejections(connect):
         assert (good.write_ids, store.applied_writes) == ([(1, 1)], 1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_fails_over_when_opening_a_session_fails(connect):
     store = FakeStore()
     for first in (
@@ -255,7 +255,7 @@ def test_calls_fail_at_their_deadline(connect):
         assert time.monotonic() - started_at >= 0.29
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_fails_over_from_stalled_server(connect):
     store = FakeStore()
     with stream_server(store, on_batch=ignore_batch) as stalled, stream_server(store) as healthy:

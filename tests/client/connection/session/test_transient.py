@@ -25,6 +25,7 @@ async def test_unreachable_leader_delays_no_write(value_bytes: int, tmp_path: Pa
             await command_on_a_follower(cluster).put("k", bytes(value_bytes), timeout=0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("fault", "limit_s"), [("frozen", 1.5), ("cut off", 3), ("cannot forward", 1.5)])
 async def test_stuck_follower_is_left_while_others_write(fault: str, limit_s: float, tmp_path: Path) -> None:
     async with FaultyCluster(tmp_path) as cluster:

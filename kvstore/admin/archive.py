@@ -53,6 +53,7 @@ from kvstore.state.transactions.put_batch import split_entry
 MANIFEST: Final = "archive.json"
 # A file of its own, because earlier builds take a manifest with an unknown field for a damaged one.
 RETENTION: Final = "retention.json"
+CUT_OFF_SUFFIX: Final = "/cut-off"  # of the manifest's owner, for the same reason
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
 _GARBAGE_ROWS: Final = 10_000  # compacted rows to delete in one step
@@ -83,6 +84,11 @@ class Manifest(NamedTuple):
             if manifest.cluster_id and has_right_types:
                 return manifest
         return None
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether the owner cannot read the log, and so offers the archive to another archiver."""
+        return self.owner.endswith(CUT_OFF_SUFFIX)
 
     def write(self, location: Location) -> None:
         """Replace the stored manifest. Raises the errors of `Location.write`."""

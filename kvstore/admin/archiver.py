@@ -16,7 +16,7 @@ The archiver has three steps, which run in separate threads so that a slow step 
 Only the archiver that has *claimed* an archive, by naming itself in the manifest, writes to it. A new archiver takes
 over once the manifest has stopped changing, and an archiver exits if it finds another owner there. While a new archiver
 waits, it copies the log into a temporary directory, before the cluster truncates it. An archiver that cannot read the
-log gives up its claim, so that one that can is not refused, and claims the archive again once the cluster answers.
+log says so in the manifest, and one that can takes over at once, unless its node may be a copy (`_may_replace`).
 """
 
 import logging
@@ -39,6 +39,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from kvstore.admin.archive import (
+    CUT_OFF_SUFFIX,
     MANIFEST,
     RETENTION,
     Archive,
@@ -278,14 +279,14 @@ class Archiver(Collector):
                 logger.warning("%s", describe_lost_manifest(self._location))
             self._manifest = self._manifest._replace(cluster_id=self._tip.page.header.cluster_id)
 
-        cluster_id = self._read_log(_PRESENT).header.cluster_id
+        header = self._read_log(_PRESENT).header
         is_first_claim = not self._claimed_at_renewal
         with temporary_file() as directory:
             pending = Location(str(directory))
-            if stored is not None and stored.owner not in ("", self._id):
+            if stored is not None and not self._may_replace(stored, term=header.raft_term):
                 self._wait_for_takeover(stored, stop, pending)
             self._adopt_retention()
-            self._write_claim(stored, cluster_id=cluster_id, renewals=renewals)
+            self._write_claim(stored, cluster_id=header.cluster_id, renewals=renewals)
             try:
                 self._record_retention()
                 self._upload(pending)
@@ -295,10 +296,24 @@ class Archiver(Collector):
         if is_first_claim:  # later, such a file may be a base that this archiver is writing
             self._delete_unfinished_files()
 
+    def _may_replace(self, stored: Manifest, *, term: int) -> bool:
+        """Return whether the archive is free, or its owner is cut off from the cluster that this archiver reaches."""
+        if not stored.owner or self._is_owner(stored):
+            return True
+        if not stored.is_cut_off:
+            return False
+        # Whoever copies a sole node stops it, which cuts off its archiver. The copy looks like the restarted node.
+        has_same_leader = self._tip is not None and self._tip.page.header.raft_term == term
+        return has_same_leader or len(self._client.members()) > 1
+
+    def _is_owner(self, stored: Manifest) -> bool:
+        return stored.owner.removesuffix(CUT_OFF_SUFFIX) == self._id
+
     def _write_claim(self, stored: Manifest | None, *, cluster_id: int, renewals: int) -> None:
         """Name this archiver in the manifest, or raise `AdminError` if another has written since it was `stored`."""
         with self._manifest_lock:
-            current = self._read_unchanged_manifest(stored)
+            # An owner that is cut off goes on renewing.
+            current = self._read_unchanged_manifest(stored, may_renew=stored is not None and stored.is_cut_off)
             self._claimed_at_renewal = max(renewals, current.renewals if current else 0) + 1
             self._manifest = self._manifest._replace(
                 cluster_id=cluster_id, owner=self._id, renewals=self._claimed_at_renewal
@@ -379,14 +394,14 @@ class Archiver(Collector):
             if self._read_unchanged_manifest(stored) != stored:
                 return
 
-    def _read_unchanged_manifest(self, stored: Manifest | None) -> Manifest | None:
-        """Read the manifest. Raise `AdminError` unless it is still `stored`, or its owner has merely given it up."""
+    def _read_unchanged_manifest(self, stored: Manifest | None, *, may_renew: bool = False) -> Manifest | None:
+        """Read the manifest. Raise `AdminError` unless it is still `stored`, was given up, or `may_renew` and has."""
         current = Manifest.read(self._location)
         if current == stored:
             return current
         if stored is not None and current is not None:
-            was_given_up = current == stored._replace(owner="", renewals=current.renewals)
-            if was_given_up:
+            renewed = stored._replace(renewals=current.renewals)
+            if current == renewed._replace(owner="") or (may_renew and current == renewed):
                 return current
         raise self._in_use(current or stored or Manifest())
 
@@ -413,7 +428,7 @@ class Archiver(Collector):
             self._check_cluster(stored.cluster_id, self._manifest.cluster_id)
             # A previous archiver's write of the manifest may have timed out, and still take effect now.
             is_late_write = stored.renewals < self._claimed_at_renewal
-            if stored.owner != self._id and not is_late_write:
+            if not self._is_owner(stored) and not is_late_write:
                 self._has_claim = False
                 raise self._in_use(stored) if stored.owner else _NoClaim(self._location)
         return stored
@@ -459,15 +474,15 @@ class Archiver(Collector):
         try:
             tip = self._tip = self._copy_log(self._write_as_owner)
         except KvError:
-            logger.warning("cannot read the log; giving up the claim on %s", self._location.url)
-            self._give_up_claim()
+            with suppress(AdminError):  # a replacement may have finished by the time that the cluster answers again
+                self._renew(owner=self._id + CUT_OFF_SUFFIX)
             raise
         except StorageUnavailable:
             self._renew()  # keep the manifest changing, so that no other archiver takes over
             raise
         is_current = tip.file.end >= tip.page.applied_end
         changes = {"time_ms": tip.page.time_ms} if is_current else {}
-        self._renew(end=max(tip.file.end, self._manifest.end), **changes)
+        self._renew(owner=self._id, end=max(tip.file.end, self._manifest.end), **changes)
         return is_current
 
     def _copy_log(self, write: Callable[[str, bytes], None]) -> _Tip:

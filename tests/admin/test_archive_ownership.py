@@ -220,7 +220,7 @@ def test_archiver_that_is_cut_off_makes_way(kv_client, rig, second):
     client = SimpleNamespace(maintenance=SimpleNamespace(read_log=read_log, snapshot=kv_client.maintenance.snapshot))
     with running(client, rig) as first:
         is_cut_off.set()
-        block_until(lambda: not Manifest.read(rig.storage).owner)
+        block_until(lambda: Manifest.read(rig.storage).is_cut_off)
         kv_client.put("k", "a")
         if second == "finishes":
             Archiver(kv_client, rig.storage).run(Event(), once=True)
@@ -233,6 +233,38 @@ def test_archiver_that_is_cut_off_makes_way(kv_client, rig, second):
             assert "stop it or use another URL" in str(first.exception())
         block_until(lambda: any(file.revision == revision for file in rig.files("log")))
         assert (rig.restore()[1], rig.warnings, len(rig.files("start"))) == ({"k": "b"}, [], 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_cut_off_archiver_makes_way_after_an_election_unless_a_sole_node_may_have_been_copied(tmp_path, nodes):
+    """Whoever copies a sole node stops it, and so cuts off its archiver. The copy looks like the restarted node."""
+    is_cut_off = Event()
+
+    def read_log(first_slot):
+        if is_cut_off.is_set():
+            raise Unavailable(code=Code.UNAVAILABLE, message="cut off", endpoint="node")
+        return client.maintenance.read_log(first_slot)
+
+    with (
+        InProcessCluster(tmp_path / "other", nodes=nodes) as cluster,
+        Client(cluster.endpoints, timeout=WAIT_S) as client,
+        rigged(client, str(tmp_path / "archive")) as rig,
+    ):
+        maintenance = SimpleNamespace(read_log=read_log, snapshot=client.maintenance.snapshot)
+        with running(SimpleNamespace(maintenance=maintenance), rig):
+            is_cut_off.set()
+            block_until(lambda: Manifest.read(rig.storage).is_cut_off)
+            leader = cluster.wait_settled()
+            cluster.kill(leader)
+            cluster.restart(leader)
+            cluster.wait_settled()
+            second = Archiver(client, rig.storage, interval_s=0.02, takeover_s=WAIT_S)
+            if nodes == 1:
+                with pytest.raises(AdminError, match="stop it or use another URL"):
+                    second.run(Event(), once=True)
+            else:
+                second.run(Event(), once=True)
 
 
 @pytest.mark.slow

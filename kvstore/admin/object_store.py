@@ -37,6 +37,7 @@ Warn: TypeAlias = Callable[[str], None]
 Progress: TypeAlias = Callable[[str, int, int | None], None]
 """Receives an activity in words, the amount that is done, and the total if it is known."""
 
+_BUCKET_SCHEMES: Final = ("s3", "s3a", "gs", "gcs", "az", "abfs")
 PATIENCE_S = 120.0  # how long a failing request is retried
 _RETRY_MIN_S = 0.1  # the first pause between attempts; it doubles up to the maximum
 _RETRY_MAX_S = 2.0
@@ -93,6 +94,7 @@ class Location:
         *,
         is_private: bool = False,
     ) -> None:
+        check_url(url)
         self._url = url.rstrip("/") or "/"
         self.url = hide_secrets(self._url)
         self._warn = warn
@@ -297,6 +299,17 @@ def _check_replaceable(path: Path) -> None:
     refuse_node_file(path)
     if is_database(path):
         raise AdminError(f"{path} is a database, which a backup would overwrite; choose another file")
+
+
+def check_url(url: str) -> None:
+    """Raise `AdminError` if a slip or an unset variable would make a path or URL name another place."""
+    if not url.strip():
+        raise AdminError("the path is empty; give a path or a URL")
+    scheme, _, rest = url.partition(":")
+    has_one_slash = re.match(r"/[^/]", rest) and scheme != "file" and scheme in fsspec.available_protocols()
+    lacks_bucket = scheme in _BUCKET_SCHEMES and re.match(r"//(/|$)", rest)
+    if has_one_slash or lacks_bucket:
+        raise AdminError(f"cannot use {hide_secrets(url)}: expected {scheme}:// and then the name of a bucket or host")
 
 
 @contextmanager

@@ -75,7 +75,7 @@ def prune_backups(saved: Path, earlier: Iterable[Path], *, keep: int, warn: Call
             if newest.continues(older):
                 ancestors.append((older.progress.applied_end, path))
             else:
-                warn(f"{path} is from another cluster, or from a history that this one has lost; it is never deleted")
+                warn(f"{path} is from another cluster, or from a history that this one has lost; this run leaves it")
         except FileNotFoundError:
             continue  # another run has deleted it
         except (UnusableBackup, OSError) as error:

@@ -7,6 +7,7 @@ segment and span.
 import contextlib
 import json
 import logging
+import math
 import os
 import re
 import shutil
@@ -47,7 +48,15 @@ from kvstore.admin.doctor import Finding, NodeReport, check_links, describe_larg
 from kvstore.admin.errors import AdminError, UnusableBackup, require_file, require_suitable_sqlite
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
-from kvstore.admin.object_store import Location, StorageUnavailable, fetched, hide_secrets, is_local, saving_to
+from kvstore.admin.object_store import (
+    Location,
+    StorageUnavailable,
+    check_url,
+    fetched,
+    hide_secrets,
+    is_local,
+    saving_to,
+)
 from kvstore.admin.ownership import keeping_owner
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import prepare_rebuild
@@ -86,13 +95,24 @@ def _join_endpoints(ctx: click.Context, _parameter: click.Parameter, endpoints: 
 
 
 def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
-    """Refuse a destination that looks like an endpoint (a click callback).
+    """Refuse a destination that is empty, a malformed URL, or looks like an endpoint (a click callback).
 
     If the user forgets the destination, click takes the last endpoint for it, which would become a file's name.
     """
     if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
         raise click.BadParameter(f"{destination} looks like an endpoint; add a destination after it")
+    try:
+        check_url(str(destination))
+    except AdminError as error:
+        raise click.BadParameter(str(error)) from None
     return destination
+
+
+def _refuse_nan(_ctx: click.Context, _parameter: click.Parameter, number: float | None) -> float | None:
+    """Refuse "nan", which passes every check of a range (a click callback)."""
+    if number is not None and math.isnan(number):
+        raise click.BadParameter("nan is not a number")
+    return number
 
 
 _DIRECTORY: Final = click.Path(path_type=Path, file_okay=False)
@@ -321,7 +341,7 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
     An earlier backup at PATH is replaced, even by that of an empty cluster. For scheduled backups, use --keep.
     """
     is_directory = is_local(path) and Path(path).is_dir()
-    if is_directory != bool(keep):
+    if is_directory != bool(keep) or (path.endswith("/") and not keep):
         raise click.UsageError(
             f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
         )
@@ -361,6 +381,7 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
 @click.option(
     "--keep-hours",
     type=click.FloatRange(min=0),
+    callback=_refuse_nan,
     help="How far back a restore must be possible. The archive remembers this.  "
     "[default: unchanged, and 48 for a new archive]",
 )
@@ -423,7 +444,7 @@ def archive(
         except PermissionDenied as error:
             raise AdminError(f"{error}; the archiver needs a user with the role root") from error
         except Unauthenticated as error:
-            raise AdminError(f"{error}; start the archiver with the current login in --user or $KV_USER") from error
+            raise AdminError(f"{error}; start the archiver with the current user and password") from error
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin spans s3://backups/kvstore --verify")

@@ -98,6 +98,11 @@ def test_slip_that_would_let_others_in_is_refused(path: str, value: object) -> N
     assert render(path, value) is None
 
 
+@pytest.mark.parametrize("url", ["/tmp/archive", "file:///tmp/archive", "s3:/bucket", "s3:///prefix"])
+def test_archive_that_would_end_with_its_pod_or_has_no_bucket_is_refused(url: str) -> None:
+    assert render("archive.url", url) is None
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "value"),

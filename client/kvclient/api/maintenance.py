@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
@@ -145,6 +146,16 @@ def _sync(file: BinaryIO) -> None:
         except OSError as error:
             if error.errno != errno.ENOTSUP:  # as on network file systems
                 raise
+
+
+def _sync_directory(directory: Path) -> None:
+    """Make a rename durable, where that is possible: not on Windows, or in a directory that is only writable."""
+    with suppress(OSError):
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
 
 
 class AsyncMaintenance:
@@ -329,6 +340,7 @@ class AsyncMaintenance:
             size = await _download(self._connections, partial_file.file, progress)
             await run_in_thread(_sync, partial_file.file)
             partial_file.publish()
+        await run_in_thread(_sync_directory, Path(path).parent)
         return size
 
     async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:

@@ -61,7 +61,7 @@ backup:
 archive:
   url: "" # such as s3://bucket/prefix; empty disables the archiver
   secret: "" # a Secret with environment variables, such as AWS_ACCESS_KEY_ID or KV_USER
-  keepHours: null # how far back a restore must be possible; null leaves it unchanged, and a new archive gets 48
+  keepHours: null # how far back a restore must be possible; null keeps what the archive has recorded, and a new one gets 48
   drillHours: 0 # time between trial restores, which need a node's memory and disk space; 0 disables them
 
 # A file on the backup volume from which to create the cluster. Needs replicas: 1 and an empty data volume.

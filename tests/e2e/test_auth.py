@@ -29,6 +29,7 @@ def post(endpoint: str, path: str, token: str = "", **body: str) -> dict:
         return json.load(response)
 
 
+@pytest.mark.smoke("access control")
 def test_debug_log_has_no_secrets_and_files_are_private(tmp_path):
     flags = ("--log-level", "debug", "--audit-log", str(tmp_path / "audit"))
     with run_cluster(tmp_path / "cluster", nodes=1, flags=flags) as cluster:
@@ -45,6 +46,7 @@ def test_debug_log_has_no_secrets_and_files_are_private(tmp_path):
         assert not re.search(b"hunter|" + token[:32].encode(), path.read_bytes() if path.is_file() else b""), path
 
 
+@pytest.mark.smoke("access control")
 def test_auth_survives_failover_password_reset_and_restore(cluster, tmp_path):
     leader = cluster.wait_settled()
     etcdctl = Etcdctl(*map(cluster.endpoint, peers_of(cluster, leader)))

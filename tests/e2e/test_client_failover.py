@@ -61,6 +61,7 @@ def test_watch_fails_over_from_paused_node(cluster):
         cluster.resume(followers[0])
 
 
+@pytest.mark.smoke("kill")
 def test_lock_stays_exclusive_across_leader_kills(cluster):
     stop = threading.Event()
     locks: dict[int, Lock] = {}
@@ -88,6 +89,7 @@ def test_lock_stays_exclusive_across_leader_kills(cluster):
             worker.result(WAIT_S)
 
 
+@pytest.mark.smoke("kill")
 @pytest.mark.parametrize("kills", [2, pytest.param(12, marks=pytest.mark.release("kills"))])
 def test_writes_apply_exactly_once_across_leader_kills(cluster, kills):
     """Each write has a unique value, so a retry that was applied twice would appear twice in the nodes' histories."""

@@ -26,6 +26,7 @@ pytestmark = pytest.mark.e2e
 Clients = Mapping[int, Client]
 
 
+@pytest.mark.smoke("kill")
 @pytest.mark.slow
 def test_full_restart_keeps_data_revisions_and_ballots(cluster: LocalCluster, clients: Clients) -> None:
     last = [client.put(f"key {number}", f"value {number}").revision for number, client in clients.items()][-1]

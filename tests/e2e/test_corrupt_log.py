@@ -73,6 +73,7 @@ def restart_from_copy(cluster: LocalCluster, node_id: int, copy: Path) -> None:
     cluster.restart(node_id)
 
 
+@pytest.mark.smoke("corrupt log")
 def test_node_votes_again_after_log_corruption(cluster: LocalCluster, tmp_path: Path) -> None:
     put_keys(cluster, 1, value=0)
     for round_, corrupt in enumerate((flip_bit_in_log, delete_log, truncate_log, roll_back_log), 1):
@@ -96,6 +97,7 @@ def test_node_votes_again_after_log_corruption(cluster: LocalCluster, tmp_path: 
                 assert {kv.value for kv in retry(client.get, "key/", prefix=True)} == {b"%d" % (100 + round_)}
 
 
+@pytest.mark.smoke("corrupt log")
 def test_leader_detects_rolled_back_data_directory(cluster: LocalCluster, tmp_path: Path) -> None:
     """The copy passes all local checks. Only the leader has seen a higher log sequence from this node."""
     put_keys(cluster, 1, value=0)

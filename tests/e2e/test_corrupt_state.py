@@ -52,6 +52,7 @@ def check_rebuilt(cluster: LocalCluster, victim: int, *, value: int) -> None:
     assert cluster.is_alive(victim)
 
 
+@pytest.mark.smoke("corrupt state")
 def test_flipped_value_is_repaired_from_snapshot(short_log_retention_cluster: LocalCluster) -> None:
     cluster = short_log_retention_cluster
     # Write each value in turn. This cluster retains so little of its log that a rebuild then needs a snapshot.

@@ -83,6 +83,7 @@ def check_maintenance(etcdctl: Etcdctl) -> None:
     assert etcdctl("member", "list").count("started") == 3
 
 
+@pytest.mark.smoke("etcdctl")
 @pytest.mark.needs("etcdctl")
 def test_etcdctl(shared_cluster: LocalCluster, tmp_path: Path) -> None:
     etcdctl = Etcdctl(*shared_cluster.endpoints)

@@ -24,6 +24,7 @@ def parse_fields(text: str) -> dict[str, str]:
     return {name.strip('"'): value for name, value in pairs}
 
 
+@pytest.mark.smoke("etcdctl")
 def test_put(etcdctl: Etcdctl) -> None:
     assert etcdctl("put", "key", "old") == "OK\n"
     assert etcdctl("put", "key", "new", "--prev-kv") == "OK\nkey\nold\n"
@@ -133,6 +134,7 @@ def test_del(etcdctl: Etcdctl) -> None:
     assert etcdctl("get", "", "--prefix") == ""
 
 
+@pytest.mark.smoke("etcdctl")
 def test_txn(etcdctl: Etcdctl) -> None:
     """The input has three sections, each ended by a blank line: comparisons, success and failure operations."""
     etcdctl("put", "key", "value")
@@ -147,6 +149,7 @@ def test_txn(etcdctl: Etcdctl) -> None:
     assert etcdctl("get", "key") == ""
 
 
+@pytest.mark.smoke("etcdctl")
 def test_error_messages_match_etcd(etcdctl: Etcdctl) -> None:
     """etcd's clients recognize errors by their exact text."""
     for arguments, message in [
@@ -211,6 +214,7 @@ def test_read_your_writes_across_endpoints(shared_cluster: LocalCluster) -> None
         assert etcdctl("get", "key", "--print-value-only") == f"{number}\n"
 
 
+@pytest.mark.smoke("etcdctl")
 def test_watch_sees_writes_to_another_node(shared_cluster: LocalCluster) -> None:
     watcher, writer = map(Etcdctl, shared_cluster.endpoints[:2])
     with watcher.stream("watch", "w", "--prefix", "--rev=1", "--prev-kv") as read_line:

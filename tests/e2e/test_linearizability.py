@@ -25,6 +25,7 @@ def cluster(short_election_timeout_cluster: LocalCluster) -> LocalCluster:
     return short_election_timeout_cluster
 
 
+@pytest.mark.smoke("kill")
 @pytest.mark.slow
 def test_history_is_linearizable_under_kills_and_pauses(cluster: LocalCluster, tmp_path: Path) -> None:
     with MixedLoad(cluster) as load:

@@ -111,6 +111,7 @@ def test_learner_serves_reads_and_votes_only_once_promoted(nodes: Nodes) -> None
     assert two.wait_voting().get_test_key() == "second"
 
 
+@pytest.mark.smoke("membership")
 @pytest.mark.slow
 def test_wiped_node_prints_the_command_that_replaces_it(nodes: Nodes) -> None:
     one, two, three, spare, *_ = nodes.values()

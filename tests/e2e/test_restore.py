@@ -56,6 +56,7 @@ def restore_all(cluster: LocalCluster, backup: Path) -> None:
     cluster.wait_settled()
 
 
+@pytest.mark.smoke("backup")
 @pytest.mark.slow
 def test_restored_cluster_keeps_history_and_revisions(tmp_path: Path) -> None:
     backup = tmp_path / "backup.db"

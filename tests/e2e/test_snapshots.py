@@ -51,6 +51,7 @@ def cluster(short_log_retention_cluster: LocalCluster) -> LocalCluster:
     return short_log_retention_cluster
 
 
+@pytest.mark.smoke("snapshot")
 @pytest.mark.slow
 def test_node_catches_up_after_admin_rebuild(cluster: LocalCluster) -> None:
     set_test_keys_to(cluster, *range(6))
@@ -194,6 +195,7 @@ def test_repeated_snapshot_installs_under_load(cluster: LocalCluster, seed: int)
         check_read_back(endpoint, load.writes)
 
 
+@pytest.mark.smoke("snapshot")
 @pytest.mark.slow
 @pytest.mark.parametrize("point", ["snapshot.fetched", "install.before", "install.after"])
 def test_crash_during_snapshot_install(cluster: LocalCluster, point: str) -> None:

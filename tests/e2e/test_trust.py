@@ -17,7 +17,7 @@ from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_any_ca_of_the_chain_is_enough(tmp_path, monkeypatch):
     root = trustme.CA()
     intermediate = root.create_child_ca()

@@ -167,6 +167,7 @@ async def test_cancelled_open_leaves_no_node(data):
     await asyncio.to_thread(block_until, lambda: gc.collect() < 0 or not nodes_of(data))
 
 
+@pytest.mark.smoke("embedding")
 @pytest.mark.slow
 def test_processes_share_one_supervised_node(data, start_user):
     users = [start_user() for _ in range(3)]

@@ -74,6 +74,8 @@ def counting(client: Client) -> Iterator[None]:
         writer.result()
 
 
+@pytest.mark.smoke("upgrade")
+@pytest.mark.long
 def test_up_back_and_up_again_under_writes(nodes, upgraded, tmp_path):
     *members, restored, late = nodes
     endpoints = ",".join(node.client_address for node in members)

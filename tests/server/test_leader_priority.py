@@ -7,7 +7,7 @@ import pytest
 from tests.virtual.cluster import VirtualCluster
 
 
-@pytest.mark.slow
+@pytest.mark.long
 async def test_leadership_moves_to_the_node_with_the_highest_priority(virtual_cluster: VirtualCluster) -> None:
     cluster = virtual_cluster
     ordinary, (preferred, distant) = cluster.leader, cluster.followers

@@ -7,7 +7,7 @@ from kvstore.net.tls.authority import Authority
 from tests.waiting import WAIT_S
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.kv_cluster(secure=True)
 def test_secured_cluster_changes_members_and_denies_unknown_users(kv_cluster, kv_client):
     kv_client.put("large", b"x" * 1_000_000, timeout=WAIT_S)

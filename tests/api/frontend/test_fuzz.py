@@ -13,6 +13,7 @@ def test_seed_inputs(clock_speed):
         fuzz_frontend(bytes([clock_speed]) + seed)
 
 
+@pytest.mark.long
 @pytest.mark.needs(module="atheris")
 @pytest.mark.parametrize(("seed", "runs"), [(1, 500), fresh("fuzzers", 2000)])
 def test_coverage_guided(tmp_path, seed, runs):

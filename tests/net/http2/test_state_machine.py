@@ -166,5 +166,5 @@ class ConnectionMachine(RuleBasedStateMachine):
             self._exchange()
 
 
-TestConnection = pytest.mark.slow(ConnectionMachine.TestCase)
+TestConnection = pytest.mark.long(ConnectionMachine.TestCase)
 TestConnection.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)

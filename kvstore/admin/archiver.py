@@ -312,9 +312,11 @@ class Archiver(Collector):
     def _write_claim(self, stored: Manifest | None, *, cluster_id: int, renewals: int) -> None:
         """Name this archiver in the manifest, or raise `AdminError` if another has written since it was `stored`."""
         with self._manifest_lock:
-            # An owner that is cut off goes on renewing.
-            current = self._read_unchanged_manifest(stored, may_renew=stored is not None and stored.is_cut_off)
-            self._claimed_at_renewal = max(renewals, current.renewals if current else 0) + 1
+            # An owner that is cut off goes on renewing until it sees this claim. Skip so far ahead of it that
+            # `_check_claim` takes those renewals for late writes.
+            may_renew = stored is not None and stored.is_cut_off
+            current = self._read_unchanged_manifest(stored, may_renew=may_renew)
+            self._claimed_at_renewal = max(renewals, current.renewals if current else 0) + (1000 if may_renew else 1)
             self._manifest = self._manifest._replace(
                 cluster_id=cluster_id, owner=self._id, renewals=self._claimed_at_renewal
             )

@@ -40,21 +40,24 @@ class _Channel(asyncio.Protocol):
         self._status: tuple[grpc.StatusCode, str] | None = None
         self._changed = asyncio.Event()
 
-    def unary_unary(self, *arguments: Any, **options: Any) -> Callable[[Any], Any]:
-        return lambda request: self.unary_stream(*arguments, **options)(request).read()
+    def unary_unary(self, *arguments: Any, **options: Any) -> Callable[..., Any]:
+        return lambda request, metadata=(): self.unary_stream(*arguments, **options)(request, metadata).read()
 
     def unary_stream(
         self, method: str, request_serializer: Callable, response_deserializer: Callable, **_options: Any
-    ) -> Callable[[Any], Any]:
-        return lambda request: self._start(method, request_serializer(request), response_deserializer)
+    ) -> Callable[..., Any]:
+        return lambda request, metadata=(): self._start(
+            method, request_serializer(request), response_deserializer, metadata
+        )
 
     def stream_stream(self, *_arguments: Any, **_options: Any) -> None:
         """The stub asks for `Link` too, which a node never calls through it."""
 
-    def _start(self, method: str, request: bytes, parse: Callable[[bytes], Any]) -> "_Channel":
+    def _start(self, method: str, request: bytes, parse: Callable[[bytes], Any], metadata: Any) -> "_Channel":
         self._parse = parse
         headers = {":method": "POST", ":scheme": "http", ":path": method, ":authority": self._address}
-        self._h2.send_headers(1, [*headers.items(), ("content-type", "application/grpc"), ("te", "trailers")])
+        headers |= {"content-type": "application/grpc", "te": "trailers"}
+        self._h2.send_headers(1, [*headers.items(), *metadata])
         self._h2.send_data(1, len(request).to_bytes(_HEADER_BYTES) + request, end_stream=True)
         for stream_id in (None, 1):
             self._h2.increment_flow_control_window(_WINDOW_BYTES, stream_id)

@@ -19,7 +19,7 @@ import sqlite3
 import stat
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -109,8 +109,12 @@ class DataDirectory:
             check_leftovers(path, own_files)
         refuse_prerelease_data(path)
 
-    def lock(self) -> None:
-        """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process."""
+    def lock(self, *, must_write: bool = True) -> None:
+        """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process.
+
+        Args:
+            must_write: Whether to raise `DirectoryUnusable` if the pid cannot be written. Only messages need it.
+        """
         assert self._lock_fd is None, "locked already"
         with translate_os_errors(self._lock_file):
             fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
@@ -118,7 +122,7 @@ class DataDirectory:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             if not os.fstat(fd).st_nlink:  # its holder has just removed it, so another process can lock a new one
                 raise BlockingIOError
-            with suppress(OSError):  # only messages need the pid, and a restore must be able to mark a full volume
+            with nullcontext() if must_write else suppress(OSError):
                 os.ftruncate(fd, 0)
                 os.pwrite(fd, b"%d\n" % os.getpid(), 0)
         except BlockingIOError:

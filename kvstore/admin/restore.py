@@ -145,7 +145,7 @@ def hold_for_restore(data_dir: Path) -> Iterator[None]:
         _require_empty(data_dir)  # before a lock file is put among someone's files
         with keeping_owner(data_dir):  # at once, because a restore that is killed hands nothing over
             directory = DataDirectory(data_dir)
-            directory.lock()
+            directory.lock(must_write=False)  # a full volume must get the mark too
             cleanup.callback(directory.remove_lock)
             _require_empty(data_dir)
             os.close(os.open(data_dir / RESTORE_MARKER, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600))

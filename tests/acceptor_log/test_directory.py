@@ -223,3 +223,14 @@ def test_file_is_set_aside_with_its_wal(tmp_path: Path) -> None:
     (tmp_path / "db-wal").write_text("the last commits")
     kept = set_aside(tmp_path / "db")
     assert Path(f"{kept}-wal").read_text() == "the last commits"
+
+
+def test_lock_that_cannot_record_its_pid_fails_unless_that_is_allowed(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    directory = DataDirectory(tmp_path)
+    with pytest.raises(DirectoryUnusable, match="No space left"):
+        directory.lock()
+    directory.lock(must_write=False)
+    with pytest.raises(DirectoryLocked):
+        DataDirectory(tmp_path).lock()
+    directory.remove_lock()

@@ -244,7 +244,7 @@ def test_state_of_a_killed_node_is_not_taken_for_a_backup(sole_node: Path, tmp_p
     with closing(sqlite3.connect(state)) as connection:
         connection.execute("PRAGMA wal_checkpoint")
     assert is_refused(state)  # the last writes may be only in the acceptor log
-    assert not (tmp_path / "new").exists()
+    assert os.listdir(tmp_path / "new") == [RESTORE_MARKER]
 
 
 def test_restore_warns_of_a_state_that_was_copied_alone(sole_node: Path, tmp_path: Path) -> None:

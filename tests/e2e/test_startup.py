@@ -15,7 +15,9 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import grpc
 import pytest
+from kvproto.etcd.rpc_pb2 import StatusRequest
 
 from kvstore.net.ports import free_base_port
 from kvstore.testing.devcluster.cluster import LocalCluster
@@ -249,7 +251,9 @@ def test_node_without_quorum_is_not_ready(data_dir: Path, nodes: dict[int, Node]
 
     assert "ready to serve" not in node.output
     node.wait_health_response("200 ok", path="/livez")
-    assert len(node.member_rpc("List").members) == 3
+    assert node.call_rpc("Maintenance/Status", StatusRequest()).leader == 0
+    with pytest.raises(grpc.RpcError, match="cannot reach these voters: 2, 3"):  # it may have missed `auth enable`
+        node.member_rpc("List")
 
 
 @pytest.mark.parametrize("stop_signal", [signal.SIGTERM, signal.SIGINT])

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from http.client import BadStatusLine, HTTPException
 from math import inf
+from operator import itemgetter
 from ssl import SSLContext
 from typing import Final, NamedTuple
 from urllib.request import HTTPSHandler, ProxyHandler, build_opener
@@ -107,6 +108,7 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
     """Yield the problems of the cluster, then those of each node."""
     yield from _compare_state_hashes(nodes)
     yield from _check_members(nodes, members)
+    yield from _find_copies(nodes)
     yield from _compare_releases(nodes, members)
     if pending := describe_pending_upgrade(members):
         yield Finding(*pending)
@@ -166,6 +168,16 @@ def _check_members(nodes: Sequence[NodeReport], members: Sequence[Member]) -> It
             yield Finding(f"node {member.member_id} does not answer the leader", "start it, or replace it")
         elif not any(_is_endpoint_of(member, node) for node in nodes):
             yield Finding(f"node {member.member_id} was not checked", "add its client address to ENDPOINTS")
+
+
+def _find_copies(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
+    samples = [sample for node in nodes for sample in node.samples if sample.name == "kvstore_peer_unconfirmed"]
+    for peer, address, origin in sorted({itemgetter("peer", "address", "origin")(each.labels) for each in samples}):
+        yield Finding(
+            f"a process at {origin} calls as node {peer}, but does not answer at that node's address, {address}",
+            f"if it is a copy, stop it; if node {peer} has moved, see docs/guides/membership.md#move-a-node; "
+            "otherwise open the way to its peer port",
+        )
 
 
 def _compare_releases(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:

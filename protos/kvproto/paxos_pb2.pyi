@@ -547,7 +547,7 @@ class Handshake(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., acceptor_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., log_sequence: _Optional[int] = ..., to_acceptor_id: _Optional[int] = ..., channel: _Optional[_Union[Channel, str]] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., address: _Optional[str] = ..., start_id: _Optional[int] = ..., applied_end: _Optional[int] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping]]] = ..., time_ms: _Optional[int] = ..., release: _Optional[str] = ...) -> None: ...
 
 class HandshakeReply(_message.Message):
-    __slots__ = ("accepted", "reason", "acceptor_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id", "configuration", "diverged_slot", "applied_end", "runs", "protocol_version")
+    __slots__ = ("accepted", "reason", "acceptor_id", "incarnation", "log_sequence_seen", "incarnation_seen", "cluster_id", "configuration", "diverged_slot", "applied_end", "runs", "protocol_version", "start_id", "is_unconfirmed")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     ACCEPTOR_ID_FIELD_NUMBER: _ClassVar[int]
@@ -560,6 +560,8 @@ class HandshakeReply(_message.Message):
     APPLIED_END_FIELD_NUMBER: _ClassVar[int]
     RUNS_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
+    START_ID_FIELD_NUMBER: _ClassVar[int]
+    IS_UNCONFIRMED_FIELD_NUMBER: _ClassVar[int]
     accepted: bool
     reason: str
     acceptor_id: int
@@ -572,7 +574,9 @@ class HandshakeReply(_message.Message):
     applied_end: int
     runs: _containers.RepeatedCompositeFieldContainer[Run]
     protocol_version: int
-    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., diverged_slot: _Optional[int] = ..., applied_end: _Optional[int] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping]]] = ..., protocol_version: _Optional[int] = ...) -> None: ...
+    start_id: int
+    is_unconfirmed: bool
+    def __init__(self, accepted: bool = ..., reason: _Optional[str] = ..., acceptor_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., log_sequence_seen: _Optional[int] = ..., incarnation_seen: _Optional[int] = ..., cluster_id: _Optional[bytes] = ..., configuration: _Optional[_Union[Configuration, _Mapping]] = ..., diverged_slot: _Optional[int] = ..., applied_end: _Optional[int] = ..., runs: _Optional[_Iterable[_Union[Run, _Mapping]]] = ..., protocol_version: _Optional[int] = ..., start_id: _Optional[int] = ..., is_unconfirmed: bool = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("handshake", "messages")
@@ -638,28 +642,32 @@ class HelloRequest(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., settings: _Optional[_Union[InitialSettings, _Mapping]] = ...) -> None: ...
 
 class HelloReply(_message.Message):
-    __slots__ = ("node_id", "storage_id", "known_storage_ids", "cluster_id", "error", "settings")
+    __slots__ = ("node_id", "storage_id", "known_storage_ids", "cluster_id", "error", "settings", "start_id")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     STORAGE_ID_FIELD_NUMBER: _ClassVar[int]
     KNOWN_STORAGE_IDS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     ERROR_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
+    START_ID_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     storage_id: bytes
     known_storage_ids: _containers.RepeatedCompositeFieldContainer[MemberStorageId]
     cluster_id: bytes
     error: str
     settings: InitialSettings
-    def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., error: _Optional[str] = ..., settings: _Optional[_Union[InitialSettings, _Mapping]] = ...) -> None: ...
+    start_id: int
+    def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., error: _Optional[str] = ..., settings: _Optional[_Union[InitialSettings, _Mapping]] = ..., start_id: _Optional[int] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("join", "cluster_id")
+    __slots__ = ("join", "cluster_id", "start_id")
     JOIN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    START_ID_FIELD_NUMBER: _ClassVar[int]
     join: JoinMember
     cluster_id: bytes
-    def __init__(self, join: _Optional[_Union[JoinMember, _Mapping]] = ..., cluster_id: _Optional[bytes] = ...) -> None: ...
+    start_id: int
+    def __init__(self, join: _Optional[_Union[JoinMember, _Mapping]] = ..., cluster_id: _Optional[bytes] = ..., start_id: _Optional[int] = ...) -> None: ...
 
 class JoinReply(_message.Message):
     __slots__ = ("cluster_id", "reconfig_delay_slots", "initial", "configuration", "refusal")

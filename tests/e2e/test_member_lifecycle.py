@@ -10,8 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
+from click.testing import CliRunner
 from kvproto.etcd import rpc_pb2 as rpc
 
+from kvstore.cli import admin
 from tests.e2e.clusters import KV_SERVER, crash_at_failpoint
 from tests.e2e.nodes import Node, peer_list
 from tests.waiting import block_until
@@ -219,8 +221,12 @@ def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
     block_until(lambda: one.peer_addresses() == {1: nodes[3].peer_address})
 
     command_two = two.join("--listen-client", two.client_address, node_id=2, via=one).wait_voting().command
-    # Node 2 must vote from its new address, or the cluster would have no quorum to record that address.
-    two.run((*command_two, "--listen-peer", nodes[4].peer_address)).wait_voting()
+    # Without node 2 there is no quorum to record its new address, and node 1 does not take its word for it.
+    two.run((*command_two, "--listen-peer", nodes[4].peer_address))
+    step = ("--peer-addresses", f"2={nodes[4].peer_address}")
+    two.wait_for_output(" ".join(step))
+    one.run((*one.command, *step))
+    two.wait_voting()
     block_until(lambda: one.peer_addresses() == {1: nodes[3].peer_address, 2: nodes[4].peer_address})
 
     one.kill()
@@ -237,16 +243,17 @@ def test_members_move_one_by_one_and_all_at_once(nodes: Nodes) -> None:
 
 
 @pytest.mark.slow
-def test_mistyped_address_of_a_needed_voter_does_not_stop_the_cluster(nodes: Nodes) -> None:
+def test_mistyped_address_of_a_needed_voter_is_corrected_as_it_advises(nodes: Nodes) -> None:
     one, two, typo, *_ = nodes.values()
     bootstrap(one, two)
     one.member_rpc("Update", ID=2, peerURLs=[f"http://{typo.peer_address}"])
-    one.restart().wait_voting().put_test_key("second")
+    command = one.restart().command
+    step = ("--peer-addresses", f"2={two.peer_address}")
+    two.wait_for_output(" ".join(step))
+    one.run((*command, *step)).wait_voting().put_test_key("second")
 
-    one.kill()
-    two.restart()
-    assert one.restart().wait_voting().get_test_key() == "second"
     one.member_rpc("Update", ID=2, peerURLs=[f"http://{two.peer_address}"])
+    assert one.run(command).wait_voting().get_test_key() == "second"
 
 
 @pytest.mark.slow
@@ -256,7 +263,32 @@ def test_joiner_reports_that_peers_cannot_reach_it(nodes: Nodes) -> None:
     two.join("--advertise-peer", typo.peer_address, "--listen-client", two.client_address, node_id=2, via=one)
     block_until(lambda: "peers cannot reach this node" in two.output)
     assert "peers cannot reach" not in one.output
+    one.member_rpc("Update", ID=2, peerURLs=[f"http://{two.peer_address}"])
     two.join(node_id=2, via=one).wait_voting()
+
+
+@pytest.mark.slow
+def test_copy_is_reported_and_becomes_a_separate_cluster(nodes: Nodes) -> None:
+    one, two, copy, *_ = nodes.values()
+    bootstrap(one, two)
+    two.kill()
+    shutil.copytree(two.directory, copy.directory)
+    two.restart().wait_voting()
+    copy.start("--id=2", "--peers", peer_list(one, two), "--listen-peer", copy.peer_address)
+
+    def doctor() -> str:
+        return CliRunner().invoke(admin.cli, ["doctor", f"{one.client_address},{two.client_address}"]).output
+
+    finding = f"calls as node 2, but does not answer at that node's address, {two.peer_address}"
+    block_until(lambda: finding in doctor())
+    copy.wait_for_output("kv-admin force-new-cluster")
+    copy.kill()
+    result = CliRunner().invoke(admin.cli, ["force-new-cluster", str(copy.directory), "--accept-data-loss"])
+    assert result.exit_code == 0, result.output
+    copy.start("--id=2", "--advertise-peer", copy.peer_address).wait_voting().put_test_key("staging")
+    block_until(lambda: copy.peer_addresses() == {2: copy.peer_address})
+    block_until(lambda: finding not in doctor())
+    assert one.get_test_key() == "first"
 
 
 @pytest.mark.slow

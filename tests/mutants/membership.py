@@ -14,7 +14,8 @@ from kvstore.acceptor_log.opening import build_reset_meta
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.proposer import Proposer
-from kvstore.peers.bootstrap.join import Joiner
+from kvstore.peers.bootstrap.join import Joiner, check_newcomer
+from kvstore.peers.transport.confirmation import Confirmations
 from kvstore.peers.transport.handshake import verify_handshake
 from kvstore.peers.transport.link import PeerLink
 from kvstore.recovery.replica import recover_replica
@@ -25,6 +26,7 @@ from kvstore.replica.storage.maintainer import Maintainer
 from tests.mutants.mutant import Edit, Mutant
 
 _CHANGES: Final = "tests/replica/membership/test_changes.py"
+_COPIES: Final = "tests/sim/test_copies.py"
 
 MUTANTS: Final = (
     Mutant(
@@ -114,6 +116,22 @@ MUTANTS: Final = (
         "lets an outdated configuration undo a change",
         Edit(ConfigurationSchedule.decide, "configuration.epoch <= self._entries[-1].configuration.epoch", "False"),
         test=f"{_CHANGES}::test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change",
+    ),
+    # Copies
+    Mutant(
+        "believes a caller that it has not reached at its member's address",
+        Edit(Confirmations._is_confirmed, "self._start_ids.get(caller) in (handshake.start_id, 0)", "True"),
+        test=f"{_COPIES}::test_copy_is_neither_accepted_nor_compared",
+    ),
+    Mutant(
+        "compares its history with that of an unconfirmed caller",
+        Edit(Confirmations.check, " and not rejection.is_about_history", ""),
+        test=f"{_COPIES}::test_copy_is_neither_accepted_nor_compared",
+    ),
+    Mutant(
+        "lets a node at another address replace a member by itself",
+        Edit(check_newcomer, "answer is not None and answer.start_id == request.start_id", "True"),
+        test=f"{_COPIES}::test_only_a_node_at_the_address_of_a_member_replaces_it_by_itself",
     ),
     # Refusals
     Mutant(

@@ -1,10 +1,14 @@
-"""The course of one seed: two rounds of faults and maintenance, each followed by a recovery."""
+"""The course of one seed: two rounds of faults and maintenance, each followed by a recovery.
+
+Every eighth seed clones machines instead, in `copies.py`.
+"""
 
 import asyncio
 import logging
 import traceback
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -13,11 +17,13 @@ from kvclient import KvError
 
 from kvstore.testing.cluster import NodeFailed
 from tests.outages.checks import RECOVERY_S, History, Violation
+from tests.outages.copies import Cloning
 from tests.outages.faults import DAMAGE, NUISANCES, SICKNESSES, Fault, Target
 from tests.outages.maintenance import Operator
 from tests.outages.world import World
 from tests.virtual.clock import VirtualLoop
 from tests.virtual.disk import LOG, STATE
+from tests.virtual.faulty import FaultyCluster
 
 _Faults = list[tuple[int, Fault]]
 
@@ -43,12 +49,20 @@ def run_seed(seed: int, directory: Path, *, is_verbose: bool = False) -> Outcome
 
 async def _run(seed: int, directory: Path, *, is_verbose: bool) -> Outcome:
     history, check = History(), None
-    world = World(seed, directory, history)
-    history.add(str(world.settings))
-    with world.settings.sped_up(), logging_to(history), suppress(NodeFailed):
-        async with world.cluster:
+    cluster: FaultyCluster
+    settings: AbstractContextManager[None]
+    if seed % 8 == 4:
+        cloning = Cloning(seed, directory, history)
+        cluster, settings, search = cloning.cluster, nullcontext(), cloning.run
+    else:
+        world = World(seed, directory, history)
+        history.add(str(world.settings))
+        cluster, settings = world.cluster, world.settings.sped_up()
+        search = partial(_search, world, stalls_majority=seed % 4 == 3)
+    with settings, logging_to(history), suppress(NodeFailed):
+        async with cluster:
             try:
-                await _search(world, stalls_majority=seed % 4 == 3)
+                await search()
             except* Violation as violations:
                 first: Any = violations
                 while isinstance(first, ExceptionGroup):

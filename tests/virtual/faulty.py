@@ -183,7 +183,8 @@ class _Server(Server):
 class FaultyCluster(VirtualCluster):
     """Faults are in the methods below, and in those of `network`, `machine(i)` and `machine(i).disk`.
 
-    Create it on the test's event loop, where its clients must run too. Only one can run at a time, and it has no TLS.
+    Create it on the test's event loop, where its clients must run too. Only one can run at a time, and only its peer
+    ports can use TLS.
 
     Attributes:
         node_settings: Further settings of single nodes, by id.

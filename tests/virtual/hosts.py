@@ -20,6 +20,7 @@ class Host:
         is_alive: False from the death of the process until the next one starts.
         is_powered: Whether the machine answers on the network, if only to refuse a connection.
         wall_offset_s: How far `time.time` is ahead here.
+        redirects: The port that is reached from here in place of another, as if /etc/hosts gave a name another address.
     """
 
     def __init__(self, name: str) -> None:
@@ -28,6 +29,7 @@ class Host:
         self.context.run(_HOST.set, self)
         self.is_alive = self.is_powered = True
         self.wall_offset_s = 0.0
+        self.redirects: dict[int, int] = {}
         self._pauses: set[object] = set()
         self._deferred: list[asyncio.Handle] = []
 

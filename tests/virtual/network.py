@@ -84,7 +84,9 @@ class Network:
     # Methods of the event loop that this class replaces
 
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
-        dialer, listener = current_host(self.outside), self.listeners[address[1]]
+        dialer = current_host(self.outside)
+        address = (address[0], dialer.redirects.get(address[1], address[1]))
+        listener = self.listeners[address[1]]
         while not (self.passes(dialer, listener) and self.passes(listener, dialer)):  # noqa: ASYNC110 - as TCP does
             await asyncio.sleep(_SYN_RETRY_S)
         for link in ((dialer, listener), (listener, dialer)):

@@ -39,9 +39,9 @@ class LogHandshaker:
     ) -> None:
         self.acceptor_id = log.acceptor_id
         self.incarnation = log.identity.incarnation
+        self.start_id = start_id
         self._log = log
         self._store = store
-        self._start_id = start_id
         self._last_accepted: dict[AcceptorId, Handshake] = {}
         self._address = address
         self._release = release
@@ -71,7 +71,7 @@ class LogHandshaker:
             channel=channel,
             address=self._address,
             release=self._release,
-            start_id=self._start_id,
+            start_id=self.start_id,
             time_ms=self._clock.local_ms() if self._clock else 0,
             timeline=self._timeline(),
         )

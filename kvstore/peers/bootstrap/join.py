@@ -5,7 +5,10 @@ addresses that it tries are called *seeds*. The request is idempotent, so the no
 stores the reply, fetches a snapshot and runs as a learner until the leader promotes it.
 
 `Joiner` makes the joining node's decisions, and `ClusterContact` makes its calls. The member that is asked uses
-`parse_join_request` and `make_join_reply`.
+`parse_join_request`, `member_to_call_back`, `check_newcomer` and `make_join_reply`.
+
+Unless an operator asks for it, a node takes the place of a member only if it answers at that member's address. Any
+other node may be a copy, of the member's machine or of its settings (*Stable identity*).
 
 A node that has *reset* its corrupt log, that is, replaced it with an empty one, joins in the same way. It is a new
 acceptor, so the promises that it has lost belong to an id that never votes again.
@@ -23,7 +26,7 @@ from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.types import STORAGE_ID_BYTES, ClusterInfo
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import EffectiveConfiguration
-from kvstore.paxos.types import NODE_ID_MAX, generation_of, node_id_of
+from kvstore.paxos.types import NODE_ID_MAX, AcceptorId, generation_of, node_id_of
 from kvstore.peers.transport.codec import join_from_wire, join_to_wire, refusal_from_wire, refusal_to_wire
 from kvstore.peers.transport.fields import configuration_from_wire, configuration_to_wire
 from kvstore.peers.transport.wire import MalformedMessage
@@ -57,6 +60,7 @@ class Joiner:
     Args:
         log: The node's log, which belongs to no cluster yet.
         address: The node's advertised peer address.
+        start_id: What the node answers to `Hello` meanwhile.
         seeds: Peer addresses of members. Those that the data directory remembers are tried too.
         stored_configurations: The member lists in the node's state database, as a further source of addresses.
         has_applied_entries: Whether the state database has applied any log entry.
@@ -78,6 +82,7 @@ class Joiner:
         log: AcceptorLog,
         *,
         address: str,
+        start_id: int = 0,
         seeds: Sequence[str] = (),
         stored_configurations: Sequence[EffectiveConfiguration] = (),
         has_applied_entries: bool = False,
@@ -111,7 +116,9 @@ class Joiner:
             version=version,
         )
         self.request = pb.JoinRequest(
-            join=join_to_wire(join), cluster_id=replaced_log.cluster_id if replaced_log else b""
+            join=join_to_wire(join),
+            cluster_id=replaced_log.cluster_id if replaced_log else b"",
+            start_id=0 if join.replace else start_id,
         )
         self.waiting_for = "no member has been contacted yet"
 
@@ -293,6 +300,36 @@ def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | 
             RefusalReason.INVALID, f"invalid node id {join.node_id} or {len(join.storage_id)}-byte storage id"
         )
     return make_join_reply(cluster, ChangeOutcome(cluster.configuration, refusal))
+
+
+def member_to_call_back(request: pb.JoinRequest, configuration: ClusterConfiguration) -> AcceptorId | None:
+    """Return the member whose disk or address `request` would change without an operator's wish, if there is one."""
+    join = join_from_wire(request.join)
+    member = configuration.acceptor_id_of(join.node_id)
+    if not request.start_id or member not in configuration.storage_ids:
+        return None
+    storage_id = configuration.storage_ids[member]
+    if storage_id == join.storage_id:  # the request is repeated
+        return None if join.address == configuration.addresses[member] else member
+    return member if join.replace or storage_id in join.replaced_storage_ids else None
+
+
+def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, address: str) -> Refusal | None:
+    """Refuse `request` unless its sender has given the `answer`, which came from the `address` of the member."""
+    if answer is not None and answer.start_id == request.start_id:
+        return None
+    node_id = request.join.node_id
+    copy_advice = "If this node is a copy for another cluster, see docs/guides/membership.md#copy-a-cluster"
+    if answer is not None and answer.node_id == node_id and not answer.start_id:
+        return Refusal(
+            RefusalReason.STILL_ALIVE,
+            f"node {node_id} is still running at {address}; stop it before you replace it. {copy_advice}",
+        )
+    return Refusal(  # temporary, because a name may not resolve to a new pod yet
+        RefusalReason.IN_PROGRESS,
+        f"this node does not answer at {address}, the address of node {node_id}. If it has moved, run 'kv-client "
+        f"member update {node_id} HOST:PORT', or start it with an empty directory and --replace. {copy_advice}",
+    )
 
 
 def make_join_reply(cluster: ClusterInfo, outcome: ChangeOutcome) -> pb.JoinReply:

@@ -97,6 +97,8 @@ class HandshakeRejection:
 
     `timeline` is sent along with the `_seen` fields. They are meaningful only if the dialer shares that timeline, and
     the dialer may have diverged since it sent its handshake.
+
+    `is_unconfirmed` means that the listener has not reached the dialer at its address; see `confirmation.py`.
     """
 
     reason: str  # gives the expected and actual values, because it is all that the rejected node's operator sees
@@ -106,6 +108,12 @@ class HandshakeRejection:
     configuration: ClusterConfiguration | None = None
     diverged_slot: int | None = None
     timeline: TimelineTail = field(default=TimelineTail(), compare=False)
+    is_unconfirmed: bool = False
+
+    @property
+    def is_about_history(self) -> bool:
+        """Whether the dialer has diverged, or runs on an old copy of its data directory."""
+        return self.diverged_slot is not None or bool(self.log_sequence_seen or self.incarnation_seen)
 
 
 class Handshaker(Protocol):
@@ -113,6 +121,7 @@ class Handshaker(Protocol):
 
     acceptor_id: AcceptorId
     incarnation: int
+    start_id: int
 
     @property
     def last_run(self) -> Run | None:
@@ -222,6 +231,7 @@ def rejection_to_wire(rejection: HandshakeRejection) -> pb.HandshakeReply:
         applied_end=rejection.timeline.applied_end,
         runs=_runs_to_wire(rejection.timeline),
         configuration=configuration_to_wire(rejection.configuration) if rejection.configuration else None,
+        is_unconfirmed=rejection.is_unconfirmed,
     )
 
 
@@ -236,6 +246,7 @@ def rejection_from_wire(reply: pb.HandshakeReply) -> HandshakeRejection:
         configuration,
         reply.diverged_slot if reply.HasField("diverged_slot") else None,
         _timeline_from_wire(reply),
+        reply.is_unconfirmed,
     )
 
 

@@ -119,6 +119,11 @@ class InboundConnection(Http2Socket[ReplyStream]):
         host, port, *_ = self._transport.get_extra_info("peername") or ("unknown", 0)
         return f"{host}:{port}"
 
+    @property
+    def host(self) -> str:
+        """The caller's IP address."""
+        return str(self).rpartition(":")[0]
+
     def idle_since(self) -> float | None:
         """Return None during a call. Otherwise return 0, so the connection counts as long idle and can be evicted."""
         return None if self._handlers else 0.0

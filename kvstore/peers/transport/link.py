@@ -222,10 +222,12 @@ class PeerLink:
 
     The callbacks run on the event loop and must not raise. `make_handshake` must report only durable state, or a crash
     could look to the peer like a restore from an old copy. `on_rejected` is called when the peer rejects the handshake,
-    unless the rejection is the same as the last one.
+    unless the rejection is the same as the last one. `on_answer` is called before that, with the peer and the start id
+    of the process that has answered for it.
 
     Attributes:
         address: The address that was dialed last.
+        is_unconfirmed: Whether the last call was turned away because the peer has not reached this node.
         failed_connections: Number of connections that could not be opened, or that broke later.
         round_trips: Ping times in seconds. They are measured on the consensus channel only.
     """
@@ -240,6 +242,7 @@ class PeerLink:
         make_handshake: Callable[[], Handshake],
         queue: OutboundQueue,
         rng: Random,
+        on_answer: Callable[[AcceptorId, int], None],
         on_up: Callable[[AcceptorId], None],
         on_lost: Callable[[AcceptorId], None],
         on_rejected: Callable[[AcceptorId, HandshakeRejection], None],
@@ -252,6 +255,7 @@ class PeerLink:
         self._make_handshake = make_handshake
         self.queue = queue
         self._rng = rng
+        self._on_answer = on_answer
         self._on_up = on_up
         self._on_lost = on_lost
         self._on_rejected = on_rejected
@@ -266,6 +270,7 @@ class PeerLink:
         # Remembered so that a rejection or failure that repeats is reported only once.
         self._last_rejection: HandshakeRejection | None = None
         self._last_failure: dict[str, str] = {}  # by address
+        self.is_unconfirmed = False
         self.bytes_sent = 0
         self.failed_connections = 0
         self.round_trips = Histogram(doubling_buckets(0.0001, 16))  # etcd's buckets
@@ -354,7 +359,9 @@ class PeerLink:
             failure = await self._run_connection()
             if self._closing:
                 return
-            self._record_failure(failure)
+            self.is_unconfirmed = failure is None
+            if failure is not None:
+                self._record_failure(failure)
 
             # A connection that broke at once does not count as recovery.
             if loop.time() - dialed_at > BACKOFF_MAX_S:
@@ -377,8 +384,8 @@ class PeerLink:
             logger.info("peer link down", extra={**self._log_fields, "reason": reason})
         self._last_failure[self.address] = reason
 
-    async def _run_connection(self) -> str:
-        """Dial the next address and use the connection until it ends. Return why it ended."""
+    async def _run_connection(self) -> str | None:
+        """Dial the next address and use the connection until it ends. Return as `_run_stream` does."""
         self.address = self._addresses[0]
         self._addresses.rotate(-1)
         self._watchdog.address = self.address
@@ -403,8 +410,12 @@ class PeerLink:
         finally:
             call.end("closed by this node")
 
-    async def _run_stream(self, call: _LinkCall) -> str:
-        """Send the handshake and, if the reply is acceptable, the messages. Return why the stream ended."""
+    async def _run_stream(self, call: _LinkCall) -> str | None:
+        """Send the handshake and, if the reply is acceptable, the messages.
+
+        Returns:
+            Why the stream ended. None if the peer must first reach this node, which is usual after a start.
+        """
         handshake = self._make_handshake()
         if call.is_writable:
             call.send(encode_frame((), handshake=handshake_to_wire(handshake)))
@@ -418,8 +429,10 @@ class PeerLink:
             rejection = None if reply.accepted else rejection_from_wire(reply)
         except (DecodeError, MalformedMessage):
             return f"malformed handshake reply of {len(raw_reply)} bytes; check --peers"
+        if reply.acceptor_id == self.peer and not reply.cluster_id:  # a cluster id is sent only if it differs
+            self._on_answer(self.peer, reply.start_id)
         if rejection is not None:
-            return self._handle_rejection(rejection)
+            return None if rejection.is_unconfirmed else self._handle_rejection(rejection)
 
         if reply.acceptor_id != self.peer:
             expected_id = node_id_of(self.peer)
@@ -444,6 +457,7 @@ class PeerLink:
         """Keep the link up until the stream ends, or the link is closing and has sent its queue. Return the reason."""
         self._last_rejection = None
         self._last_failure.clear()
+        self.is_unconfirmed = False
         if self._addresses[-1] == self.address:
             self._addresses.rotate(1)  # this address works, so redial it first
 

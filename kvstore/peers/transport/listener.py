@@ -68,6 +68,8 @@ class PeerListener:
         certificate_checker: With `tls`, checks that a caller's certificate belongs to the node that the caller claims
             to be, before the request has any effect.
         verify: Returns a handshake's rejection, or None to accept it.
+        confirm: Is given a handshake and its rejection so far, and rejects a caller that may be a copy of a member.
+        on_unconfirmed: Called with the handshake and the IP address of such a caller of `Link`.
         on_diverged: Called with a peer on another timeline, and a slot at or before which the two differ.
         on_handshake: Called with every accepted or refreshed handshake.
         heard_from: Called at a limited rate while parts of an incomplete message arrive from a peer.
@@ -81,6 +83,7 @@ class PeerListener:
         # This node, as it answers a handshake.
         acceptor_id: AcceptorId,
         incarnation: int,
+        start_id: int,
         # The port and its connections.
         addresses: Sequence[str],
         tls: TlsCredentials | None,
@@ -90,6 +93,8 @@ class PeerListener:
         # Checking callers.
         certificate_checker: PeerCertificateChecker,
         verify: Callable[[Handshake], HandshakeRejection | None],
+        confirm: Callable[[Handshake, HandshakeRejection | None], HandshakeRejection | None],
+        on_unconfirmed: Callable[[Handshake, str], None],
         on_diverged: Callable[[AcceptorId, int], None],
         # The events of a `Link` stream, from first to last.
         on_handshake: Callable[[Handshake], None],
@@ -104,6 +109,7 @@ class PeerListener:
         assert tls is None or (tls.config.trusted_ca_file and tls.config.require_certificate), "peer TLS is mutual"
         self._acceptor_id = acceptor_id
         self._incarnation = incarnation
+        self._start_id = start_id
 
         self._addresses = addresses
         self._tls = tls
@@ -112,6 +118,8 @@ class PeerListener:
 
         self._certificate_checker = certificate_checker
         self._verify = verify
+        self._confirm = confirm
+        self._on_unconfirmed = on_unconfirmed
         self._on_diverged = on_diverged
 
         self._on_handshake = on_handshake
@@ -156,8 +164,8 @@ class PeerListener:
     def mark_members_known(self) -> None:
         """Note that the member list is known, so that callers can be verified.
 
-        Until `mark_bootstrapped`, a member that opens a link is still refused, but its address is now recorded in
-        `early_callers`.
+        Until `mark_bootstrapped`, a member that opens a link is still refused. If this node has not heard of it, its
+        address is now recorded in `early_callers`.
         """
         self._knows_members = True
 
@@ -227,6 +235,7 @@ class PeerListener:
 
     async def _snapshot(self, request: pb.SnapshotRequest, reply: ReplyStream) -> None:
         handshake = handshake_from_wire(request)
+        # A node that needs a snapshot to start answers no handshake yet, so it cannot be confirmed. It only reads.
         rejection = self._check_handshake(handshake, reply.connection.certificate)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
@@ -243,15 +252,13 @@ class PeerListener:
         return self._verify_member(handshake, certificate)
 
     def _verify_member(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
-        """Return why the caller is not accepted as a member, or None. Report a diverged timeline to `on_diverged`."""
+        """Return why the caller is not accepted as a member, or None. This does not tell a member from a copy."""
         # `verify` has no side effects, so it is safe to call before the certificate check. That way, a node that has
         # been replaced learns that it must exit, even if its certificate no longer matches the member.
         rejection = self._verify(handshake)
         would_have_effect = rejection is None or rejection.diverged_slot is not None
         if certificate is not None and would_have_effect:
             rejection = self._certificate_checker.check_handshake(certificate, handshake) or rejection
-        if rejection is not None and rejection.diverged_slot is not None:
-            self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
         return rejection
 
     def _on_frame(self, stream: "_LinkHandler", data: bytes) -> None:
@@ -288,14 +295,19 @@ class PeerListener:
             self._note_early_caller(handshake, reply.connection.certificate)
             raise CallRejected(Code.UNAVAILABLE, _STILL_STARTING)
 
-        rejection = self._check_handshake(handshake, reply.connection.certificate)
+        rejection = self._confirm(handshake, self._check_handshake(handshake, reply.connection.certificate))
         response = pb.HandshakeReply(
             accepted=rejection is None,
             acceptor_id=self._acceptor_id,
             incarnation=self._incarnation,
+            start_id=self._start_id,
             protocol_version=PROTOCOL_VERSION,
         )
         if rejection is not None:
+            if rejection.is_unconfirmed:
+                self._on_unconfirmed(handshake, reply.connection.host)
+            elif rejection.diverged_slot is not None:
+                self._on_diverged(handshake.acceptor_id, rejection.diverged_slot)
             _log_rejection(rejection, reply.connection, handshake.channel)
             response.MergeFrom(rejection_to_wire(rejection))
             reply.respond(response)
@@ -311,7 +323,7 @@ class PeerListener:
         """Record the address of a verified member that has dialed while this node is still starting."""
         if not self._knows_members:
             return
-        rejection = self._verify_member(handshake, certificate)
+        rejection = self._confirm(handshake, self._verify_member(handshake, certificate))
         if rejection is None:
             self.early_callers[node_id_of(handshake.acceptor_id)] = handshake.address
 
@@ -342,7 +354,8 @@ def _log_rejection(rejection: HandshakeRejection, connection: InboundConnection,
     # A lower incarnation or log sequence may come from a delayed handshake of a process that has ended, so it needs no
     # warning here. If the peer is alive and its log was rolled back, the peer logs a warning itself.
     may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
-    level = logging.DEBUG if may_be_late else logging.WARNING
+    # Every caller is unconfirmed at first. Those that stay so are reported elsewhere.
+    level = logging.DEBUG if may_be_late or rejection.is_unconfirmed else logging.WARNING
     fields = {"address": str(connection), "channel": channel.value, "reason": rejection.reason}
     logger.log(level, "rejected peer handshake", extra=fields)
 

@@ -1,8 +1,8 @@
 """A node's peer transport: one listener, and an outbound link to every peer on each channel.
 
-The newest known configuration lists the peers to dial and admit, with their addresses. Each peer also announces an
-address in its handshake. Links try both addresses, so a peer stays reachable if the configured one is stale or wrong.
-Dialing a wrong address is safe, because the certificate and the handshake verify who is at the other end.
+The newest known configuration lists the peers to dial and admit, with their addresses. A caller is admitted only once
+it has answered at its member's address, because it could otherwise be a copy (`confirmation.py`). Dialing a wrong
+address is safe, because the certificate and the handshake verify who is at the other end.
 
 A *link* (`PeerLink`) is an outgoing connection that redials itself. Each peer gets two links, one per *channel*. The
 consensus channel carries votes and heartbeats, and the bulk channel carries catch-up data and forwarded writes.
@@ -10,6 +10,7 @@ consensus channel carries votes and heartbeats, and the bulk channel carries cat
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from random import Random
 from typing import Final, Protocol, TypeAlias
@@ -20,11 +21,13 @@ from kvstore.callers import Scheduler
 from kvstore.net import Spawn
 from kvstore.net.tls import Certificate
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
+from kvstore.paxos.configurations import is_quorum
 from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import AcceptorId, NodeId, node_id_of
 from kvstore.peers.transport.codec import PeerMessage, encode
+from kvstore.peers.transport.confirmation import Confirmations, UnconfirmedCallers
 from kvstore.peers.transport.connector import Connector
-from kvstore.peers.transport.handshake import Channel, Handshake, Handshaker, HandshakeRejection
+from kvstore.peers.transport.handshake import PROTOCOL_VERSION, Channel, Handshake, Handshaker, HandshakeRejection
 from kvstore.peers.transport.host_monitor import Traffic
 from kvstore.peers.transport.identity import PeerCertificateChecker
 from kvstore.peers.transport.link import OutboundQueue, PeerLink
@@ -92,9 +95,12 @@ class PeerTransport:
         handshaker: Creates this node's handshakes and verifies those of its peers.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
         certificate_checker: Matches certificates with members. The transport tells it when the members change.
-        address_overrides: Addresses to dial instead of the configured ones, by node id, until that peer has connected.
+        address_overrides: Addresses to dial instead of the configured ones, by node id, until those change or work.
         message_filter: Drops inbound and outbound messages without closing connections.
         local_client_port: See `PeerListener`.
+
+    Attributes:
+        unconfirmed_callers: The callers that may be copies of members.
     """
 
     _handler: PeerHandler  # before `connect` there are no links, and the listener refuses the calls that need it
@@ -134,7 +140,8 @@ class PeerTransport:
         self._cluster_id: bytes | None = None
         self._configuration = ClusterConfiguration(epoch=0, voters=(self._acceptor_id,))
         self._address_overrides = dict(address_overrides)
-        self._announced_addresses: dict[AcceptorId, str] = {}  # the address in each peer's latest handshake
+        self._confirmations = Confirmations()
+        self.unconfirmed_callers = UnconfirmedCallers()
         self.peer_releases: dict[int, str] = {}  # the release in each peer's latest handshake, by acceptor id
         self._closing_links: set[asyncio.Task[None]] = set()
         self._links: dict[AcceptorId, dict[Channel, PeerLink]] = {}
@@ -142,12 +149,15 @@ class PeerTransport:
         self._listener = PeerListener(
             acceptor_id=self._acceptor_id,
             incarnation=handshaker.incarnation,
+            start_id=handshaker.start_id,
             addresses=listen_addresses,
             tls=connector.tls,
             scheduler=scheduler,
             local_client_port=local_client_port,
             certificate_checker=self._certificate_checker,
             verify=lambda handshake: handshaker.verify(handshake, self._configuration),
+            confirm=self._confirm,
+            on_unconfirmed=self._on_unconfirmed,
             on_diverged=self._handle_divergence,
             on_handshake=self._on_handshake,
             heard_from=self._report_partial_message,
@@ -188,7 +198,7 @@ class PeerTransport:
             if peer not in self._links:
                 self._links[peer] = {channel: self._start_link(peer, channel) for channel in Channel}
             for link in self._links[peer].values():
-                link.set_addresses(self._addresses_of(peer))
+                link.set_addresses([self._configured_address(peer)])
 
     @property
     def peers(self) -> list[AcceptorId]:
@@ -202,11 +212,9 @@ class PeerTransport:
         return list(self._listener.early_callers.values())
 
     @property
-    def is_unreachable(self) -> bool:
-        """Whether this node is connected to a peer, but no peer has ever connected to it."""
-        if self._announced_addresses:
-            return False
-        return any(links[Channel.CONSENSUS].is_up for links in self._links.values())
+    def unconfirmed_by(self) -> set[AcceptorId]:
+        """The peers that turn this node away because they have not reached it."""
+        return {peer for peer, links in self._links.items() if links[Channel.CONSENSUS].is_unconfirmed}
 
     @property
     def has_dialed_all_peers(self) -> bool:
@@ -220,7 +228,12 @@ class PeerTransport:
         """Return the address at which a member is dialed."""
         if peer in self._links:
             return self._links[peer][Channel.BULK].address
-        return self._addresses_of(peer)[0]
+        return self._configured_address(peer)
+
+    async def identify(self, member: AcceptorId) -> pb.HelloReply | None:
+        """Ask who is at a member's address. Return None if nobody answers there."""
+        request = pb.HelloRequest(protocol_version=PROTOCOL_VERSION)
+        return await self._connector_for(member).call_hello(self.address_of(member), request)
 
     def send(self, envelopes: Iterable[Envelope[PeerMessage]]) -> None:
         """Write messages to the sockets, in one frame per socket, without blocking.
@@ -304,11 +317,8 @@ class PeerTransport:
             lambda certificate: self._certificate_checker.check_member(certificate, node_id_of(peer))
         )
 
-    def _addresses_of(self, peer: AcceptorId) -> list[str]:
-        """Return the addresses to dial: first the announced address, if there is one, then the configured address."""
-        configured = self._address_overrides.get(node_id_of(peer)) or self._configuration.addresses[peer]
-        announced = self._announced_addresses.get(peer)
-        return [announced or configured, configured]
+    def _configured_address(self, peer: AcceptorId) -> str:
+        return self._address_overrides.get(node_id_of(peer)) or self._configuration.addresses[peer]
 
     def _allows(self, sender: AcceptorId, receiver: AcceptorId) -> bool:
         return self._message_filter is None or self._message_filter(node_id_of(sender), node_id_of(receiver))
@@ -330,6 +340,7 @@ class PeerTransport:
             make_handshake=lambda: self._handshaker.create(peer, channel),
             queue=OutboundQueue(channel, messages_max=_QUEUE_MESSAGES_MAX, bytes_max=_QUEUE_BYTES_MAX),
             rng=self._rng,
+            on_answer=self._confirmations.on_answer,
             on_up=lambda _: self._on_link_up(peer, channel),
             on_lost=lambda _: self._link_state.closed(peer, Direction.OUTBOUND, channel),
             on_rejected=self._handle_rejection,
@@ -338,6 +349,8 @@ class PeerTransport:
         return link
 
     def _on_link_up(self, peer: AcceptorId, channel: Channel) -> None:
+        if peer in self._links and self._links[peer][channel].address == self._configuration.addresses[peer]:
+            self._address_overrides.pop(node_id_of(peer), None)
         self._is_in_same_cluster[peer] = True
         self._link_state.opened(peer, Direction.OUTBOUND, channel)
 
@@ -365,6 +378,26 @@ class PeerTransport:
             self._handler.on_stale_incarnation(rejection.reason)
         if rejection.cluster_id and peer in self._links and peer not in self._is_in_same_cluster:
             self._count_foreign_peer(peer, rejection.cluster_id)
+
+    def _confirm(self, handshake: Handshake, rejection: HandshakeRejection | None) -> HandshakeRejection | None:
+        connected = [self._acceptor_id, *filter(self._link_state.is_usable, self._links)]
+        is_cut_off = self.has_dialed_all_peers and not is_quorum(self._configuration, connected)
+        return self._confirmations.check(handshake, rejection, self._configuration, is_cut_off=is_cut_off)
+
+    def _on_unconfirmed(self, handshake: Handshake, host: str) -> None:
+        """Dial the member that a caller claims to be without a backoff, because it has probably just restarted."""
+        peer = handshake.acceptor_id
+        if peer not in self._links:
+            return
+        address = self._configured_address(peer)
+        origin = host if handshake.address == address else f"{handshake.address} ({host})"
+        now = time.monotonic()
+        self.unconfirmed_callers.add(handshake.start_id, node_id_of(peer), address=address, origin=origin, now=now)
+
+        for link in self._links[peer].values():
+            if handshake.address != address:  # an override may be left over from before the member moved
+                link.set_addresses([self._configuration.addresses[peer], address])
+            link.redial_now()
 
     def _handle_divergence(self, peer: AcceptorId, slot: int) -> None:
         if peer in self._links:
@@ -397,12 +430,9 @@ class PeerTransport:
         self._handler.on_configuration(handshake.configuration)
 
         peer = handshake.acceptor_id
-        self._address_overrides.pop(node_id_of(peer), None)
-        self._announced_addresses[peer] = handshake.address
         self.peer_releases[peer] = handshake.release
         self._is_in_same_cluster[peer] = True
 
         self._link_state.opened(peer, Direction.INBOUND, handshake.channel)
         for link in self._links.get(peer, {}).values():
-            link.set_addresses(self._addresses_of(peer))
             link.redial_now()

@@ -1,7 +1,7 @@
 """Announces that a node is ready, and keeps its name and addresses up to date in the member list.
 
-The node also warns if its peers dial the wrong address or cannot reach it, or if anyone can use its client port.
-`tasks.py` starts the coroutines here once the node serves clients.
+The node also warns if its peers dial the wrong address or cannot reach it, if a copy of a member calls it, or if anyone
+can use its client port. `tasks.py` starts the coroutines here once the node serves clients.
 """
 
 import asyncio
@@ -9,6 +9,7 @@ import contextlib
 import logging
 import os
 import shlex
+import time
 from typing import Final
 
 from kvproto.command_pb2 import Entry, PublishMember
@@ -18,6 +19,7 @@ from kvstore.net import is_wildcard
 from kvstore.net.tls import CertsDirectory
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import AcceptorId, node_id_of
+from kvstore.peers.transport.confirmation import PERSISTENT_S
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.membership.changes import UpdateMember
 from kvstore.server.config.addresses import DEFAULT_PEER
@@ -31,7 +33,7 @@ from kvstore.system.threads import run_in_own_thread, start_in_own_thread
 logger = logging.getLogger(__name__)
 
 _PUBLISH_RETRY_S: Final = 0.5
-_REACHABILITY_CHECK_S: Final = 2.0
+_REPEAT_WARNING_S: Final = 60.0
 _PROMOTION_POLL_S: Final = 0.05
 _WAITING_REPORT_S: Final = 5.0
 
@@ -189,6 +191,11 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
             if refusal is None:
                 logger.info("updated this node's peer address", extra={"address": address, "previous": listed_address})
                 return
+            if listed_address in map(str, config.peer_addresses.values()):
+                # Another node has moved to this one's old address, and each may be waiting for the other to give its
+                # own up. No two members may be listed alike, so spell the new address differently for the moment.
+                respelled = f"{config.advertise_peer.host}:0{config.advertise_peer.port}"
+                await node.change_members(UpdateMember(config.node_id, respelled))
             logger.warning("cannot update this node's peer address; will retry", extra={"reason": refusal.message})
         await asyncio.sleep(_PUBLISH_RETRY_S)
 
@@ -200,17 +207,53 @@ def _warn_of_other_address(config: ServerConfig, configuration: ClusterConfigura
     elif len(configuration.members) == 1:
         remedy = f"if it has moved, restart it with --advertise-peer {config.listen_peer}"
     else:
-        remedy = f"if only this node has moved, restart it with --advertise-peer {config.listen_peer}"
+        remedy = f"if only this node has moved, run 'kv-client member update {config.node_id} {config.listen_peer}'"
         remedy += f". Other nodes keep their stored addresses too; {_advise_on_moved_members(config, configuration)}"
     fields = {"address": listed, "listen_peer": config.listen_peer, "remedy": remedy}
     logger.warning("peers dial this node at another address", extra=fields)
 
 
 async def warn_while_unreachable(config: ServerConfig, transport: PeerTransport) -> None:
-    """Log a warning for as long as peers accept this node's connections, but do not connect back."""
+    """Log a warning for as long as a peer turns this node away because it cannot connect back."""
     while True:
-        was_unreachable = transport.is_unreachable
-        await asyncio.sleep(_REACHABILITY_CHECK_S)
-        if was_unreachable and transport.is_unreachable:
-            fields = {"address": config.advertise_peer, "listen_peer": config.listen_peer}
-            logger.warning("peers cannot reach this node; check --advertise-peer and firewalls", extra=fields)
+        peers = transport.unconfirmed_by
+        await asyncio.sleep(PERSISTENT_S)
+        if not (peers := peers & transport.unconfirmed_by):
+            continue
+        remedy = (
+            f"If this node has moved, {_advise_on_move(config, config.node_id, str(config.advertise_peer))}. If it is "
+            f"a copy, stop it, and make it a separate cluster with 'kv-admin force-new-cluster {config.data_dir}' "
+            "(see docs/guides/membership.md#copy-a-cluster)"
+        )
+        fields = {
+            "peers": sorted(map(node_id_of, peers)),
+            "address": config.advertise_peer,
+            "listen_peer": config.listen_peer,
+            "remedy": remedy,
+        }
+        logger.warning("peers cannot reach this node; check --advertise-peer and firewalls", extra=fields)
+        await asyncio.sleep(_REPEAT_WARNING_S)
+
+
+async def warn_of_copies(config: ServerConfig, transport: PeerTransport) -> None:
+    """Log a warning for as long as a process calls in the name of a member, but does not answer at its address."""
+    while True:
+        callers = transport.unconfirmed_callers.persistent(time.monotonic())
+        for caller in callers:
+            remedy = (
+                "if the caller is a copy, stop it. If the member has moved, "
+                f"{_advise_on_move(config, caller.node_id, 'HOST:PORT')}. Otherwise open the way to its peer port"
+            )
+            fields = {"peer": caller.node_id, "address": caller.address, "caller": caller.origin, "remedy": remedy}
+            logger.warning("ignoring a caller that does not answer at its member's address", extra=fields)
+        await asyncio.sleep(_REPEAT_WARNING_S if callers else 1)
+
+
+def _advise_on_move(config: ServerConfig, node_id: int, address: str) -> str:
+    """Return how to tell the other members that a node is at `address` now."""
+    if config.uses_etcd_flags:
+        return f"run 'etcdctl member update {node_id:x} --peer-urls={config.peer_scheme}://{address}'"
+    return (
+        f"run 'kv-client member update {node_id} {address}', or restart each node that still has its old address "
+        f"with --peer-addresses {node_id}={address}"
+    )

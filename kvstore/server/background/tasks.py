@@ -12,7 +12,12 @@ from kvstore.api.auth.root_reset import apply_root_password_reset
 from kvstore.net import unix
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.recovery.integrity import scrub
-from kvstore.server.background.advertise import announce_ready, publish_peer_address, warn_while_unreachable
+from kvstore.server.background.advertise import (
+    announce_ready,
+    publish_peer_address,
+    warn_of_copies,
+    warn_while_unreachable,
+)
 from kvstore.server.background.disk_space import report_low_space
 from kvstore.server.background.stuck_readers import leave_stuck_readers
 from kvstore.server.config.server_config import Address, ServerConfig
@@ -56,6 +61,7 @@ def background_tasks(
         "root password": apply_root_password_reset(config.data_dir, node, audit),
         # Warn the operator of network problems.
         "reachability": warn_while_unreachable(config, transport),
+        "copies": warn_of_copies(config, transport),
         "slow links": warn_of_slow_links(node.replica, config.election_timeout_ms / 1000),
     }
 

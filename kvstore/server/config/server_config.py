@@ -161,14 +161,15 @@ class ServerConfig:
     )
     given_advertise_peer: str | None = setting(
         None,
-        "Address at which peers reach this node. The node updates the member list if that has another address.  "
+        "Address at which peers reach this node. If it changes, tell the others with 'kv-client member update'.  "
         "[default: --listen-peer, unless --peers is given]",
         name="advertise_peer",
         metavar="HOST:PORT",
     )
     peer_addresses: dict[NodeId, Address] = setting(
         None,
-        "New peer addresses of members that have moved at the same time. This node's entry acts as --advertise-peer.",
+        "New peer addresses of members that have moved, until the member list has them. This node's entry acts as "
+        "--advertise-peer.",
         metavar="ID=HOST:PORT,…",
     )
     advertise_client: str = setting(

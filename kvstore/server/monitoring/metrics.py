@@ -172,6 +172,7 @@ class NodeMetrics(Collector):
         yield from _replication_metrics(replica)
         yield from _network_metrics(self._transport)
         yield _link_metric(node_id_of(status.acceptor_id), self._transport)
+        yield _unconfirmed_caller_metric(self._transport)
         if node.corruption is None:
             yield from _store_metrics(node.store, replica.quota)
 
@@ -336,6 +337,18 @@ def _link_metric(node_id: int, transport: PeerTransport) -> Metric:
     )
     for peer in sorted({node_id_of(link.peer) for link in links}):  # a node and its replacement share an id
         family.add_metric([str(node_id), str(peer)], peer in connected)
+    return family
+
+
+def _unconfirmed_caller_metric(transport: PeerTransport) -> Metric:
+    family = GaugeMetricFamily(
+        "kvstore_peer_unconfirmed",
+        "1 while a process keeps calling as a peer, but does not answer at that peer's address.",
+        labels=["peer", "address", "origin"],
+    )
+    callers = transport.unconfirmed_callers.persistent(time.monotonic())
+    for labels in sorted({(str(caller.node_id), caller.address, caller.origin) for caller in callers}):
+        family.add_metric(labels, 1)
     return family
 
 

@@ -7,6 +7,7 @@ the first two cases, the data directory is marked so that the next start knows o
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncGenerator
 from functools import partial
 
@@ -21,12 +22,13 @@ from kvstore.net.tls import Certificate
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.bootstrap.divergence import Divergence
-from kvstore.peers.bootstrap.join import make_join_reply, parse_join_request
+from kvstore.peers.bootstrap.join import check_newcomer, make_join_reply, member_to_call_back, parse_join_request
 from kvstore.peers.transport.codec import PeerMessage
 from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.host_monitor import HostMonitor
 from kvstore.peers.transport.transport import PeerHandler, PeerTransport
 from kvstore.recovery.replica import mark_diverged, mark_log_rolled_back
+from kvstore.replica.membership.changes import ChangeOutcome, Refusal, RefusalReason
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.node.loop import NodeLoop
 from kvstore.server.node.node import Node
@@ -52,6 +54,7 @@ class PeerEvents(PeerHandler):
         divergence: Divergence,
         serving: Serving,
         *,
+        transport: PeerTransport,
         audit: AuditLog,
         supervisor: Supervisor,
     ) -> None:
@@ -61,6 +64,7 @@ class PeerEvents(PeerHandler):
         self._data_dir = log.directory.path
         self._divergence = divergence
         self._serving = serving
+        self._transport = transport
         self._audit = audit
         self._supervisor = supervisor
 
@@ -70,6 +74,8 @@ class PeerEvents(PeerHandler):
         join_or_reply = parse_join_request(request, cluster)
         if isinstance(join_or_reply, pb.JoinReply):  # The request is invalid, or only asks for the member list.
             return join_or_reply
+        if (refusal := await self._call_back(request)) is not None:
+            return make_join_reply(cluster, ChangeOutcome(self._node.configuration(), refusal))
 
         try:
             outcome = await self._node.change_members(join_or_reply)
@@ -86,6 +92,26 @@ class PeerEvents(PeerHandler):
                 certificate=common_name,
             )
         return make_join_reply(cluster, outcome)
+
+    async def _call_back(self, request: pb.JoinRequest) -> Refusal | None:
+        """Refuse a node that would take the place of a member, but does not answer at that member's address."""
+        member = member_to_call_back(request, self._node.configuration())
+        if member is None:
+            return None
+        node_id = node_id_of(member)
+        address = self._transport.address_of(member)
+        origin = request.join.address
+        refusal = check_newcomer(request, await self._transport.identify(member), address)
+        if refusal is None:
+            return None
+
+        if refusal.reason is RefusalReason.STILL_ALIVE:  # the caller gives up
+            fields = {"peer": node_id, "address": address, "caller": origin}
+            logger.warning("refused to replace a running member by another node", extra=fields)
+        else:
+            callers = self._transport.unconfirmed_callers
+            callers.add(request.start_id, node_id, address=address, origin=origin, now=time.monotonic())
+        return refusal
 
     def open_snapshot(self, request: pb.SnapshotRequest) -> AsyncGenerator[bytes, None]:
         return self._node.snapshots.stream(request)

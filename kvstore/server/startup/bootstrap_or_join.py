@@ -177,19 +177,22 @@ class Startup:
         self._reported: set[str] = set()
         self._reported_at = -math.inf
 
-    async def join_if_needed(self) -> None:
-        """Join a running cluster, unless the node is to bootstrap. Call this only if the log names no cluster yet."""
+    def must_join(self) -> bool:
+        """Return whether a node whose log names no cluster yet is to join one, instead of bootstrapping."""
         may_bootstrap = self._config.may_bootstrap and not must_rejoin(self._log)
         if may_bootstrap and not self._store.applied_end and (reason := describe_missing_data(self._config.data_dir)):
             # Merely by answering their bootstrap, this node would let empty peers found a cluster (*Never empty*).
             logger.warning("this node founds no cluster, and waits for a running one", extra={"reason": reason})
             may_bootstrap = False
-        if not may_bootstrap:
-            try:
-                await self._join()
-            except JoinFailed as error:
-                error_type = ReplacementNeeded if error.reason is RefusalReason.ID_EXISTS else ClusterMismatch
-                raise error_type(str(error)) from error
+        return not may_bootstrap
+
+    async def join(self, start_id: int) -> None:
+        """Join a running cluster. The caller must meanwhile answer `Hello` with `start_id`."""
+        try:
+            await self._join(start_id)
+        except JoinFailed as error:
+            error_type = ReplacementNeeded if error.reason is RefusalReason.ID_EXISTS else ClusterMismatch
+            raise error_type(str(error)) from error
 
     async def bootstrap(self, bootstrap: ClusterBootstrap, rng: Random) -> ClusterInfo:
         """Form a new cluster with the initial peers. The caller must meanwhile serve their bootstrap RPCs."""
@@ -339,7 +342,7 @@ class Startup:
             Remedy("To start afresh without its data", {}, first=set_aside),
         )
 
-    async def _join(self) -> None:
+    async def _join(self, start_id: int) -> None:
         """Ask a running cluster to admit this node as a learner. Retry until the answer is final."""
         config = self._config
         # Check this before waiting for the endpoints, which may be restored nodes that in turn wait for this one.
@@ -357,6 +360,7 @@ class Startup:
         joiner = Joiner(
             self._log,
             address=self._own_address(),
+            start_id=start_id,
             seeds=await self._wait_for_seeds(),
             stored_configurations=load_configurations(self._store),
             has_applied_entries=self._store.applied_end > 0,

@@ -7,13 +7,17 @@ A restarted node finds its cluster in its acceptor log. A new node either joins 
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from random import Random
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
+
+from kvproto import paxos_pb2 as pb
+from kvproto.status import Code
 
 from kvstore.acceptor_log.types import ClusterInfo
+from kvstore.net.http2 import CallRejected
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIdentity
 from kvstore.peers.transport.connector import Connector
@@ -35,6 +39,8 @@ from kvstore.system.release import RELEASE
 from kvstore.system.threads import run_in_own_thread
 
 _PEER_GRACE_S: Final = 0.5  # how long peer connections may take to finish their work when the node stops
+
+_HelloHandler: TypeAlias = Callable[[pb.HelloRequest], pb.HelloReply]
 
 
 class JoinedCluster(NamedTuple):
@@ -82,22 +88,14 @@ async def join_cluster(
     local_client_port = await run_in_own_thread(config.find_local_client_port)  # resolving names may block
     startup = Startup(config, log, store, tls, on_step=port.show_start_step)
     is_new = log.cluster_info is None
-    async with AsyncExitStack() as resources:
-        if log.cluster_info is None:
-            await startup.join_if_needed()
-        else:
-            await resources.enter_async_context(_checking_cluster(startup, log.cluster_info, supervisor))
-        cluster = log.cluster_info
-        # A directory that holds only the files of an unfinished join counts as empty.
-        if config.needs_data and cluster is None and not store.applied_end:
-            raise refusal_to_start_empty(config)
+    start_id = secrets.randbits(64)
+    clock = _create_clock(config)
 
-        bootstrap = _create_bootstrap(config, storage)
-        start_id = secrets.randbits(64)
-        clock = _create_clock(config)
+    @asynccontextmanager
+    async def listening(bootstrap: ClusterBootstrap, handle_hello: _HelloHandler) -> AsyncIterator[PeerTransport]:
         address_overrides = {node_id: str(address) for node_id, address in config.peer_addresses.items()}
         transport = PeerTransport(
-            handle_hello=bootstrap.handle_hello,
+            handle_hello=handle_hello,
             # The handshake introduces this node to a peer by the identity that is stored in its log.
             handshaker=LogHandshaker(
                 log, store, start_id=start_id, address=str(config.advertise_peer), release=RELEASE, clock=clock
@@ -117,13 +115,37 @@ async def join_cluster(
             local_client_port=local_client_port,
             scheduler=port.frontend.scheduler,
         )
-        resources.push_async_callback(lambda: transport.close(supervisor.grace_s(_PEER_GRACE_S)))
+        try:
+            with reporting_bind_errors(config.listen_peer_flag):
+                await transport.listen()
+            yield transport
+        finally:
+            await transport.close(supervisor.grace_s(_PEER_GRACE_S))
 
-        with reporting_bind_errors(config.listen_peer_flag):
-            await transport.listen()
+    async with AsyncExitStack() as resources:
+        if log.cluster_info is not None:
+            await resources.enter_async_context(_checking_cluster(startup, log.cluster_info, supervisor))
+        elif startup.must_join():
+            # The cluster may call back. The port is opened anew afterwards, because joining changes the acceptor id.
+            async with listening(_create_bootstrap(config, storage), partial(_answer_call_back, config, start_id)):
+                await startup.join(start_id)
+        cluster = log.cluster_info
+        # A directory that holds only the files of an unfinished join counts as empty.
+        if config.needs_data and cluster is None and not store.applied_end:
+            raise refusal_to_start_empty(config)
+
+        bootstrap = _create_bootstrap(config, storage)
+        transport = await resources.enter_async_context(listening(bootstrap, bootstrap.handle_hello))
         if cluster is None:
             cluster = await startup.bootstrap(bootstrap, rng)  # the founders must be able to reach each other
         yield JoinedCluster(cluster, is_new, transport, startup, start_id, clock)
+
+
+def _answer_call_back(config: ServerConfig, start_id: int, request: pb.HelloRequest) -> pb.HelloReply:
+    """Answer `Hello` while the node asks to join a cluster."""
+    if request.HasField("settings"):  # an answer would let empty peers found a cluster (*Never empty*)
+        raise CallRejected(Code.UNAVAILABLE, "the node is joining a cluster")
+    return pb.HelloReply(node_id=config.node_id, start_id=start_id)
 
 
 @asynccontextmanager

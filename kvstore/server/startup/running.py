@@ -135,7 +135,9 @@ async def run_node(
 
         loop_task = supervisor.spawn(node_loop.run(), name="node", is_critical=True)
         try:
-            events = PeerEvents(node, node_loop, log, divergence, serving, audit=audit, supervisor=supervisor)
+            events = PeerEvents(
+                node, node_loop, log, divergence, serving, transport=transport, audit=audit, supervisor=supervisor
+            )
             transport.connect(events, membership.cluster.cluster_id, node.configuration())
             async with supervisor.running({"host monitor": monitor_leader_host(config, node, transport)}):
                 yield RunningNode(node, node_loop, methods, serving, divergence)

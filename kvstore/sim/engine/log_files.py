@@ -87,7 +87,7 @@ class LogFiles:
     """
 
     def __init__(self, node_id: NodeId, scheduler: Scheduler) -> None:
-        self._node_id = node_id
+        self.node_id = node_id
         self._scheduler = scheduler
         self._high_water = _HighWaterFile(scheduler)
         self._disk = MemoryDisk(high_water=self._high_water)
@@ -110,8 +110,8 @@ class LogFiles:
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
         """Create the log of one of the cluster's initial members. A storage id uniquely identifies a log."""
-        node_id = self._node_id
-        storage_id = cluster.storage_ids[self._node_id]
+        node_id = self.node_id
+        storage_id = cluster.storage_ids[self.node_id]
         self._disk.meta = LogMetadata(
             identity=Identity(node_id=node_id, storage_id=storage_id, incarnation=0, cluster_id=cluster.cluster_id),
             truncated_prefix=empty_prefix(node_id=node_id, storage_id=storage_id),
@@ -121,7 +121,7 @@ class LogFiles:
 
     def open(self, rng: Random) -> MemoryAcceptorLog:
         """Open the log. Raises `StorageError` if verification fails."""
-        log = MemoryAcceptorLog.open(self._disk, node_id=self._node_id, rng=rng)
+        log = MemoryAcceptorLog.open(self._disk, node_id=self.node_id, rng=rng)
         self._wal.clear()
         if log.cluster_info is not None:
             self._backups.append(self._back_up())
@@ -129,7 +129,7 @@ class LogFiles:
 
     def reset(self, rng: Random) -> None:
         """Replace the log with an empty one that has a new `storage_id`, so that peers can tell the two apart."""
-        self._disk.reset_log(self._node_id, rng=rng)
+        self._disk.reset_log(self.node_id, rng=rng)
         self._backups.clear()
 
     def append(self, log: MemoryAcceptorLog, write: LogWrite) -> None:
@@ -226,7 +226,7 @@ class LogFiles:
         self._disk.records = dict(backup.records)
 
     def _back_up(self) -> _Backup:
-        assert self._high_water.mark is not None, f"node {self._node_id} has no high-water mark"
+        assert self._high_water.mark is not None, f"node {self.node_id} has no high-water mark"
         return _Backup(self._meta, dict(self._disk.records), self._high_water.mark)
 
     def _is_in_wal(self, sequence: int) -> bool:
@@ -245,7 +245,7 @@ class LogFiles:
 
     @property
     def _meta(self) -> LogMetadata:
-        assert self._disk.meta is not None, f"node {self._node_id} has no log"
+        assert self._disk.meta is not None, f"node {self.node_id} has no log"
         return self._disk.meta
 
 

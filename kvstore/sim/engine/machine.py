@@ -20,7 +20,15 @@ from kvstore.paxos.durability import LogWrite
 from kvstore.paxos.effects import Status
 from kvstore.paxos.types import AcceptorId, NodeId, Slot, WriteId
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
-from kvstore.peers.bootstrap.join import ClusterContact, Joiner, JoinFailed, make_join_reply, parse_join_request
+from kvstore.peers.bootstrap.join import (
+    ClusterContact,
+    Joiner,
+    JoinFailed,
+    check_newcomer,
+    make_join_reply,
+    member_to_call_back,
+    parse_join_request,
+)
 from kvstore.peers.snapshot.install import SnapshotFetcher
 from kvstore.peers.snapshot.send import SnapshotSender
 from kvstore.peers.transport.handshake import Channel, Handshake
@@ -122,6 +130,8 @@ class Machine:
         self.settings = settings
         self._machines = machines
         self._join_options = JoinOptions()
+        self.joining_start_id = 0  # set while the node asks to join
+        self.has_unknown_caller = False  # whether the node has turned away a member that it has not heard of
         self._received_epoch = 0  # the newest in any join reply to this process
         self.reported_epoch = 0
         self._tasks: BackgroundTasks | None = None  # None while the node is down
@@ -250,16 +260,21 @@ class Machine:
     async def _join(self, log: MemoryAcceptorLog) -> None:
         options = self._join_options
         store = Store(self.state_file.connection, self.settings.limits)
+        self.joining_start_id = hash(self.clock.now())  # each start sets the clock to a random reading
         joiner = Joiner(
             log,
             address=address_of(self.id),
+            start_id=self.joining_start_id,
             seeds=[address_of(seed) for seed in (*options.seeds, *self._machines)],
             stored_configurations=load_configurations(store),
             has_applied_entries=store.applied_end > 0,
             is_learner=options.is_learner,
             replace=options.replace,
         )
-        await self._contact(log).join(joiner, report=lambda _reason: None)
+        try:
+            await self._contact(log).join(joiner, report=lambda _reason: None)
+        finally:
+            self.joining_start_id = 0
 
     async def _fetch_first_snapshot(self, log: MemoryAcceptorLog, min_applied_end: Slot) -> None:
         """Install a snapshot from a peer on a starting node that cannot recover from its own files."""
@@ -552,6 +567,7 @@ class Machine:
 
     def shake_hands(self, other: "Machine") -> bool:
         """Let two nodes dial each other, and return whether both were accepted."""
+        other.meet(self)  # stands for a first call, which is turned away
         accepted = [self.dial(other), other.dial(self)]
         if all(accepted):
             self.process.peer_acceptors[other.id] = other.process.log.acceptor_id
@@ -563,17 +579,16 @@ class Machine:
 
         If the reply shows that this node's log is stale, the node discards the log and restarts.
         """
-        if not (self.is_up and listener.is_up):
-            return False
-        member = next(
-            (member for member, machine_id in self.process.peer_machines.items() if machine_id == listener.id), None
-        )
+        member = self.meet(listener)
         if member is None:
             return False
 
         rejection = listener.process.accept_handshake(self.process.handshaker.create(member))
         if rejection is None:
             return True
+        if rejection.is_unconfirmed:
+            listener.has_unknown_caller = True
+            return False
         if rejection.diverged_slot is not None:
             self._on_diverged(listener, rejection.diverged_slot)
             return False
@@ -587,6 +602,17 @@ class Machine:
             self.disk.rollback_reason = rejection.reason
             self.start()
         return False
+
+    def meet(self, listener: "Machine") -> AcceptorId | None:
+        """Return the member that this node expects on `listener`, if both run, and note which process answers there."""
+        if not (self.is_up and listener.is_up):
+            return None
+        member = next(
+            (member for member, machine_id in self.process.peer_machines.items() if machine_id == listener.id), None
+        )
+        if member is not None and member == listener.process.log.acceptor_id:
+            self.process.confirmations.on_answer(member, listener.process.handshaker.start_id)
+        return member
 
     def compare_timelines(self) -> None:
         """Exchange timelines with the connected peers, as a refreshed handshake does."""
@@ -612,7 +638,8 @@ class Machine:
 
     def serve_snapshot(self, handshake: Handshake, request: pb.SnapshotRequest, connection: SnapshotConnection) -> None:
         """Answer a request for a snapshot."""
-        if self.state is ProcessState.RUNNING and self.process.accept_handshake(handshake) is None:
+        handshaker = self.process.handshaker if self.state is ProcessState.RUNNING else None
+        if handshaker is not None and handshaker.verify(handshake, handshaker.cluster.configuration) is None:
             self.snapshots_sent += 1
             self.tasks.spawn(connection.send(self._snapshots.stream(request)))
         else:
@@ -628,11 +655,24 @@ class Machine:
         if isinstance(parsed, pb.JoinReply):  # The request is invalid, or only asks for the member list.
             respond(parsed)
             return
+        if (member := member_to_call_back(request, cluster.configuration)) is not None:
+            address = cluster.configuration.addresses[member]
+            if (refusal := check_newcomer(request, self._call_hello(address), address)) is not None:
+                respond(make_join_reply(cluster, ChangeOutcome(cluster.configuration, refusal)))
+                return
 
         def on_outcome(outcome: ChangeOutcome | None) -> None:
             respond(make_join_reply(cluster, outcome) if outcome else None)
 
         self.change_membership(parsed, on_outcome)
+
+    def _call_hello(self, address: str) -> pb.HelloReply | None:
+        """Return at once who answers at `address`, or None if nobody does."""
+        peer = self._machines[machine_of(address)]
+        is_cut = peer is not self and self.network.links[self.id, peer.id].effect.cut
+        if is_cut or peer.state in (ProcessState.DOWN, ProcessState.PAUSED):
+            return None
+        return pb.HelloReply(node_id=peer.disk.files.node_id, start_id=peer.joining_start_id)
 
     def link_up(self, peer: MachineId) -> None:
         """Notify the replica that `peer` is connected."""
@@ -649,6 +689,9 @@ class Machine:
             acceptor = self.process.peer_acceptors[peer]
             self.process.divergence.on_link_lost(acceptor)
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
+            if self.has_unknown_caller:  # without a quorum, the node may believe it
+                self.has_unknown_caller = False
+                self.network.reconnect()
 
     def transfer_leadership(self) -> None:
         """Start a leadership transfer if this node is the leader."""

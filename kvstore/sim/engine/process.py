@@ -22,6 +22,7 @@ from kvstore.paxos.messages import Envelope
 from kvstore.paxos.types import AcceptorId, PaxosConfig, ReadId, Slot
 from kvstore.peers.bootstrap.divergence import Divergence
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
+from kvstore.peers.transport.confirmation import Confirmations
 from kvstore.peers.transport.handshake import Handshake, HandshakeRejection
 from kvstore.peers.transport.host_monitor import HostMonitor, Traffic
 from kvstore.peers.transport.thrifty import ThriftySender
@@ -200,6 +201,7 @@ class SimulatedProcess:
         self.handshaker = LogHandshaker(self.log, self.store, start_id=start_id, clock=cluster_clock)
         # The newest entry of the timeline when this node last compared timelines with its peers.
         self._compared_run = self.handshaker.last_run
+        self.confirmations = Confirmations()
         self.divergence = Divergence(self._acceptor_id)
         self.peer_machines = machines_of_peers(self.log)
         self.peer_acceptors: dict[MachineId, AcceptorId] = {}
@@ -282,7 +284,10 @@ class SimulatedProcess:
 
     def accept_handshake(self, handshake: Handshake) -> HandshakeRejection | None:
         """Verify a peer's handshake. If it is accepted, learn the configuration that the peer sent."""
-        rejection = self.handshaker.verify(handshake, self.handshaker.cluster.configuration)
+        configuration = self.handshaker.cluster.configuration
+        is_cut_off = not self.divergence.is_confirmed(configuration)
+        rejection = self.handshaker.verify(handshake, configuration)
+        rejection = self.confirmations.check(handshake, rejection, configuration, is_cut_off=is_cut_off)
         if rejection is None:
             self.handshaker.record_accepted_handshake(handshake)
             self.learn_configuration(handshake.configuration)

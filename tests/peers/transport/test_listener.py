@@ -54,7 +54,7 @@ async def assert_still_serving(receiver: Receiver, address: str) -> None:
 async def test_messages_are_delivered_in_order_with_sender() -> None:
     async with running_listener() as (receiver, address), raw_link_call(address) as call:
         assert await send_handshake(call) == pb.HandshakeReply(
-            accepted=True, acceptor_id=LISTENER_ID, incarnation=1, protocol_version=PROTOCOL_VERSION
+            accepted=True, acceptor_id=LISTENER_ID, incarnation=1, start_id=1, protocol_version=PROTOCOL_VERSION
         )
         await call.write(encode_frame([encode(numbered_message(1)), encode(numbered_message(2))]))
         await call.write(encode_frame([encode(numbered_message(3))]))

@@ -274,7 +274,8 @@ def test_copy_is_reported_and_becomes_a_separate_cluster(nodes: Nodes) -> None:
     two.kill()
     shutil.copytree(two.directory, copy.directory)
     two.restart().wait_voting()
-    copy.start("--id=2", "--peers", peer_list(one, two), "--listen-peer", copy.peer_address)
+    own_ports = ("--listen-peer", copy.peer_address, "--listen-client", copy.client_address)
+    copy.start("--id=2", "--peers", peer_list(one, two), *own_ports)
 
     def doctor() -> str:
         return CliRunner().invoke(admin.cli, ["doctor", f"{one.client_address},{two.client_address}"]).output

@@ -15,7 +15,8 @@ is matched over several steps, and becomes visible only when it is complete.
 
 **Unsynced watches.** Feeds keep only recent events. A watch that starts before those events or reads too slowly catches
 up from the store's history, one page at a time. It delays no other watch, and only one response is buffered for its
-client.
+client. A quiet watch resumes at an old revision after a reconnect, so it skips the history if the key index shows that
+none of its keys has changed since.
 
 **Polled watches.** Matching a change costs time and memory for every watched range that contains its key. This work is
 shared, so it cannot be delayed to slow down one caller. Once a caller watches many overlapping ranges, its further
@@ -764,9 +765,13 @@ class WatchHub:
         Raises:
             Compacted: If `revision` is no longer available.
         """
+        store = self.store
+        if not partial.next_row and self._is_unchanged_since(selection.keys, revision):
+            self.response_budget -= _PAGE_COST
+            return [], store.revision + 1
+
         _, end, changes = self._history.page(revision, partial.next_row)  # `end` is the next (revision, row) to read
         encoded = partial.encoded
-        store = self.store
         prev_kv = selection.prev_kv
         size = 0
         complete_count = 0  # the number of events before `revision`
@@ -801,6 +806,14 @@ class WatchHub:
             self._cached_header = WatchResponse(header=header).SerializeToString()
             self._cached_header_revision = revision
         return self._cached_header
+
+    def _is_unchanged_since(self, keys: Interval, revision: int) -> bool:
+        """Return whether the key index shows no change from `revision` on. It is asked only if that beats reading."""
+        store = self.store
+        if revision <= store.compacted_revision:  # a deletion may have left the index
+            return False
+        keys_max = min(store.revision + 1 - revision, self.limits.page_rows_max)
+        return store.key_index.is_unchanged_since(keys, revision, keys_max=keys_max)
 
     @property
     def _has_changes_to_copy(self) -> bool:

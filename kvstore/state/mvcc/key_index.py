@@ -182,6 +182,13 @@ class KeyIndex:
         """Count the keys in an interval whose newest row is a tombstone."""
         return _count(self._deleted, keys)
 
+    def is_unchanged_since(self, keys: Interval, revision: int, *, keys_max: int) -> bool:
+        """Return whether no key in an interval has a row from `revision` on. False if it has over `keys_max` keys."""
+        if self.count(keys) + self.count_deleted(keys) > keys_max:
+            return False
+        page, rest = self.page(keys, keys_max, with_deleted=True)
+        return rest is None and all(int.from_bytes(header[_REVISION]) < revision for header in self.headers(page))
+
     def deleted_bytes(self, revision: int) -> int:
         """Return the memory of the keys whose newest row is a tombstone of `revision`.
 

@@ -91,10 +91,13 @@ class Watcher:
             self.bookmark = response.header.revision
             self.events += events
 
-    def resume(self) -> None:
-        """Reconnect from the last bookmark, discarding the fragments of an incomplete response."""
+    def disconnect(self) -> None:
         self.poll()
         self.client.stream.close()
+
+    def resume(self) -> None:
+        """Reconnect from the last bookmark, discarding the fragments of an incomplete response."""
+        self.disconnect()
         if not self.compact_revision:
             self._fragments.clear()
             self._request.start_revision = self.bookmark + 1
@@ -210,6 +213,39 @@ def test_compaction_cancels_only_lagging_watches() -> None:
 
     canceled = sum(watcher.compact_revision > 0 for watcher in watchers)
     assert 0 < canceled < len(watchers)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", seeds(range(8), "generated", per_run=20))
+def test_watch_that_resumes_after_unrelated_changes_misses_nothing(seed: int) -> None:
+    """Most changes concern no watcher, so the key index often lets a watch skip history, unless it has many keys."""
+    rng = Random(seed)
+    harness = HubHarness(page_rows_max=rng.choice([2, 10, 1000]), step_matches_max=rng.choice([1, 10]))
+    log = EventLog(harness)
+    store = harness.replica.store
+    harness.write(txn(success=[put(b"b%d" % number, b"") for number in range(rng.choice([0, 20]))]))
+    watchers = [Watcher(harness, rng) for _ in range(12)]
+    for _ in range(40):
+        away = rng.sample(watchers, 6)
+        for watcher in away:
+            watcher.disconnect()
+        for _ in range(rng.randint(1, 3)):
+            if rng.random() < 0.3:
+                harness.write(rng.choice(random_commands(rng)))
+            harness.write(*(put(b"0", b"") for _ in range(rng.choice([0, 1, 12]))), put(b"1", b""))
+        revision = rng.choice(away).bookmark + rng.choice([0, 1, 1, 2])  # often exactly where a watch resumes
+        if rng.random() < 0.15 and store.compacted_revision < revision <= store.revision:
+            harness.write(Entry(compaction=CompactionRequest(revision=revision)))
+            while store.collect_garbage(rows_max=100):
+                pass
+        for watcher in away:
+            watcher.resume()
+        harness.run_until_idle()
+        for index, watcher in enumerate(watchers):
+            watcher.poll()
+            if watcher.compact_revision:
+                watchers[index] = Watcher(harness, rng)
+    drain_and_check(harness, log, watchers, compacts=True)
 
 
 def test_concatenated_response_is_canonical_protobuf() -> None:

@@ -8,9 +8,13 @@ watch id -1 addresses the whole stream.
 command in its own slot and runs the hub after each.
 """
 
+from unittest.mock import Mock
+
 import pytest
 from kvproto.etcd.rpc_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
 
+from kvstore.api.watch import hub
+from kvstore.api.watch.events import HistoryCache, encode_event
 from tests.api.fake_replica import header
 from tests.api.watch.harness import HubHarness, format_event
 from tests.state.helpers import collect_garbage, compact, delete, put, txn
@@ -476,3 +480,42 @@ def test_unchanged_key_is_still_watched_after_the_hub_has_skipped_compacted_chan
     harness.run_until_idle()
 
     assert client.events() == ["6 a=new"]
+
+
+@pytest.mark.parametrize("range_end", [b"", b"b"])
+def test_quiet_watch_resumes_without_reading_the_history(range_end: bytes, monkeypatch) -> None:
+    harness = HubHarness()
+    harness.write(put(b"a", b"1"), put(b"aa", b"1"), delete(b"aa"))
+    start = harness.revision + 1
+    harness.write(*(put(b"other", b"") for _ in range(50)))
+    client = harness.client()
+    with monkeypatch.context() as patches:
+        patches.delattr(HistoryCache, "page")
+        client.watch(b"a", range_end, start_revision=start)
+        harness.run_until_idle()
+    harness.write_and_deliver(put(b"a", b"2"))
+    assert client.events() == [f"{harness.revision} a=2"]
+
+
+def test_watch_that_starts_while_a_revision_is_being_matched_gets_it_once() -> None:
+    harness = HubHarness(step_matches_max=1, response_bytes_max=1)
+    harness.client().watch(b"other")
+    keys = [b"a%d" % number for number in range(8)]
+    harness.write(txn(success=[put(key, b"1") for key in keys]))
+    harness.hub.step()
+    client = harness.client()
+    client.watch(b"a", b"b", start_revision=harness.revision)
+    harness.write_and_deliver(put(b"a", b"2"))
+    revision = harness.revision
+    assert client.events() == [*(f"{revision - 1} {key.decode()}=1" for key in keys), f"{revision} a=2"]
+
+
+def test_rest_of_an_oversized_revision_is_not_encoded(monkeypatch) -> None:
+    harness = HubHarness(revision_bytes_max=2500)
+    client = harness.client()
+    client.watch(b"a", b"b")
+    harness.run_until_idle()
+    monkeypatch.setattr(hub, "encode_event", encode := Mock(wraps=encode_event))
+    harness.write_and_deliver(txn(success=[put(b"a%d" % number, b"v" * 1000) for number in range(20)]))
+    assert client.take_responses()[-1].canceled
+    assert encode.call_count == 3

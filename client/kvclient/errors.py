@@ -45,6 +45,10 @@ class TlsError(Unavailable):
     """No server could be reached, and a TLS handshake failed. The message names the cause."""
 
 
+class PasswordOutdated(Unavailable):
+    """The password from a password file is no longer accepted. The client recovers once the file has the new one."""
+
+
 class DeadlineExceeded(KvError):
     """A read timed out. A write that times out after being sent raises `UnknownOutcome` instead."""
 

@@ -7,12 +7,11 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterable
-from pathlib import Path
 from typing import Any, Final, TypedDict, cast
 from urllib.parse import parse_qsl, unquote
 
+from kvclient._connection.credentials import read_password
 from kvclient._connection.endpoints import DEFAULT_ENDPOINTS, split_urls, url_scheme
-from kvclient._secrets import is_surely_path
 from kvclient.model.arguments import Duration
 
 __all__ = ["ClientOptions"]
@@ -34,17 +33,6 @@ class ClientOptions(TypedDict, total=False):
     key: str | os.PathLike[str] | None
     user: str | None
     password: str | None
-
-
-def read_password(path: str) -> str:
-    """Return the first line of a file, or raise ValueError if it cannot be read."""
-    try:
-        return Path(path).read_text(encoding="utf-8").partition("\n")[0]
-    except OSError as error:
-        shown = path if is_surely_path(path) else "the password file (its path is not shown, as it may be the password)"
-        raise ValueError(f"cannot read {shown}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise ValueError(f"{path} is not UTF-8 text") from None
 
 
 def _parse_bool(text: str) -> bool:

@@ -1,7 +1,8 @@
 """A client's certificates and password, and explanations of TLS failures.
 
 Certificates can be rotated while a client runs. Before the connection pool connects, it calls `read_files` on a
-separate thread, and passes the result to `reload_if_changed`.
+separate thread, and passes the result to `reload_if_changed`. So can a password that comes from a file: after a failed
+login, the pool calls `read_password_again`.
 """
 
 import logging
@@ -43,6 +44,29 @@ def _absolute_path(path: File) -> str | None:
     return os.path.abspath(path) if path else None
 
 
+class _FilePassword(str):
+    """A password that remembers its file."""
+
+    __slots__ = ("path",)
+    path: str | None
+
+
+def read_password(path: str) -> str:
+    """Return the first line of a file, or raise ValueError if it cannot be read.
+
+    A client that is given the result reads the file again when its login fails.
+    """
+    try:
+        password = _FilePassword(Path(path).read_text(encoding="utf-8").partition("\n")[0])
+    except OSError as error:
+        shown = path if is_surely_path(path) else "the password file (its path is not shown, as it may be the password)"
+        raise ValueError(f"cannot read {shown}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise ValueError(f"{path} is not UTF-8 text") from None
+    password.path = os.path.abspath(path) if os.path.isfile(path) else None  # a pipe cannot be read again
+    return password
+
+
 class Credentials:
     """The security arguments of `Client`, which documents them.
 
@@ -77,6 +101,8 @@ class Credentials:
         self.key = _absolute_path(key)
         self.user = user
         self.password = password
+        self.password_file = password.path if isinstance(password, _FilePassword) else None
+        self.has_logged_in = False
         self._context: ssl.SSLContext | None = None
         self._contents = self.read_files()  # kept to detect that a file has changed
         if ca_cert or cert:
@@ -97,6 +123,13 @@ class Credentials:
             return [Path(path).read_bytes() for path in (self.ca_cert, self.cert, self.key) if path]
         except OSError:
             return []
+
+    def read_password_again(self) -> str | None:
+        """Return the password in `password_file`, or None if there is none. This call blocks like `read_files`."""
+        try:
+            return read_password(self.password_file) if self.password_file else None
+        except ValueError:
+            return None
 
     def reload_if_changed(self, contents: list[bytes]) -> None:
         """Reload the certificates if `contents`, a result of `read_files`, has changed.

@@ -289,6 +289,7 @@ class ConnectionPool:
         self._token = None if context.credentials.user else ""  # None until the next login; empty if none is needed
         self._login: asyncio.Task[Failure | None] | None = None
         self._next_login_at = 0.0
+        self._password_file = Refresher(context.credentials.read_password_again)
         self._recovery: asyncio.Future[str] = self.loop.create_future()  # the next endpoint that begins to serve
 
     async def open(
@@ -377,7 +378,7 @@ class ConnectionPool:
     async def close(self) -> None:
         """Fail all RPCs and close all connections."""
         self.is_closed = True
-        tasks = []
+        tasks: list[asyncio.Task[Any]] = [*self._password_file.cancel()]
         for channel in self.channels.values():
             tasks += channel.close()
         if self._login is not None:
@@ -413,7 +414,7 @@ class ConnectionPool:
         return self._login
 
     async def _log_in(self, stream: Stream, endpoint: str) -> Failure | None:
-        """Authenticate and store the token. Return None on success, or if the server needs no login."""
+        """Authenticate and store the token. Return None on success, if no login is needed, or for a new password."""
         credentials = self.context.credentials
         request = rpc.AuthenticateRequest(name=credentials.user, password=credentials.password)
         response = await stream.call(request.SerializeToString(), LOGIN_TIMEOUT_S)
@@ -422,17 +423,33 @@ class ConnectionPool:
                 self._token = rpc.AuthenticateResponse.FromString(response).token
             except DecodeError as error:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
+            credentials.has_logged_in = True
         elif response.message.startswith(AUTH_DISABLED) or response.code is Code.UNIMPLEMENTED:
             self._token = ""
         elif response.message.startswith(AUTH_FAILED):
-            self._next_login_at = monotonic() + WRONG_PASSWORD_PAUSE_S
-            return response
+            return await self._on_wrong_password(response)
         elif response.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED):  # too many logins at once
             cause = Cause.CONNECT_TIMEOUT if response.code is Code.DEADLINE_EXCEEDED else Cause.OTHER
             return replace(response, code=Code.UNAVAILABLE, cause=cause)
         else:
             return self.on_failure(stream, response)
         return None
+
+    async def _on_wrong_password(self, failure: Failure) -> Failure | None:
+        """Take a new password from the password file and return None, or else return the failure to report."""
+        credentials = self.context.credentials
+        password = await self._password_file.result(REFRESH_WAIT_S) if credentials.password_file else None
+        if password and password != credentials.password:
+            credentials.password = password
+            return None
+
+        self._next_login_at = monotonic() + WRONG_PASSWORD_PAUSE_S
+        if not (credentials.password_file and credentials.has_logged_in):
+            return failure
+        # A password and its file cannot change at the same instant, so the time in between counts as an outage.
+        advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
+        message = f"{failure.message}; {advice}"
+        return replace(failure, code=Code.UNAVAILABLE, message=message, cause=Cause.PASSWORD_OUTDATED)
 
 
 async def wait_in_ticks(

@@ -74,6 +74,7 @@ class Cause(enum.Enum):
     CLIENT_CLOSED = enum.auto()
     CONNECT_TIMEOUT = enum.auto()  # while connecting, logging in or opening a stream
     TLS_HANDSHAKE = enum.auto()
+    PASSWORD_OUTDATED = enum.auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +112,8 @@ def _specific_error_type(failure: Failure) -> type[KvError] | None:
         return _ERRORS_BY_MESSAGE[failure.message]
     if failure.reason in _REJECTIONS_BY_REASON:
         return _REJECTIONS_BY_REASON[failure.reason]
+    if failure.cause is Cause.PASSWORD_OUTDATED:
+        return errors.PasswordOutdated
     if failure.message.startswith(AUTH_FAILED):
         return errors.AuthenticationFailed
     if failure.cause is Cause.TLS_HANDSHAKE:
@@ -162,7 +165,7 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
             return 0
         if failure.cause is Cause.CONNECT_TIMEOUT:
             return 1
-        if not failure.maybe_processed and failure.cause is not Cause.TLS_HANDSHAKE:
+        if not failure.maybe_processed and failure.cause not in (Cause.TLS_HANDSHAKE, Cause.PASSWORD_OUTDATED):
             return 2
         return 3
 

@@ -27,6 +27,7 @@ from kvclient.errors import (
     KvError,
     NoLeader,
     NotAcquired,
+    PasswordOutdated,
     PermissionDenied,
     TlsError,
     Unavailable,
@@ -104,8 +105,10 @@ class Settings:
             return f"{error}; {denials.describe(self.credentials)}"
         if isinstance(error, Compacted):
             return f"{error}; `kv-client history KEY {self.connection_options()}` lists the values that are left"
+        if isinstance(error, TlsError | PasswordOutdated):
+            return str(error)
         # Timeouts count too: a leader that has just lost its quorum accepts requests, and leaves them unanswered.
-        if isinstance(error, TlsError) or not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
+        if not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
             return str(error)
         if diagnosis.is_listening(error.endpoint):
             advice = self._describe_missing_quorum(error)

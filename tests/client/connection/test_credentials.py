@@ -17,7 +17,7 @@ import pytest
 from kvclient import AsyncClient, Client, PermissionDenied, Unavailable
 from kvclient._connection.context import ClientContext
 from kvclient._connection.credentials import Credentials
-from kvclient.errors import AuthenticationFailed, TlsError, Unauthenticated
+from kvclient.errors import AuthenticationFailed, KvError, PasswordOutdated, TlsError, Unauthenticated
 
 from benchmarks.tcp_proxy import TcpProxy
 from kvstore.net.ports import free_base_port
@@ -267,3 +267,46 @@ async def test_rejected_credentials_raise_typed_errors(endpoint):
         async with client, asyncio.timeout(WAIT_S / 2):
             calls = (client.put("a", "1"), client.get("a"), client.watch("a"), client.lock("a").acquire())
             assert [type(error) for error in await asyncio.gather(*calls, return_exceptions=True)] == [kind] * 4
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("is_file_first", [True, False])
+async def test_password_file_is_read_again_after_a_failed_login(virtual_cluster, tmp_path, monkeypatch, is_file_first):
+    endpoint, path = virtual_cluster.endpoint(1), tmp_path / "password"
+    path.write_text("secret\n")
+    monkeypatch.chdir(tmp_path)
+    async with (
+        client_as_user(endpoint, "root") as root,
+        AsyncClient.from_url(f"http://app@{endpoint}?password_file=password") as app,
+    ):
+        monkeypatch.chdir("/")
+        await enable_auth(root)
+        watch = await app.watch("a")
+        if is_file_first:
+            path.write_text("new\n")
+        await app.put("b", "")
+        await root.auth.change_password("app", "new")
+        if not is_file_first:
+            reason = f"authentication failed.*{path}"
+            with pytest.raises(KvError, match=reason):  # it is sent before the client learns that its stream has ended
+                await app.put("b", "")
+            with pytest.raises(PasswordOutdated, match=reason):
+                await app.put("a", "0")
+            path.write_text("new\n")
+        await app.put("a", "1")
+        assert (await watch.next(timeout=WAIT_S)).value == b"1"
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+async def test_password_file_that_was_never_right_fails_at_once(virtual_cluster, tmp_path):
+    endpoint, path = virtual_cluster.endpoint(1), tmp_path / "password"
+    path.write_text("wrong\n")
+    async with (
+        client_as_user(endpoint, "root") as root,
+        AsyncClient.from_url(f"http://app@{endpoint}?password_file={path}") as app,
+    ):
+        await enable_auth(root)
+        with pytest.raises(AuthenticationFailed):
+            await app.get("a")

@@ -11,6 +11,7 @@ for its response.
 import enum
 import math
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Final
 
 from kvproto.command_pb2 import Entry, Increment
@@ -236,6 +237,8 @@ def timeout_error(call: PendingCall, *, stream_failure: Failure | None, endpoint
     """Return the error for a call past its deadline. `stream_failure` is set if no stream is open."""
     timeout = Failure(Code.DEADLINE_EXCEEDED, "timed out waiting for a response", endpoint)
     if call.state is State.SENT or may_be_applied(call):
+        if stream_failure is not None:
+            timeout = replace(timeout, message=f"{timeout.message}, and cannot reconnect: {stream_failure.message}")
         return call_error(timeout, maybe_applied=not call.is_read, is_read=call.is_read)
     default_failure = timeout
     if not call.is_read:

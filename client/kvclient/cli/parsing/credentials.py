@@ -10,10 +10,11 @@ from typing import Any, Final, TypeVar, Unpack
 import click
 from click.core import ParameterSource
 
+from kvclient._connection.credentials import read_password
 from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text
 from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
-from kvclient.options import ClientOptions, read_password, warn_of_ignored_ca
+from kvclient.options import ClientOptions, warn_of_ignored_ca
 
 _AnyClient = TypeVar("_AnyClient", Client, AsyncClient)
 

@@ -33,6 +33,7 @@ from threading import Event, Lock
 from typing import Any, Final, NamedTuple
 
 from kvclient import Client, KvError, PermissionDenied
+from kvclient._connection.outage import Outage
 from kvclient.errors import Unauthenticated
 from kvproto.log_pb2 import LogReadResponse
 from prometheus_client.core import GaugeMetricFamily
@@ -216,12 +217,14 @@ class Archiver(Collector):
         def attempt(step: Callable[[], object]) -> object:
             """Return the result of `step`. After a temporary failure, return True, so that the loop waits."""
             try:
-                return step()
+                result = step()
             except _DENIALS:
                 raise
             except (KvError, StorageUnavailable, OSError, _NoClaim) as error:
-                logger.warning("will retry: %s", error)
+                outages[step].on_failure(error)
                 return True
+            outages[step].on_success()
+            return result
 
         def claim_and_follow() -> bool:
             if not self._has_claim:
@@ -229,6 +232,12 @@ class Archiver(Collector):
                 self.claim(stop)
             return self.follow()
 
+        actions: dict[object, str] = {
+            claim_and_follow: "archive the log",
+            self.reconcile: "check the archive",
+            self.maintain: "maintain the archive",
+        }
+        outages = {step: Outage(action, quiet_s=0, report=logger.warning) for step, action in actions.items()}
         running: dict[object, Future[object]] = {}
 
         def run_in_background(step: Callable[[], object], *, is_due: bool) -> None:

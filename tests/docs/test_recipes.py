@@ -339,3 +339,25 @@ def test_workflow_previews_applies_and_finds_drift(kv_client):
     assert [run_job(name) for name in ("preview", "drift", "apply", "drift")] == [0, 1, 0, 0]
     assert run("kv-client put shop/prod/extra 1", KV_USER="root", KV_PASSWORD="root") == 0
     assert run_job("drift") == 1
+
+
+@pytest.mark.long
+def test_watch_loop_of_a_leader_ends_with_the_leadership(kv_client, start):
+    (code,) = (code for _, code in Page(ROOT / "docs/guides/locks.md").blocks if code.startswith("# leader.py"))
+    main = "lead(Client.from_env(), sys.argv[1], lambda event: print(sys.argv[1], event.key.decode(), flush=True))"
+    Path("leader.py").write_text(f"import sys\nfrom kvclient import Client\n{code}\n{main}".replace("=10", "=5"))
+    log = Path("log")
+    log.touch()
+
+    def wait_until_leading(name: str) -> None:
+        block_until(lambda: kv_client.put(f"jobs/for-{name}", "") and f"{name} jobs/" in log.read_text())
+
+    first = start("python leader.py a >> log 2> errors")
+    wait_until_leading("a")
+    start("python leader.py b >> log")
+    first.send_signal(signal.SIGSTOP)
+    wait_until_leading("b")
+    first.send_signal(signal.SIGCONT)
+    assert first.wait(WAIT_S) != 0
+    assert "a jobs/for-b" not in log.read_text()
+    assert "no longer holding the leadership scheduler" in Path("errors").read_text()

@@ -95,6 +95,8 @@ class ClientContext:
         slash_hints: The mirrors, groups and elections that get no further hint about a slash, by kind and name.
         check_connection: A hook that receives each new socket before anything is sent. It may raise `OSError` to
             refuse the connection.
+        on_lock_wait: A hook that is told once, in a line of text, whom a lock's contender is waiting for.
+        first_contact_s: The time that even a short wait for a lock allows a client that has yet to reach the cluster.
         is_transient: Whether the client serves one shell command. It then opens a session only to write, does not
             move to the leader, and gives the session up when it closes.
     """
@@ -133,6 +135,8 @@ class ClientContext:
         self.latest_key_check = RevisionRead(0, -math.inf)
         self.slash_hints: set[tuple[str, bytes]] = set()
         self.check_connection: Callable[[socket.socket], None] | None = None
+        self.on_lock_wait: Callable[[str], None] | None = None
+        self.first_contact_s = DEFAULT_TIMEOUT_S
         self.is_transient = False
 
         self.has_default_timeout = timeout_s is None

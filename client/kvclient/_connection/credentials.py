@@ -145,7 +145,7 @@ class Credentials:
             try:
                 self._context = self._load()
             except ValueError as error:
-                logger.warning("keeping the previous TLS certificates", extra={"error": str(error)})
+                logger.warning("keeping the previous TLS certificates: %s", error)
 
     def _load(self) -> ssl.SSLContext:
         """Build a TLS context from the files. Raise ValueError if a file cannot be used."""

@@ -29,6 +29,7 @@ from kvclient._connection.context import CONNECT_TIMEOUT_MIN_S, ClientContext
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint
 from kvclient._connection.failover import Failover
 from kvclient._connection.grpc import Connection, Metadata, Stream
+from kvclient._connection.outage import Outage
 from kvclient._connection.process import Refresher, start_task, unpatched_by_gevent
 from kvclient._connection.retry import (
     AUTH_DISABLED,
@@ -38,6 +39,7 @@ from kvclient._connection.retry import (
     Cause,
     Failure,
     is_stale_token,
+    to_error,
 )
 from kvclient.errors import ClientClosed, Code
 
@@ -47,6 +49,7 @@ REDIAL_AFTER_S: Final = 1.0  # TCP's own retries back off, and would be slow to 
 CONNECTIONS_MAX: Final = 256  # per endpoint
 LOGIN_TIMEOUT_S: Final = 30.0
 WRONG_PASSWORD_PAUSE_S: Final = 1.0  # checking a password is expensive for the server
+OUTDATED_PASSWORD_PAUSE_S: Final = 10.0  # all clients of a user may have one; meanwhile they only read their files
 _DEFAULT_ENDPOINT_ADVICE: Final = (
     "this is the default address: start kv-server, or name your nodes with the endpoints argument or KV_ENDPOINTS"
 )
@@ -289,8 +292,12 @@ class ConnectionPool:
         self._token = None if context.credentials.user else ""  # None until the next login; empty if none is needed
         self._login: asyncio.Task[Failure | None] | None = None
         self._next_login_at = 0.0
+        self._outdated_password: Failure | None = None  # the answer to a password that its file still has
+        self._outdated_password_at = 0.0
         self._password_file = Refresher(context.credentials.read_password_again)
         self._recovery: asyncio.Future[str] = self.loop.create_future()  # the next endpoint that begins to serve
+        self._outage = Outage("use the cluster")
+        self._retrying: set[Failover] = set()  # the background requests between `on_retry` and `on_retries_ended`
 
     async def open(
         self,
@@ -364,6 +371,17 @@ class ConnectionPool:
         if has_recovered:
             self._recovery.set_result(endpoint)
             self._recovery = self.loop.create_future()
+        if not self._retrying:
+            self._outage.on_success()
+
+    def on_retry(self, failover: Failover, failure: Failure) -> None:
+        """Note that a background request will be tried again. If that goes on for long, a warning gives the reason."""
+        self._retrying.add(failover)
+        self._outage.on_failure(to_error(failure))
+
+    def on_retries_ended(self, failover: Failover) -> None:
+        """Note that a request has succeeded or given up. An outage lasts at least until all have."""
+        self._retrying.discard(failover)
 
     async def pause(self, duration_s: float, failover: Failover) -> None:
         """Wait between two attempts. If another request finds a working endpoint, move `failover` there early."""
@@ -409,6 +427,9 @@ class ConnectionPool:
             is_pausing = monotonic() < self._next_login_at  # after a wrong password
             if is_pausing or not self._login.done():
                 return self._login
+        if self._outdated_password and monotonic() < self._outdated_password_at + OUTDATED_PASSWORD_PAUSE_S:
+            self._login = start_task(self._on_wrong_password(self._outdated_password))
+            return self._login
         stream = connection.open(PATHS["Auth/Authenticate"], REQUIRE_LEADER, is_safe_to_retry=True)
         self._login = start_task(self._log_in(stream, connection.endpoint))
         return self._login
@@ -427,6 +448,13 @@ class ConnectionPool:
         elif response.message.startswith(AUTH_DISABLED) or response.code is Code.UNIMPLEMENTED:
             self._token = ""
         elif response.message.startswith(AUTH_FAILED):
+            if credentials.password_file and credentials.has_logged_in:
+                # A password and its file cannot change at the same instant, so the time in between is an outage.
+                advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
+                message = f"{response.message}; {advice}"
+                response = Failure(Code.UNAVAILABLE, message, endpoint, cause=Cause.PASSWORD_OUTDATED)
+                self._outdated_password = response
+                self._outdated_password_at = monotonic()
             return await self._on_wrong_password(response)
         elif response.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED):  # too many logins at once
             cause = Cause.CONNECT_TIMEOUT if response.code is Code.DEADLINE_EXCEEDED else Cause.OTHER
@@ -436,20 +464,15 @@ class ConnectionPool:
         return None
 
     async def _on_wrong_password(self, failure: Failure) -> Failure | None:
-        """Take a new password from the password file and return None, or else return the failure to report."""
+        """Take a new password from the password file and return None, or else return `failure`."""
         credentials = self.context.credentials
         password = await self._password_file.result(REFRESH_WAIT_S) if credentials.password_file else None
         if password and password != credentials.password:
             credentials.password = password
+            self._outdated_password = None
             return None
-
         self._next_login_at = monotonic() + WRONG_PASSWORD_PAUSE_S
-        if not (credentials.password_file and credentials.has_logged_in):
-            return failure
-        # A password and its file cannot change at the same instant, so the time in between counts as an outage.
-        advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
-        message = f"{failure.message}; {advice}"
-        return replace(failure, code=Code.UNAVAILABLE, message=message, cause=Cause.PASSWORD_OUTDATED)
+        return failure
 
 
 async def wait_in_ticks(

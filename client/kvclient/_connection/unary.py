@@ -78,6 +78,7 @@ class UnaryCall(Generic[T]):
             self._accept(outcome)
             return outcome
         finally:
+            self._pool.on_retries_ended(self._failover)
             self._context.preferred_endpoint = self._failover.endpoint
             await self._cancel_hedged_attempts()
 
@@ -92,6 +93,8 @@ class UnaryCall(Generic[T]):
         """Record `failure` and pause before the next attempt, or raise the error that ends the call."""
         self._context.cluster.record_and_check_id(failure.new_cluster_id, endpoint=failure.endpoint)
         pause_s = self._failover.on_failure(failure, self._request, left_s=self._left_s(), patience_s=self._patience_s)
+        if self._patience_s is not None:
+            self._pool.on_retry(self._failover, failure)
         await self._pool.pause(pause_s, self._failover)
 
     def _accept(self, answer: Answer[T]) -> None:
@@ -99,6 +102,7 @@ class UnaryCall(Generic[T]):
         endpoint = answer.stream.connection.endpoint
         self._failover.move_to(endpoint)
         if self._call.needs_leader:
+            self._pool.on_retries_ended(self._failover)
             self._pool.on_served(endpoint)
             # etcd ignores the cluster id in the metadata, so check it here. A write has already been applied by now, so
             # only a read can still be refused.

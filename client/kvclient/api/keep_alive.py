@@ -12,6 +12,7 @@ still forwards renewals to the leader, but its watches report nothing.
 """
 
 import asyncio
+import logging
 import math
 import os
 import sys
@@ -44,6 +45,8 @@ from kvclient.errors import (
     UnknownOutcome,
 )
 from kvclient.model.keys import single_key, to_printable
+
+logger = logging.getLogger(__name__)
 
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
 CLOCK_CHECK_S: Final = 1.0  # how often to read `clock`, since asyncio's timers stop while the machine is suspended
@@ -113,6 +116,7 @@ class KeepAlive:
         self.cluster_id = 0  # the cluster that granted the lease
         self.ttl_s = ttl_s
         self.stopped = asyncio.Event()  # set once the lease is released or lost
+        self.subject = ""  # names what is held, in the warning about its loss; empty if a loss is reported otherwise
 
         self.key: bytes | None = None  # the key that must stay attached to the lease; set by `follow`
         self._create_revision = 0  # the create revision that `key` must have, or 0 for any
@@ -123,8 +127,8 @@ class KeepAlive:
         self._was_released = False
         self._was_given_up = False  # whether the key or the cluster is known to be gone
         self._is_in_doubt = False  # whether an unfinished `start` may have granted the lease
-        # The reason to report if the lease is lost. A failed renewal replaces it.
-        self._failure = Failure(Code.NOT_FOUND, "not renewed within the TTL", connections.context.endpoints[0])
+        self._unrenewed = Failure(Code.NOT_FOUND, "not renewed within the TTL", connections.context.endpoints[0])
+        self._failure = self._unrenewed  # the reason to report if the lease is lost; a failed renewal replaces it
 
         self._connections = connections
         self._deadline = LeaseDeadline()
@@ -157,6 +161,11 @@ class KeepAlive:
     def loss_reason(self) -> str:
         """Why the lease counts as lost. It may still exist on the server."""
         return self._failure.message
+
+    @property
+    def renewal_failure(self) -> Failure | None:
+        """Why the renewal that is due has not succeeded yet, if an attempt has failed. Thread-safe."""
+        return self._renewer.failure
 
     def lease_lost_error(self) -> LeaseLost:
         """Return an exception that explains why the lease was lost."""
@@ -390,6 +399,7 @@ class KeepAlive:
         else:
             if self.is_held:  # a late answer must not undo a loss that a caller may have seen
                 self._deadline.reset(ttl_s, requested_at=requested_at)
+                self._failure = self._unrenewed
             if not ttl_s:
                 self._failure = Failure(Code.NOT_FOUND, "expired or revoked on the server", self._failure.endpoint)
 
@@ -416,8 +426,11 @@ class KeepAlive:
         self._mark_lost()
 
     def _mark_lost(self) -> None:
-        """Set `stopped`, and cancel the blocks that depend on the lease."""
+        """Set `stopped`, cancel the blocks that depend on the lease, and warn, since nothing stops blocking code."""
         if not self.stopped.is_set() and not self.is_inherited:
+            is_unintended = self._was_given_up or self.is_lost  # otherwise the client or its loop is closing
             self.stopped.set()
             for scope in self._scopes:
                 scope.cancel()
+            if self.subject and is_unintended:
+                logger.warning("no longer holding %s: %s", self.subject, self.lease_lost_error())

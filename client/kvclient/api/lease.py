@@ -232,7 +232,8 @@ class AsyncLeaseHolder:
 
     async def _start(self, _use: Use) -> None:
         """Take the resource on the server. A subclass adds its key to the lease."""
-        await self._start_lease()
+        keep_alive = await self._start_lease()
+        keep_alive.subject = "a lease"
 
     def _reset_if_forked(self) -> None:
         """Let a forked child acquire the resource like any other process."""

@@ -5,6 +5,7 @@ all other respects a renewal is a `UnaryCall`, with the same retries and failove
 between two attempts.
 """
 
+from collections.abc import Callable
 from contextlib import closing
 from typing import Final
 
@@ -16,7 +17,7 @@ from kvclient._connection.calls import Call
 from kvclient._connection.grpc import Metadata, Stream
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.pool import ConnectionPool
-from kvclient._connection.retry import Failure
+from kvclient._connection.retry import Failure, more_informative_failure
 from kvclient._connection.unary import Answer, UnaryCall
 
 _STREAMS_TO_TRY: Final = 3  # even with a single endpoint
@@ -39,19 +40,33 @@ def _keep_alive_call(lease_id: int) -> Call[int]:
 
 
 class Renewer:
-    """Renews one lease on demand. The stream of the latest renewal stays open, for the next renewal to reuse."""
+    """Renews one lease on demand. The stream of the latest renewal stays open, for the next renewal to reuse.
+
+    Attributes:
+        failure: The most informative failure since the last successful renewal, even if attempts are still going on.
+    """
 
     def __init__(self, connections: ConnectionManager, lease_id: int) -> None:
         self._connections = connections
         self._call = _keep_alive_call(lease_id)
         self._stream: Stream | None = None
+        self.failure: Failure | None = None
 
     async def renew(self, timeout_s: float, *, cluster_id: int, patience_s: float) -> int:
         """Renew the lease. Return its TTL in seconds, or 0 if it does not exist. Raise `KvError` on failure."""
         pool = self._connections.pool()
-        renewal = _Renewal(pool, self._call, timeout_s, cluster_id=cluster_id, patience_s=patience_s, kept=self._stream)
+        renewal = _Renewal(
+            pool,
+            self._call,
+            timeout_s,
+            cluster_id=cluster_id,
+            patience_s=patience_s,
+            kept=self._stream,
+            on_failure=self._on_failure,
+        )
         started_at = pool.loop.time()
         answer = await renewal.run()
+        self.failure = None
         elapsed_s = pool.loop.time() - started_at
 
         # etcd's gRPC proxy answers only the first request of a stream at once, and later requests at its own slower
@@ -63,6 +78,9 @@ class Renewer:
         if is_falling_behind or not may_keep:
             self.close()
         return answer.result
+
+    def _on_failure(self, failure: Failure) -> None:
+        self.failure = more_informative_failure(self.failure, failure)
 
     def close(self) -> None:
         """End the stream. A later renewal opens another."""
@@ -86,10 +104,12 @@ class _Renewal(UnaryCall[int]):
         cluster_id: int,
         patience_s: float,
         kept: Stream | None,
+        on_failure: Callable[[Failure], None],
     ) -> None:
         super().__init__(pool, call, timeout_s, cluster_id=cluster_id, patience_s=patience_s)
         self._longest_pause_s = patience_s
         self._kept = kept
+        self._on_failure = on_failure
 
     async def run(self) -> Answer[int]:
         try:
@@ -105,6 +125,7 @@ class _Renewal(UnaryCall[int]):
         return max(super()._count_attempts_left(), _STREAMS_TO_TRY - len(self._hedged_attempts))
 
     async def _prepare_retry(self, failure: Failure) -> None:
+        self._on_failure(failure)
         # Shorten the pauses as time runs out. Then every endpoint is tried again before the lease expires, even if the
         # cluster recovers late.
         self._patience_s = min(self._longest_pause_s, self._left_s() / len(self._context.endpoints))

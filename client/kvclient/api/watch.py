@@ -331,6 +331,7 @@ class _WatchTask:
     async def _run(self) -> None:
         """Read from one endpoint after another, until the watch is cancelled or fails for good."""
         loop = asyncio.get_running_loop()
+        pool = self._connections.pool()
         try:
             if not self._cursor.next_revision:
                 await self._find_start()
@@ -348,11 +349,14 @@ class _WatchTask:
                 pause_s = self._failover.on_failure(failure, request, left_s=left_s, patience_s=self._patience_s)
                 if was_accepted:
                     self._connections.context.on_moved(old=endpoint, new=self._failover.endpoint)
-                await self._connections.pool().pause(pause_s, self._failover)
+                if self._cursor.is_created:
+                    pool.on_retry(self._failover, failure)
+                await pool.pause(pause_s, self._failover)
         except KvError as error:
             self._error = copy(error)  # drops the traceback, which would keep the connections alive
         except asyncio.CancelledError:
             pass  # re-raising would store a traceback in the task, which would keep the connections alive
+        pool.on_retries_ended(self._failover)
 
     async def _find_start(self) -> None:
         """Position the cursor of a watch that starts now or at a time, rather than at a revision."""
@@ -447,6 +451,7 @@ class _WatchTask:
         self._cursor.cluster_id = cluster_id
 
     def _on_created(self, stream: Stream, endpoint: str) -> None:
+        self._connections.pool().on_retries_ended(self._failover)
         self._connections.pool().on_served(endpoint)
         self._stream = (stream, endpoint)
         self._server_version = None

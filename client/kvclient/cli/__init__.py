@@ -6,14 +6,16 @@ the files of `import` and `export`.
 """
 
 import gc
+import logging
 
 
 def main() -> None:
     """Run `kv-client` as this process's program."""
     # The objects that imports create live until exit, so searching them for garbage would only cost time.
     gc.disable()
-    from kvclient.cli import program  # noqa: PLC0415
+    from kvclient.cli import common, program  # noqa: PLC0415
 
     gc.freeze()
     gc.enable()
+    logging.lastResort = common.WarningPrinter(logging.WARNING)
     program.main(prog_name="kv-client")

@@ -1,7 +1,9 @@
 """Code shared by the `kv-client` commands: global settings, option parsing and error reporting."""
 
 import enum
+import logging
 import os
+import select
 import shlex
 import shutil
 import signal
@@ -41,6 +43,7 @@ OUTPUT_FORMATS: Final = click.Choice(["plain", "json", "table"])
 PREVIEW_BYTES_MAX = 200
 SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + N
 
+_STDERR_FD: Final = 2
 _OTHER_NAMES_FOR_ENDPOINTS: Final = ("--server", "--servers", "--host", "--port", "--address", "--url", "--endpoint")
 
 # The commands that never write, by the last word of their names: "list" stands for `user list`, `lease list` and so on.
@@ -225,6 +228,28 @@ def print_error(text: str) -> None:
         click.echo(f"kv-client: {one_line}", err=True)
     except OSError:
         _silence(sys.stderr)
+
+
+def print_warning(text: str) -> None:
+    """Print like `print_error`, except that on Linux the line is dropped if stderr is full or broken.
+
+    A write to a full stderr would block the threads that keep a lock. A write to a broken stderr would cause a SIGPIPE,
+    which would be forwarded to the command that runs under the lock.
+    """
+    if sys.platform == "linux":
+        stderr = select.poll()
+        stderr.register(_STDERR_FD, select.POLLOUT)
+        if stderr.poll(0) != [(_STDERR_FD, select.POLLOUT)]:
+            return
+    print_error(text)
+
+
+class WarningPrinter(logging.Handler):
+    """Prints the client's log records with `print_warning`."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Print the record's message."""
+        print_warning(self.format(record))
 
 
 def checked_by(check: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], Any]:

@@ -19,6 +19,7 @@ from kvclient._connection.backoff import (
     restart_delay_s,
 )
 from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.outage import Outage
 from kvclient.api.keep_alive import KeepAlive, clock
 from kvclient.api.lease import AsyncLeaseHolder, Use
 from kvclient.api.watch import AsyncWatch, WatchCursor
@@ -283,6 +284,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
             own_leases: The ids of this member's leases, by which it tells its own key from another member's. Each new
                 lease is added to the set.
         """
+        outage = Outage(f"rejoin the group as {to_printable(self._key)}")
         while True:
             try:
                 await self._recover_lease()
@@ -297,7 +299,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
             except ClientClosed:
                 raise
             except KvError as error:
-                logger.info("cannot rejoin the group as %s yet: %s", to_printable(self._key), error)
+                outage.on_failure(error)
             await asyncio.sleep(restart_delay_s(self._connections.context.rng))
 
     async def _recover_lease(self) -> None:

@@ -18,10 +18,11 @@ from kvclient._connection.backoff import (
 )
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.outage import Outage
 from kvclient.api.keep_alive import clock
 from kvclient.api.watch import AsyncWatch, WatchCursor
-from kvclient.errors import ClientClosed, KvError, PermissionDenied, Unauthenticated
-from kvclient.model.keys import Text, prefix_range
+from kvclient.errors import ClientClosed, DeadlineExceeded, KvError, PermissionDenied, Unauthenticated, Unavailable
+from kvclient.model.keys import Text, prefix_range, to_printable
 from kvclient.model.results import Event, KeyValue, V
 
 T = TypeVar("T")
@@ -106,6 +107,7 @@ class Informer(Generic[V]):
         self.confirmed_at = -math.inf
         self.error: KvError | None = None
         self.is_closed = False
+        self._outage = Outage(f"follow the keys under '{to_printable(entries.prefix)}'")
         self.watch_after(0)
 
     def watch_after(self, revision: int) -> None:
@@ -143,9 +145,14 @@ class Informer(Generic[V]):
             self.listed_revision = revision
             if not serializable:
                 self.cluster_id = cluster_id
-                self.confirmed_at = started_at
-                self.error = None
+                self.confirm(started_at)
             self.watch_after(revision)
+
+    def confirm(self, at: float) -> None:
+        """Note that `entries` has every write that completed before the time `at` on `clock`."""
+        self.confirmed_at = at
+        self.error = None
+        self._outage.on_success()
 
     async def advance(self, *, coalesce: bool) -> bool:
         """Apply the next revision, or list the keys if there is no open watch. Return False once closed.
@@ -188,8 +195,8 @@ class Informer(Generic[V]):
 
     async def back_off(self, error: KvError) -> None:
         """Record a failure, and wait before the next attempt."""
-        if type(error) is not type(self.error):
-            logger.info("keys are out of date; retrying", extra={"prefix": self.entries.prefix, "reason": str(error)})
+        if not isinstance(error, Unavailable | DeadlineExceeded):  # those are reported once for the whole client
+            self._outage.on_failure(error)
         self.error = copy(error)  # without the traceback
         await asyncio.sleep(restart_delay_s(self._connections.context.rng))
 

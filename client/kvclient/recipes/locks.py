@@ -21,8 +21,8 @@ import logging
 import math
 import os
 import re
-from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from types import EllipsisType
 from typing import Any, Final, Generic, Self
@@ -332,7 +332,7 @@ class AsyncLock(AsyncLeaseHolder):
         deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
         requests_until = wait_until
         if not self._connections.context.cluster.id:  # a new client must also look up a name, connect and log in
-            requests_until = max(wait_until, clock() + DEFAULT_TIMEOUT_S)
+            requests_until = max(wait_until, clock() + self._connections.context.first_contact_s)
 
         def answer_by(at_least_s: float) -> float:
             """Bring `deadline` forward to the end of the wait. A wait of 0 concerns only other holders."""
@@ -348,7 +348,8 @@ class AsyncLock(AsyncLeaseHolder):
             keep_alive.follow(self._stored_key, create_revision=create_revision)
             if not is_alone:
                 waiting = self._wait_until_first(create_revision, wait_until, answer_by(failover_s))
-                was_blocked = await keep_alive.run_while_held(waiting)
+                with self._announcing_wait(create_revision):
+                    was_blocked = await keep_alive.run_while_held(waiting)
                 if was_blocked and self._holder and clock() - queued_at >= TIME_RESOLUTION_S:
                     self._connections.spawn(self._update_description(self._puts()[-1], create_revision, use))
         except BaseException as error:
@@ -365,6 +366,27 @@ class AsyncLock(AsyncLeaseHolder):
             raise
         self._create_revision = create_revision
         self._is_acquired = True
+        keep_alive.subject = f"the {self._noun} {to_printable(to_bytes(self._name))}"
+
+    @contextmanager
+    def _announcing_wait(self, create_revision: int) -> Iterator[None]:
+        """Tell the client's `on_lock_wait` who holds the lock, in the background, unless the block is brief."""
+        report = self._connections.context.on_lock_wait
+        if report is None:
+            yield
+            return
+
+        async def announce() -> None:
+            await asyncio.sleep(TIME_RESOLUTION_S)
+            holders = await _explain_refusal(self._connections, self._queue, create_revision)
+            name = to_printable(to_bytes(self._name))
+            report(f"waiting for the {self._noun} {name}; {holders or 'its holder could not be looked up'}")
+
+        task = start_task(announce())
+        try:
+            yield
+        finally:
+            task.cancel()
 
     def _puts(self) -> list[rpc.PutRequest]:
         """Return the puts that create this contender. The last has its description, if any, with the present time."""

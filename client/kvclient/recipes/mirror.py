@@ -250,8 +250,7 @@ class MirrorUpdater(Generic[V]):
         while not is_restored and clock() - advanced_at <= _WATCH_STALL_TIMEOUT_S:
             watch_revision = watch.revision
             if watch_revision >= revision:
-                informer.confirmed_at = self._checked_at
-                informer.error = None
+                informer.confirm(self._checked_at)
                 return
             await watch._request_progress()  # noqa: SLF001  # repeated, because a follower may itself be behind
             await asyncio.sleep(pause_s)

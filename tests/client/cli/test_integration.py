@@ -1,11 +1,16 @@
 """The watch, lease, lock and elect commands of `kv-client`, against a real node."""
 
 import json
+import os
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+import threading
+from pathlib import Path
 
+import kvclient
 import pytest
 from kvclient import Client
 from kvclient.blocking.recipes import Election
@@ -120,6 +125,16 @@ def test_put_with_ttl(cli, client):
     assert client.get_lease(client.get("a").lease).granted_ttl_s == 60
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("key", [b"a" * (128 << 10), b"a" + b"\0" * (32 << 10)], ids=["long", "escaped"])
+def test_watch_skips_a_key_that_no_variable_can_hold(start_cli, client, key):
+    client.put(key, "skipped")
+    client.put("ab", "next\n")
+    watch = start_cli("watch", "--prefix", "a", "--rev", "1", "--", "cat")
+    assert watch.stdout.readline() == "next\n"
+    assert "revision 2" in watch.stderr.readline()
+
+
 # lock, elect
 
 
@@ -212,8 +227,50 @@ def test_standby_that_loses_its_lease_still_takes_over(start_cli, client):
     assert (standby.stdout.read(), standby.wait(WAIT_S)) == ("leading\n", 0)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("holder", ["lock x", "elect x me"])
+@pytest.mark.parametrize("upgrade", ["removed", "overwritten"])
+def test_waiter_names_the_holder_once_and_outlasts_an_upgrade(endpoint, client, tmp_path, holder, upgrade):
+    installation = tmp_path / "installation"
+    shutil.copytree(Path(kvclient.__file__).parent, installation / "kvclient")
+    (installation / "python").symlink_to(os.path.realpath(sys.executable))
+    command = [installation / "python", *COMMAND[1:], "--endpoints", endpoint, *holder.split(), "--", "echo", "ran"]
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join([str(installation), *sys.path]), "KV_TIMEOUT": str(WAIT_S)}
+    first = client.lock("x", ttl=600)
+    first.acquire()
+    with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as waiter:
+        try:
+            assert f"held by {first.key.decode()}" in waiter.stderr.readline()
+            if upgrade == "removed":
+                shutil.rmtree(installation)
+            for path in installation.rglob("*.py"):
+                path.write_text("raise SystemExit(9)")
+        finally:
+            first.release()
+        assert (*waiter.communicate(timeout=WAIT_S), waiter.returncode) == ("ran\n", "", 0)
+
+
 @pytest.mark.slow
-def test_standby_retries_only_an_outage_after_it_has_queued(cli, monkeypatch):
+def test_failing_hints_do_not_fail_the_command(cli, client, monkeypatch):
+    async def fail(*_arguments):
+        raise Unavailable(code=Code.UNAVAILABLE, message="outage", endpoint="a")
+
+    def release_first(text):
+        assert "door/" in text
+        releasing.start()
+
+    first = client.lock("door/", ttl=600)
+    first.acquire()
+    releasing = threading.Thread(target=first.release)
+    monkeypatch.setattr("kvclient.recipes.locks._find_holder", fail)
+    monkeypatch.setattr("kvclient.recipes.locks._format_holders", fail)
+    monkeypatch.setattr("kvclient.cli.commands.leases.print_warning", release_first)
+    assert cli("lock", "door/", "--", "sh", "-c", "exit 7").code == 7
+    releasing.join()
+
+
+@pytest.mark.slow
+def test_standby_retries_only_an_outage_after_it_has_queued_or_within_its_wait(cli, monkeypatch):
     def error(kind):
         return kind(code=Code.UNAVAILABLE, message="outage", endpoint="a")
 
@@ -229,7 +286,8 @@ def test_standby_retries_only_an_outage_after_it_has_queued(cli, monkeypatch):
         ([], [LeaseLost, Unavailable, UnknownOutcome, LeaseLost], 7),
         ([], [Unavailable], ExitCode.FAILED),
         ([], [LeaseLost, PermissionDenied], ExitCode.FAILED),
-        (["--wait", "60"], [LeaseLost], ExitCode.FAILED),
+        (["--wait", "60"], [Unavailable, LeaseLost, UnknownOutcome], 7),
+        (["--wait", "0"], [LeaseLost], ExitCode.FAILED),
     ]
     failures = []
     for options, kinds, code in cases:

@@ -34,7 +34,7 @@ from kvclient.cli.common import (
 )
 from kvclient.cli.output import render, undo
 from kvclient.cli.processes.coalescing import run_after_changes
-from kvclient.cli.processes.runner import interrupt_on_termination, run_command
+from kvclient.cli.processes.runner import EnvironmentTooLarge, interrupt_on_termination, run_command
 from kvclient.model.keys import to_bytes
 from kvclient.model.results import Event
 from kvclient.model.transaction import Comparison, Delete, Get, Operation
@@ -235,7 +235,7 @@ def watch(
 
     If COMMAND is given, it runs once per event instead, with the new value on standard input and with KV_EVENT (PUT or
     DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, that is reported and the watch goes on.
-    SIGTERM or SIGHUP stops COMMAND too.
+    An event whose key is too long for a variable is reported and skipped. SIGTERM or SIGHUP stops COMMAND too.
 
     With --per-revision, COMMAND runs once for a whole transaction, import or rollback. It gets KV_EVENT_REVISION, and
     the events on standard input, as with -o json.
@@ -278,9 +278,18 @@ def watch(
                 render.print_event(event, settings.output, prev_kv=prev_kv)
             return
         for environment, stdin in _command_inputs(events, per_revision=per_revision):
-            exit_code = run_command(command, environment, stdin=stdin)
+            revision = environment["KV_EVENT_REVISION"].decode()
+            try:
+                exit_code = run_command(command, environment, stdin=stdin)
+            except EnvironmentTooLarge:
+                if per_revision:
+                    raise
+                print_error(
+                    f"skipped an event of revision {revision}, because its key {preview(environment['KV_EVENT_KEY'])} "
+                    "is too long for KV_EVENT_KEY; --per-revision passes keys of any length; still watching"
+                )
+                continue
             if exit_code:  # keep watching, because the next change may fix the cause
-                revision = environment["KV_EVENT_REVISION"].decode()
                 print_error(f"{preview(command[0])} exited with {exit_code} for revision {revision}; still watching")
 
 

@@ -3,17 +3,23 @@
 `lock` and `elect` run the user's command through `kvclient.cli.processes.runner`, which stops it if the lease is lost.
 """
 
+import math
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from random import SystemRandom
 from typing import Final
 
 import click
 
 from kvclient._connection.backoff import restart_delay_s
+from kvclient._connection.context import remaining_s
+from kvclient._connection.outage import Outage
+from kvclient._connection.retry import CONNECTION_FAILURES
+from kvclient.api.keep_alive import clock
 from kvclient.api.lease import DEFAULT_TTL_S
 from kvclient.blocking.client import Client
-from kvclient.blocking.recipes import Election, Lock
+from kvclient.blocking.recipes import Lock
 from kvclient.cli.common import (
     BYTES,
     COMMAND_ARGUMENT,
@@ -23,13 +29,13 @@ from kvclient.cli.common import (
     parse_lease_id,
     parse_ttl,
     preview,
-    print_error,
+    print_warning,
     until_interrupted,
 )
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
-from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termination, run_while_held
-from kvclient.errors import ClusterChanged, DeadlineExceeded, LeaseLost, PermissionDenied, Unavailable, UnknownOutcome
+from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termination, load_helpers, run_while_held
+from kvclient.errors import ClusterChanged, DeadlineExceeded, KvError, LeaseLost, Unavailable, UnknownOutcome
 from kvclient.model.arguments import to_wait_s
 
 TTL_OPTION: Final = click.option(
@@ -44,7 +50,7 @@ WAIT_OPTION: Final = click.option(
     "--wait",
     type=lambda text: to_wait_s(float(text)),
     metavar="S",
-    help="Maximum time to wait in seconds.  [default: no limit]",
+    help="Maximum time to wait in seconds, also for a cluster that is down.  [default: no limit]",
 )
 
 
@@ -177,7 +183,8 @@ def lock(
     token to the protected resource, which should reject tokens lower than the highest it has seen.
 
     COMMAND has the signals, descriptors and exit status that it would have alone. The exit code is 1 if the lock is
-    not acquired within --wait, and the message then says who holds it.
+    not acquired within --wait, and the message then says who holds it. So does a line on stderr after 1 s of waiting.
+    Without --wait, the exit code is 3 if the cluster is unavailable at the start.
 
     If COMMAND exits with 0, the lock is held until the processes that it leaves behind have ended. If it fails or was
     told to stop, they get SIGTERM, and SIGKILL after 30 s. Daemons, which have a session of their own, are named and
@@ -195,15 +202,23 @@ def lock(
     """
     client = settings.connect()
     with until_interrupted(), interrupt_on_termination():
-        if name.endswith(b"/"):  # as `ls` spells a lock
-            _warn_if_locked(client, name.rstrip(b"/"))
-        _run_with_lock(client.lock(name, ttl, timeout=wait, holder=... if holder is None else holder), command)
+        with ExitStack() as stack:
+
+            def acquire(left_s: float | None) -> Lock:
+                named_lock = client.lock(name, ttl, timeout=left_s, holder=... if holder is None else holder)
+                return stack.enter_context(named_lock)
+
+            named_lock = _wait_for_turn(client, acquire, wait)
+            if name.endswith(b"/"):  # as `ls` spells a lock
+                _warn_if_locked(client, name.rstrip(b"/"))
+            exit_code = _run_with_lock(named_lock, command)
+        exit_like_command(exit_code)
 
 
 def _warn_if_locked(client: Client, name: bytes) -> None:
-    with suppress(PermissionDenied):
+    with suppress(KvError):  # a hint must not fail the job
         if name and client.lock(name).locked():
-            print_error(f"warning: this is not the lock {preview(name)}, which is held; the final slash counts")
+            print_warning(f"warning: this is not the lock {preview(name)}, which is held; the final slash counts")
 
 
 @click.command()
@@ -233,7 +248,7 @@ def elect(
     Waits to become the leader, then publishes VALUE until COMMAND ends or the process is interrupted. The environment
     variables and exit codes are the same as for kv-client lock.
 
-    Without --wait, a candidate that loses its lease before it leads, as in a long outage, campaigns again.
+    A candidate that loses its lease in an outage campaigns again. Without --wait, it does so after any loss.
 
     \b
     Examples:
@@ -248,40 +263,68 @@ def elect(
     with until_interrupted(), interrupt_on_termination():
         election = client.election(name, ttl)
         if value is not None:
-            leadership = _stand_by(election, value) if wait is None else election.campaign(value, timeout=wait)
-            _run_with_lock(leadership, command)
+            leadership = _wait_for_turn(
+                client, lambda left_s: election.campaign(value, timeout=left_s), wait, is_standby=wait is None
+            )
+            with leadership:
+                exit_code = _run_with_lock(leadership, command)
+            exit_like_command(exit_code)
         else:
             for leader in election.observe():
                 render.print_leader(leader, settings.output)
 
 
-def _stand_by(election: Election, value: bytes) -> Lock:
-    """Campaign until elected, and return the leadership.
+def _wait_for_turn(
+    client: Client, acquire: Callable[[float | None], Lock], wait_s: float | None, *, is_standby: bool = False
+) -> Lock:
+    """Acquire a lock or a leadership within `wait_s`, also through outages, and say what it is waiting for.
 
-    Connection errors are raised at first, since the endpoints may be wrong. A lost lease proves that the candidate had
-    reached the cluster, so from then on they are retried.
+    Without `wait_s`, connection errors are raised at first, since the endpoints may be wrong. A lost lease proves that
+    the contender had reached the cluster, so from then on they are retried.
+
+    Args:
+        acquire: Makes one attempt, given the time that is left.
+        is_standby: Queue again even after a restore, or if someone has revoked the lease.
     """
-    has_queued = False
+    load_helpers()
+    context = client._inner._context  # noqa: SLF001
+    outage = Outage("join the queue", quiet_s=0, report=print_warning)
+
+    def on_wait(text: str) -> None:
+        outage.on_success()
+        print_warning(text)
+
+    context.on_lock_wait = on_wait
+    deadline = math.inf if wait_s is None else clock() + wait_s
+    retries_outages = wait_s is not None
+    left_s = wait_s
     while True:
         try:
-            return election.campaign(value)
+            holder = acquire(left_s)
         except LeaseLost as error:
-            has_queued = True
-            print_error(f"{error}; campaigning again")
-        except (Unavailable, DeadlineExceeded, UnknownOutcome, ClusterChanged):
-            if not has_queued:  # the endpoints may be wrong
+            is_outage = error.code in CONNECTION_FAILURES
+            if not (is_standby or is_outage) or clock() >= deadline:
                 raise
-        time.sleep(restart_delay_s(SystemRandom()))
-
-
-def _run_with_lock(named_lock: Lock, command: tuple[bytes, ...]) -> None:
-    """Hold a lock or a leadership while `command` runs, and exit as it did. Without a command, hold it indefinitely."""
-    exit_code = 0
-    with named_lock:
-        if command:
-            environment = {"KV_FENCING_TOKEN": b"%d" % named_lock.fencing_token, "KV_LOCK_KEY": named_lock.key}
-            exit_code = run_while_held(command, environment, named_lock)
+            retries_outages = True
+            print_warning(f"{error}; joining the queue again")
+        except (Unavailable, DeadlineExceeded, UnknownOutcome, ClusterChanged) as error:
+            if not retries_outages or clock() >= deadline:
+                raise
+            outage.on_failure(error)
         else:
-            click.echo(named_lock.key)
-            named_lock.wait_until_lost()
-    exit_like_command(exit_code)
+            outage.on_success()
+            return holder
+        time.sleep(min(restart_delay_s(SystemRandom()), remaining_s(deadline, clock())))
+        context.first_contact_s = 0  # the first attempt has had that time
+        if wait_s is not None:
+            left_s = max(0.1, round(deadline - clock(), 1))
+
+
+def _run_with_lock(named_lock: Lock, command: tuple[bytes, ...]) -> int:
+    """Run `command` under a held lock or leadership, as `run_while_held` does. Without one, wait until it is lost."""
+    if command:
+        environment = {"KV_FENCING_TOKEN": b"%d" % named_lock.fencing_token, "KV_LOCK_KEY": named_lock.key}
+        return run_while_held(command, environment, named_lock)
+    click.echo(named_lock.key)
+    named_lock.wait_until_lost()
+    return 0

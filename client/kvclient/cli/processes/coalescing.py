@@ -14,6 +14,7 @@ from random import SystemRandom
 from typing import NoReturn
 
 from kvclient._connection.backoff import BACKGROUND_PATIENCE_S, backoff_delay_s
+from kvclient._connection.outage import Outage
 from kvclient.blocking.api import Watch
 from kvclient.blocking.client import Client
 from kvclient.cli.common import preview, print_error
@@ -30,6 +31,7 @@ def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, p
     """
     rng = SystemRandom()
     read_state = partial(_read_state, client, key, prefix=prefix)
+    outage = Outage(f"run {preview(command[0])} for changes", quiet_s=0, report=print_error)
     has_run = False
     failed_runs = 0  # since the last successful run
     failed_calls = 0  # since the last run
@@ -37,6 +39,7 @@ def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, p
         try:
             with client.watch(key, prefix=prefix) as events:
                 _, digest = read_state()
+                outage.on_success()
                 exit_code = run_command(command, {"KV_EVENT_REVISION": b"%d" % events.revision}, stdin=b"")
                 has_run = True
                 failed_calls = 0
@@ -52,8 +55,7 @@ def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, p
         except KvError as error:  # an outage, a compaction or a restore
             if not has_run or isinstance(error, PermissionDenied | Unauthenticated):
                 raise
-            if not failed_calls:
-                print_error(f"{error}; {preview(command[0])} runs again as soon as the keys can be read")
+            outage.on_failure(error)
             time.sleep(backoff_delay_s(rng, failed_calls, BACKGROUND_PATIENCE_S))
             failed_calls += 1
 

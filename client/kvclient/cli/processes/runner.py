@@ -16,6 +16,7 @@ received a signal:
     kv-client <----------reports------------- supervisor
 """
 
+import errno
 import os
 import select
 import signal
@@ -25,13 +26,24 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from typing import Final, NoReturn
+from functools import cache
+from pathlib import Path
+from typing import Final, NamedTuple, NoReturn
 
 import click
 
+from kvclient._connection.retry import to_error
 from kvclient.api.keep_alive import clock
 from kvclient.blocking.api import LeaseHolder
-from kvclient.cli.common import SIGNAL_EXIT_BASE, ExitCode, Interrupted, fail, print_error, raise_interrupted, signal_of
+from kvclient.cli.common import (
+    SIGNAL_EXIT_BASE,
+    ExitCode,
+    Interrupted,
+    fail,
+    print_warning,
+    raise_interrupted,
+    signal_of,
+)
 from kvclient.cli.processes import relay, supervisor
 from kvclient.cli.processes.supervisor import Event
 
@@ -44,7 +56,10 @@ _NOTICE_MAX_S: Final = 5.0
 _MARGIN_SHARE: Final = 0.05  # of the TTL
 
 _POLL_S: Final = 0.05  # between checks of whether the lease has been renewed or lost
-_STDERR_FD: Final = 2
+
+
+class EnvironmentTooLarge(click.UsageError):
+    """A command cannot be started with such long variables or arguments. Linux allows 128 KiB for each."""
 
 
 def _signals(*names: str) -> set[int]:
@@ -121,7 +136,8 @@ def _reporting_failure_to_start(command: Sequence[bytes]) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise click.UsageError(f"cannot run {os.fsdecode(command[0])}: {error.strerror}") from None
+        kind = EnvironmentTooLarge if error.errno == errno.E2BIG else click.UsageError
+        raise kind(f"cannot run {os.fsdecode(command[0])}: {error.strerror}") from None
 
 
 @contextmanager
@@ -232,7 +248,9 @@ def run_while_held(
         loss = holder._inner.loss_error()
         if loss is not None:
             raise loss
-        fail(ExitCode.FAILED, "the command was stopped because its lease was not renewed in time; a longer --ttl helps")
+        failure = holder._inner._require_keep_alive().renewal_failure
+        reason = f": {to_error(failure)}" if failure else "; a longer --ttl helps"
+        fail(ExitCode.FAILED, f"the command was stopped because its lease was not renewed in time{reason}")
     return code
 
 
@@ -390,7 +408,7 @@ def _run_supervised(
                     on_ending()
                     link.send_end_of_signals()
                 case Event.WARNING:
-                    _warn_without_waiting(text)
+                    print_warning(text)
 
 
 def _read_signal_numbers(signals: socket.socket) -> bytes:
@@ -400,17 +418,28 @@ def _read_signal_numbers(signals: socket.socket) -> bytes:
         return b""
 
 
-def _warn_without_waiting(text: str) -> None:
-    """Print a warning, unless stderr is full or broken.
+class _Helpers(NamedTuple):
+    """What it takes to start the supervisor and the relay."""
 
-    A write to a full stderr would block the loop that sends new deadlines to the supervisor. A write to a broken
-    stderr would cause a SIGPIPE, which would be forwarded to the command.
-    """
-    stderr = select.poll()
-    stderr.register(_STDERR_FD, select.POLLOUT)
-    if stderr.poll(0) == [(_STDERR_FD, select.POLLOUT)]:
-        with suppress(OSError):
-            print_error(text)
+    python: str
+    supervisor_source: bytes
+    relay_source: bytes
+
+
+@cache
+def load_helpers() -> _Helpers:
+    """Read the helpers of `run_while_held` once. Call this before a long wait, in which an upgrade may replace them."""
+    python = os.path.realpath(sys.executable)  # a virtual environment's link to Python may be removed too
+    return _Helpers(python, Path(supervisor.__file__).read_bytes(), Path(relay.__file__).read_bytes())
+
+
+def _helper_command(name: str, source: bytes, descriptor: int) -> list[str]:
+    """Return a command that runs `source`, which it expects as the first bytes on `descriptor`."""
+    python = load_helpers().python
+    if not os.path.exists(python):  # Python itself was upgraded
+        python = sys.executable
+    program = f"import os; exec(compile(os.read({descriptor}, {len(source)}), 'kvclient {name}', 'exec'))"
+    return [python, "-I", "-S", "-c", program]  # ignores the PYTHON* variables and site-packages
 
 
 @contextmanager
@@ -418,7 +447,7 @@ def _start_supervisor(
     command: Sequence[bytes], variables: Mapping[str, str], notice_s: float
 ) -> Iterator[_SupervisorLink]:
     """Start the supervisor and the relay. Leaving the block stops the command, if it is still running."""
-    python = [sys.executable, "-I", "-S"]  # ignores the PYTHON* variables and site-packages
+    helpers = load_helpers()
     with ExitStack() as stack:
         supervisor.adopt_orphans(is_enabled=True)  # in case the supervisor is killed
         stack.callback(supervisor.adopt_orphans, is_enabled=False)
@@ -428,13 +457,15 @@ def _start_supervisor(
         with other_end, _signal_mask(blocked=signal.valid_signals()) as original_mask:
             other_end.set_inheritable(True)
             mask = " ".join(map(str, original_mask))
-            arguments = [supervisor.__file__, str(other_end.fileno()), str(notice_s), str(_GRACE_S), mask]
+            channel.send(helpers.supervisor_source)
+            python = _helper_command("supervisor", helpers.supervisor_source, other_end.fileno())
+            arguments = [str(other_end.fileno()), str(notice_s), str(_GRACE_S), mask]
             process = subprocess.Popen([*python, *arguments, *command], env=variables, close_fds=False)  # noqa: S603
             stack.enter_context(process)
             stack.callback(channel.shutdown, socket.SHUT_RDWR)  # makes the supervisor stop the command and exit
 
             relay_process = subprocess.Popen(  # noqa: S603
-                [*python, relay.__file__],
+                _helper_command("relay", helpers.relay_source, descriptor=0),
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=channel.fileno(),
@@ -442,6 +473,8 @@ def _start_supervisor(
             )
             stack.enter_context(relay_process)
             stack.callback(relay_process.kill)
+            assert relay_process.stdin is not None, "it is a pipe"
+            relay_process.stdin.write(helpers.relay_source)
         yield _SupervisorLink(channel, relay_process)
 
 

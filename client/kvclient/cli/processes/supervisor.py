@@ -28,8 +28,9 @@ just like a daemon that has forked twice.
 
 At the deadline, or if `kv-client` dies, all processes are stopped.
 
-This file runs as a script, with all signals blocked. It imports little, because the lock is held while it starts.
-`_main` lists its arguments. Over a socket, it receives `DEADLINE` and `SIGNAL` messages, and sends `REPORT` messages.
+This file runs as a script, which `runner` sends over a socket, and with all signals blocked. It imports little,
+because the lock is held while it starts. `_main` lists its arguments. Over the socket, it then receives `DEADLINE` and
+`SIGNAL` messages, and sends `REPORT` messages.
 """
 
 import os

@@ -1,7 +1,7 @@
 """`kv-admin doctor`: checks a running cluster through the status, member list and metrics of its nodes.
 
-`examine` collects a `NodeReport` for each node, and `diagnose` turns the reports into findings. `check_links` adds
-those that take more than one look.
+`find_other_members` extends the given endpoints to the whole cluster. `examine` collects a `NodeReport` for each node,
+and `diagnose` turns the reports into findings. `check_links` adds those that take more than one look.
 
 The reports can be saved as a *bundle* to share with others, so they contain no keys, values or secrets. The metrics
 about callers name users and hosts, and are therefore dropped.
@@ -71,6 +71,30 @@ class NodeReport:
         samples = [sample for sample in self.samples if sample.name == "kvstore_impaired"]
         active = {sample.labels["reason"] for sample in samples if sample.value}
         return tuple(impairment for impairment in Impairment if impairment.name.lower() in active)
+
+
+def find_other_members(
+    statuses: Sequence[EndpointStatus],
+    members: Sequence[Member],
+    *,
+    fetch_statuses: Callable[[Sequence[str]], Sequence[EndpointStatus]],
+) -> Iterator[EndpointStatus]:
+    """Yield the status of each member that `statuses` lacks, from an address that the member advertises.
+
+    From this machine, such an address may lead to another node, even of another cluster. Its answer is left out.
+
+    Args:
+        fetch_statuses: Asks the nodes at some URLs for their status.
+    """
+    given = [NodeReport(status.endpoint, status.member_id) for status in statuses]
+    cluster_ids = {status.cluster_id for status in statuses}
+    for member in members:
+        if any(_is_endpoint_of(member, node) for node in given):
+            continue
+        answers = fetch_statuses(member.client_urls)
+        own = [each for each in answers if each.member_id == member.member_id and each.cluster_id in cluster_ids]
+        failures = [each for each in answers if each.error is not None]
+        yield from (own or failures)[:1]
 
 
 def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float) -> NodeReport:
@@ -165,7 +189,9 @@ def _check_members(nodes: Sequence[NodeReport], members: Sequence[Member]) -> It
         if member.is_reachable is False:
             yield Finding(f"node {member.member_id} does not answer the leader", "start it, or replace it")
         elif not any(_is_endpoint_of(member, node) for node in nodes):
-            yield Finding(f"node {member.member_id} was not checked", "add its client address to ENDPOINTS")
+            advertised = ", ".join(member.client_urls) or "none"
+            remedy = f"add its client address, as this machine reaches it, to ENDPOINTS; it advertises {advertised}"
+            yield Finding(f"node {member.member_id} was not checked", remedy)
 
 
 def _compare_releases(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:

@@ -31,6 +31,7 @@ from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
 from kvclient.errors import Unauthenticated
+from kvclient.types import EndpointStatus, Member
 from prometheus_client import REGISTRY
 from rich.console import Console
 from rich.markup import escape
@@ -44,7 +45,15 @@ from kvstore.admin import object_store
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.check import CheckResult, check_backup, check_log, check_state, copy_and_verify_log
-from kvstore.admin.doctor import Finding, NodeReport, check_links, describe_largest_prefixes, diagnose, examine
+from kvstore.admin.doctor import (
+    Finding,
+    NodeReport,
+    check_links,
+    describe_largest_prefixes,
+    diagnose,
+    examine,
+    find_other_members,
+)
 from kvstore.admin.errors import AdminError, UnusableBackup, require_file, require_suitable_sqlite
 from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
 from kvstore.admin.log_dump import dump_records
@@ -193,7 +202,7 @@ def _check_backup(source: str) -> CheckResult:
         return CheckResult(name="backup", ok=False, detail=str(error))
 
 
-@cli.command(epilog="\b\nExample:\n  kv-admin doctor db1:2379,db2:2379,db3:2379 --bundle report.json")
+@cli.command(epilog="\b\nExample:\n  kv-admin doctor db1:2379 --bundle report.json")
 @_endpoints
 @click.option("--bundle", type=click.File("w"), help="Save the findings, members and metrics as JSON for a bug report.")
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=5.0, help="Seconds to wait for each request.")
@@ -201,10 +210,12 @@ def _check_backup(source: str) -> CheckResult:
 def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials: CredentialOptions) -> None:
     """Check a running cluster, and suggest remedies.
 
-    ENDPOINTS are the client addresses of all nodes, by default $KV_ENDPOINTS. The checks cover failure tolerance,
-    links between nodes, state hashes, upgrades, differing settings, clocks, sync latency, space, alarms, peer TLS and
-    certificate expiry. The exit status is 1 if there is a finding. The bundle has addresses, but no keys, values or
-    secrets.
+    ENDPOINTS are the client addresses of one or more nodes, by default $KV_ENDPOINTS. The other members are checked at
+    the addresses that they advertise, unless that would send them a password without TLS.
+
+    The checks cover failure tolerance, links between nodes, state hashes, upgrades, differing settings, clocks, sync
+    latency, space, alarms, peer TLS and certificate expiry. The exit status is 1 if there is a finding. The bundle has
+    addresses, but no keys, values or secrets.
     """
     if bundle:
         refuse_node_file(bundle.name)  # click opens the file only at the first write
@@ -215,18 +226,29 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
             tls.set_alpn_protocols(["http/1.1"])
         statuses = client.status()
 
+        def fetch_statuses(urls: Sequence[str]) -> Sequence[EndpointStatus]:
+            addresses = client._inner._context.allowed_addresses(urls)  # noqa: SLF001
+            if not addresses:
+                return ()
+            scheme = "https" if tls else "http"
+            with credentials.connect(Client, [f"{scheme}://{each}" for each in addresses], timeout=timeout) as other:
+                return other.status()
+
         def examine_all() -> list[NodeReport]:
             return [examine(status, tls, timeout_s=timeout) for status in statuses]
 
-        nodes = examine_all()
+        findings = []
         try:
-            members = client.members()
-            findings = list(diagnose(nodes, members))
+            members = known_members = client.members()
         except KvError as error:
             members = ()
+            known_members = _list_members_without_quorum(client, statuses)
             # The cause may be a wrong password or address, so do not send the operator to recover from quorum loss.
             remedy = "resolve any findings below, then run this command again"
-            findings = [Finding(f"cannot list the members: {error}", remedy), *diagnose(nodes, members)]
+            findings.append(Finding(f"cannot list the members: {error}", remedy))
+        statuses += tuple(find_other_members(statuses, known_members, fetch_statuses=fetch_statuses))
+        nodes = examine_all()
+        findings += diagnose(nodes, members)
         findings += check_links(nodes, examine_again=examine_all)
 
         report = "\n".join(f"{finding.problem}\n  remedy: {finding.remedy}" for finding in findings)
@@ -243,6 +265,14 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
         valid_json = json.loads(json.dumps(contents), parse_constant=lambda _name: None)  # JSON has no infinity or NaN
         json.dump(valid_json, bundle)
     click.get_current_context().exit(ExitCode.NEGATIVE_RESULT if findings else 0)
+
+
+def _list_members_without_quorum(client: Client, statuses: Sequence[EndpointStatus]) -> tuple[Member, ...]:
+    """Return the members that a node knows of, which may be out of date, or none if no node says."""
+    if any(status.error is None for status in statuses):
+        with contextlib.suppress(KvError):
+            return client.members(serializable=True)
+    return ()
 
 
 @cli.command("dump-log", epilog="\b\nExample:\n  kv-admin dump-log kv-data/1 --from 100 --to 110")

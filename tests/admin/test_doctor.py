@@ -3,10 +3,12 @@
 import json
 import re
 from contextlib import suppress
+from dataclasses import replace
 
 import pytest
 from click.testing import CliRunner
-from kvclient import ResourceExhausted
+from kvclient import Client, ResourceExhausted
+from kvclient.errors import Code, NoLeader
 from kvclient.types import Member
 from prometheus_client.samples import Sample
 
@@ -14,6 +16,7 @@ from kvstore import __version__
 from kvstore.admin.doctor import NodeReport, check_links, diagnose
 from kvstore.cli.admin import cli
 from tests.e2e.clusters import connect, read_output, retry, run_cluster
+from tests.virtual.threaded import InProcessCluster
 from tests.waiting import block_until
 
 SYNC = "etcd_disk_wal_fsync_duration_seconds"
@@ -174,6 +177,60 @@ def test_single_secured_node(kv_cluster, kv_client, tmp_path):
     assert '"root"' not in bundle.read_text()
 
 
+def examined_nodes(bundle, *arguments):
+    """Run the doctor, and return its output and the ids of the nodes whose metrics it has read."""
+    result = CliRunner().invoke(
+        cli, ["doctor", *arguments, f"--bundle={bundle}", "--timeout=60"], catch_exceptions=False
+    )
+    return result.output, sorted(
+        node["member_id"] for node in json.loads(bundle.read_text())["nodes"] if node["samples"]
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "_security", [pytest.param("plain"), pytest.param("tls", marks=pytest.mark.kv_cluster(secure=True))]
+)
+def test_any_endpoints_lead_to_every_member_once(kv_cluster, kv_client, tmp_path, _security):
+    block_until(lambda: all(member.client_urls for member in kv_client.members()))
+    first, second, third = kv_cluster.endpoints
+    for endpoints in ([first], [third], [second, first], [second.replace("127.0.0.1", "localhost")]):
+        output, node_ids = examined_nodes(tmp_path / "bundle", *endpoints)
+        assert (node_ids, "not checked" in output) == ([1, 2, 3], False), output
+
+
+@pytest.mark.slow
+def test_members_are_found_without_a_quorum(kv_cluster, kv_client, tmp_path, monkeypatch):
+    block_until(lambda: all(member.client_urls for member in kv_client.members(serializable=True)))
+    list_members = Client.members
+
+    def without_quorum(client, *, serializable=False):
+        if not serializable:
+            raise NoLeader(code=Code.UNAVAILABLE, message="no leader", endpoint="")
+        return list_members(client, serializable=True)
+
+    monkeypatch.setattr(Client, "members", without_quorum)
+    block_until(lambda: examined_nodes(tmp_path / "bundle", kv_cluster.endpoint(1))[1] == [1, 2, 3])
+
+
+@pytest.mark.slow
+def test_address_that_leads_to_another_node_or_cluster_is_not_checked(kv_cluster, kv_client, tmp_path, monkeypatch):
+    with InProcessCluster() as other:
+        urls = {1: kv_cluster.endpoint(1), 2: other.endpoint(2), 3: kv_cluster.endpoint(1)}
+        members = [replace(member, client_urls=(urls[member.member_id],)) for member in kv_client.members()]
+        monkeypatch.setattr(Client, "members", lambda _client: members)
+        output, node_ids = examined_nodes(tmp_path / "bundle", kv_cluster.endpoint(1))
+    assert (node_ids, re.findall("node (.) was not checked", output)) == ([1], ["2", "3"])
+
+
+@pytest.mark.slow
+def test_password_without_tls_goes_only_to_the_given_endpoints(kv_cluster, kv_client, tmp_path):
+    block_until(lambda: all(member.client_urls for member in kv_client.members()))
+    output, node_ids = examined_nodes(tmp_path / "bundle", kv_cluster.endpoint(1), "--user=root:secret")
+    assert node_ids == [1]
+    assert kv_cluster.endpoint(2) in output
+
+
 @pytest.mark.long
 def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)  # nodes look for their release here first, and an install may leave it in the clone
@@ -221,9 +278,9 @@ def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path, m
         }
         assert re.findall(r"(\S+): its clock is -\d{3,4}\.\d s", output) == [endpoints[2]]
         assert [node["release"] for node in json.loads(bundle.read_text())["nodes"]] == [__version__] * 2 + ["9.8.7"]
-        block_until(lambda: unchecked(endpoints[0]) == ["node 2 was not checked", "node 3 was not checked"])
 
         block_until(lambda: all(member.client_urls for member in retry(client.members)))
+        assert re.findall(r"(\S+): its clock is", doctor(endpoints[0])) == [endpoints[2]]
         cluster.kill(3)
         assert not unchecked(*endpoints)  # even before the leader has noticed
         block_until(lambda: releases() == [__version__, __version__, ""])

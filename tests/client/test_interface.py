@@ -174,6 +174,7 @@ def test_status(connect, server):
         version="3.6.0",
         release=__version__,
         revision=2,
+        cluster_id=0xC1,
     )
     assert status.size_bytes > 0
 

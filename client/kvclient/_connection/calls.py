@@ -155,6 +155,7 @@ def status(endpoint: str) -> Call[EndpointStatus]:
             release=response.release,
             is_learner=response.isLearner,
             revision=response.header.revision,
+            cluster_id=response.header.cluster_id,
         )
 
     method = PATHS["Maintenance/Status"]

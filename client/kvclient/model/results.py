@@ -223,6 +223,7 @@ class EndpointStatus:
         is_learner: Whether the node is a non-voting member.
         revision: The node's current revision.
         release: The release of kvstore that the node runs; empty for etcd.
+        cluster_id: The id of the node's cluster.
     """
 
     endpoint: str
@@ -237,6 +238,7 @@ class EndpointStatus:
     is_learner: bool = False
     revision: int = 0
     release: str = ""
+    cluster_id: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,12 +6,13 @@ Throughout this module, `overrides` are the keyword arguments that the user pass
 import logging
 import os
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final, TypedDict, cast
 from urllib.parse import parse_qsl, unquote
 
 from kvclient._connection.endpoints import DEFAULT_ENDPOINTS, split_urls, url_scheme
+from kvclient._contexts import TLS_VARIABLES, Context, choose_context, variables_set
 from kvclient._secrets import is_surely_path
 from kvclient.model.arguments import Duration
 
@@ -75,11 +76,21 @@ _VARIABLES: Final[_Sources] = {
     "KV_PASSWORD": ("password", str),
     "KV_PASSWORD_FILE": ("password", read_password),
 }
+_CONTEXT_SETTINGS: Final[_Sources] = {
+    "cacert": ("ca_cert", str),
+    "cert": ("cert", str),
+    "key": ("key", str),
+    "user": ("user", str),
+    "password_file": ("password", read_password),
+}
 
 
 def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], ClientOptions]:
     """Return the endpoints and options in the environment. See `Client.from_env`."""
-    options = _parse(dict(os.environ), _VARIABLES, overrides)
+    context = choose_context()
+    options = _parse(dict(os.environ), _VARIABLES, overrides)  # beside a context, only the timeout can be set
+    if context is not None:
+        return context.endpoints, options | _parse_context(context, overrides) | overrides
     name, colon, password = (options.get("user") or "").partition(":")
     if colon:
         options["user"] = name
@@ -89,8 +100,30 @@ def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], 
     if not options.get("user") and "password" not in overrides:
         options.pop("password", None)
     endpoints = os.environ.get("KV_ENDPOINTS") or DEFAULT_ENDPOINTS
+    refuse_http_with(endpoints, [name for name in variables_set(TLS_VARIABLES) if _VARIABLES[name][0] not in overrides])
     warn_of_ignored_ca(endpoints, options)
     return endpoints, options
+
+
+def _parse_context(context: Context, overrides: ClientOptions) -> ClientOptions:
+    settings = context.settings_beside(overrides)
+    try:
+        options = _parse(settings, _CONTEXT_SETTINGS, overrides)
+    except ValueError as error:
+        raise ValueError(f"in the context {context.name}, {error}") from None
+    if "user" in options and "password" not in options and "password" not in overrides:
+        raise ValueError(f"the context {context.name} has no password file; add it again with one, or pass `password`")
+    return options
+
+
+def refuse_http_with(endpoints: str | Iterable[str], tls_variables: Sequence[str]) -> None:
+    """Raise ValueError, with the variables' names, if they turn on TLS for an `http://` endpoint."""
+    if tls_variables and "http" in map(url_scheme, split_urls(endpoints)):
+        names = " ".join(tls_variables)
+        raise ValueError(
+            f"http:// endpoints cannot be combined with the certificates in the environment; run `unset {names}`, "
+            "or give each cluster a context with `kv-client context add`"
+        )
 
 
 def warn_of_ignored_ca(endpoints: str | Iterable[str], options: ClientOptions) -> None:

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import partial, wraps
 from pathlib import Path
 from threading import Event
 from typing import Any, Final, TextIO
@@ -97,10 +97,19 @@ def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: P
     return directory
 
 
-def _join_endpoints(ctx: click.Context, _parameter: click.Parameter, endpoints: tuple[str, ...]) -> str:
-    if not endpoints and not ctx.resilient_parsing:
-        raise click.UsageError("Missing ENDPOINTS: give client addresses such as localhost:2379, or set KV_ENDPOINTS")
-    return ",".join(endpoints)
+def _connection_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options for credentials. `command` gets the `endpoints` and `credentials` of the context, if any."""
+
+    @wraps(command)
+    def wrapper(*, endpoints: tuple[str, ...], credentials: CredentialOptions, **options: Any) -> None:
+        joined, credentials = credentials.apply_context(",".join(endpoints))
+        if not joined:
+            raise click.UsageError(
+                "Missing ENDPOINTS: give client addresses such as localhost:2379, set KV_ENDPOINTS, or use --context"
+            )
+        command(endpoints=joined, credentials=credentials, **options)
+
+    return credential_options(wrapper)
 
 
 def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
@@ -129,9 +138,7 @@ _DIRECTORY: Final = click.Path(path_type=Path, file_okay=False)
 # Decorators for the parameters that several commands share.
 _directory = click.argument("directory", metavar="DIR", type=_DIRECTORY, callback=_check_format)
 _output = click.option("-o", "--output", type=OUTPUT_FORMATS, default="table", help="Output format, as in kv-client.")
-_endpoints = click.argument(
-    "endpoints", metavar="[ENDPOINTS]", nargs=-1, envvar="KV_ENDPOINTS", callback=_join_endpoints
-)
+_endpoints = click.argument("endpoints", metavar="[ENDPOINTS]", nargs=-1, envvar="KV_ENDPOINTS")
 
 
 @click.group(
@@ -143,7 +150,8 @@ _endpoints = click.argument(
         "Repair": "rebuild reset-root-password force-new-cluster",
     },
     context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
-    epilog="""ENDPOINTS are client addresses such as HOST:PORT, separated by commas. They default to $KV_ENDPOINTS.
+    epilog="""ENDPOINTS are client addresses such as HOST:PORT, separated by commas. They default to $KV_ENDPOINTS,
+    or to those of a context; see `kv-client context --help`.
 
     DIR is a node's data directory. It holds the acceptor log (acceptor.db, like etcd's WAL), whose positions are called
     slots, and the state database (state.db, like etcd's backend).
@@ -206,12 +214,12 @@ def _check_backup(source: str) -> CheckResult:
 @_endpoints
 @click.option("--bundle", type=click.File("w"), help="Save the findings, members and metrics as JSON for a bug report.")
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=5.0, help="Seconds to wait for each request.")
-@credential_options
+@_connection_options
 def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials: CredentialOptions) -> None:
     """Check a running cluster, and suggest remedies.
 
-    ENDPOINTS are the client addresses of one or more nodes, by default $KV_ENDPOINTS. The other members are checked at
-    the addresses that they advertise, unless that would send them a password without TLS.
+    ENDPOINTS are the client addresses of one or more nodes, by default $KV_ENDPOINTS or the context's. The other
+    members are checked at the addresses that they advertise, unless that would send them a password without TLS.
 
     The checks cover failure tolerance, links between nodes, state hashes, upgrades, differing settings, clocks, sync
     latency, space, alarms, peer TLS and certificate expiry. The exit status is 1 if there is a finding. The bundle has
@@ -361,12 +369,13 @@ def _format_cells(row: dict[str, Any]) -> list[str]:
     metavar="N",
     help="PATH is a directory: save kvstore-TIME-CLUSTER-RANDOM.db in it, and keep only this cluster's newest N.",
 )
-@credential_options
+@_connection_options
 def backup(*, endpoints: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
     """Save a backup of a running cluster to PATH.
 
     PATH is a file, a URL such as s3://bucket/name, or - for standard output. The backup comes from the first of
-    ENDPOINTS, by default $KV_ENDPOINTS, that can provide one. With authentication enabled, this needs the role root.
+    ENDPOINTS, by default $KV_ENDPOINTS or the context's, that can provide one. With authentication enabled, this needs
+    the role root.
 
     An earlier backup at PATH is replaced, even by that of an empty cluster. For scheduled backups, use --keep.
     """
@@ -424,7 +433,7 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
 )
 @click.option("--metrics-port", type=click.IntRange(1, 65535), help="Serve Prometheus metrics on this port.")
 @click.option("--once", is_flag=True, help="Bring the archive up to date, do whatever is due, and exit.")
-@credential_options
+@_connection_options
 def archive(
     *,
     endpoints: str,
@@ -439,7 +448,7 @@ def archive(
     """Back up a cluster continuously to URL.
 
     URL is a directory, or a location such as s3://bucket/prefix. ENDPOINTS are the nodes' client addresses, by default
-    $KV_ENDPOINTS. With authentication enabled, this needs the role root.
+    $KV_ENDPOINTS or the context's. With authentication enabled, this needs the role root.
 
     `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
     """
@@ -521,15 +530,15 @@ def _parse_moment(text: str | None) -> int | datetime | None:
 @click.argument("backup", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False), callback=_check_destination)
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=15.0, help="Seconds to wait for each request.")
 @_output
-@credential_options
+@_connection_options
 def import_etcd_command(
     *, endpoints: str, backup: Path, timeout: float, output: str, credentials: CredentialOptions
 ) -> None:
     """Copy a running etcd into the backup FILE.
 
-    ENDPOINTS are etcd's client addresses, by default $KV_ENDPOINTS. The backup has all keys at one revision, with their
-    revisions, versions and leases, and is compared with etcd before FILE appears. etcd is only read, and may be in use.
-    With authentication enabled, this needs the role root.
+    ENDPOINTS are etcd's client addresses, by default $KV_ENDPOINTS or the context's. The backup has all keys at one
+    revision, with their revisions, versions and leases, and is compared with etcd before FILE appears. etcd is only
+    read, and may be in use. With authentication enabled, this needs the role root.
     """
     require_suitable_sqlite()
     refuse_node_file(backup)

@@ -62,6 +62,7 @@ class TestCluster(Cluster):
         """
         options = self.client_options
         return {
+            "KV_CONTEXT": "default",  # no context
             "KV_ENDPOINTS": ",".join(self.endpoints),
             "KV_TIMEOUT": str(CLIENT_TIMEOUT_S),
             "KV_CACERT": options.get("ca_cert", ""),

@@ -83,6 +83,11 @@ def split_urls(endpoints: str | Iterable[str]) -> list[str]:
     return [part.strip() for part in text.split(",") if part.strip()]
 
 
+def absolute_urls(endpoints: str) -> str:
+    """Make the paths of Unix sockets absolute, so that the endpoints mean the same in any working directory."""
+    return ",".join(_parse_endpoint(url) if url_scheme(url) == "unix" else url for url in split_urls(endpoints))
+
+
 def url_scheme(url: str) -> str:
     """Return the scheme in lower case, or an empty string if there is none."""
     scheme, _, _ = url.rpartition("://")

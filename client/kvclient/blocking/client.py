@@ -215,11 +215,14 @@ class Client(Blocking[AsyncClient[V]]):
         These are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password comes from
         `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`, in that order. Empty variables are ignored.
 
+        `KV_CONTEXT` names a context, which supplies the endpoints and credentials in place of those variables. Without
+        `KV_CONTEXT` and `KV_ENDPOINTS`, the context that `kv-client context use` has selected applies.
+
         Args:
             **overrides: Arguments of `Client`, which take precedence over the environment.
 
         Raises:
-            ValueError: If a variable is invalid or a file cannot be read.
+            ValueError: If a variable or a file is unusable, or a context is unknown or mixed with variables.
         """
         endpoints, options = parse_environment(overrides)
         return cls(endpoints, values=values, **options)

@@ -9,11 +9,13 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Final, NoReturn, TextIO
 
 import click
 
-from kvclient._connection.endpoints import parse_endpoints, split_urls, url_scheme
+from kvclient._connection.endpoints import absolute_urls
+from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
 from kvclient._secrets import cut_at_key_text
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.client import Client
@@ -66,16 +68,36 @@ class Interrupted(KeyboardInterrupt):
         self.signal_number = signal_number
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Settings:
     """The global options. An `output` of None selects the command's default format."""
 
-    endpoints: str
+    given_endpoints: str  # by an option, a variable or the default; a context may replace these and the credentials
     timeout_s: float
     output: str | None
-    credentials: CredentialOptions
+    given_credentials: CredentialOptions
     has_default_endpoints: bool  # neither --endpoints nor KV_ENDPOINTS was given
     has_default_timeout: bool  # neither --timeout nor KV_TIMEOUT was given
+
+    @cached_property
+    def _cluster(self) -> tuple[str, CredentialOptions]:
+        """Apply the context only when needed, so that `--help` and `context use` work although it is unusable."""
+        return self.given_credentials.apply_context(self.given_endpoints)
+
+    @property
+    def endpoints(self) -> str:
+        """The endpoints to connect to, separated by commas."""
+        return self._cluster[0]
+
+    @property
+    def credentials(self) -> CredentialOptions:
+        """The credentials for `endpoints`."""
+        return self._cluster[1]
+
+    @property
+    def in_cluster(self) -> str:
+        """A phrase for a question that says which cluster is about to change."""
+        return self.credentials.in_context or f" at {self.endpoints}"
 
     def connect(self, *, spreads: bool = False) -> Client:
         """Create a client that is closed when the command ends.
@@ -93,10 +115,23 @@ class Settings:
     def connection_options(self) -> str:
         """Return the options, quoted for a shell, that reach this cluster. They include no password.
 
-        The endpoints are always included, because the variables of another shell may name another cluster.
+        The context or the endpoints are always included, because another shell may default to another cluster.
         """
-        urls = [parse_endpoints(url)[0] if url_scheme(url) == "unix" else url for url in split_urls(self.endpoints)]
-        return shlex.join(["--endpoints", ",".join(urls), *self.credentials.public_arguments()])
+        name = self.credentials.context_name
+        cluster = ["--context", name] if name else ["--endpoints", absolute_urls(self.endpoints)]
+        return shlex.join([*cluster, *self.credentials.public_arguments()])
+
+    def child_variables(self) -> dict[str, str]:
+        """Return the variables with which a child reaches this cluster, whichever context is selected by then.
+
+        A variable with an empty value must be unset.
+        """
+        if name := self.credentials.context_name:
+            return dict.fromkeys(CLUSTER_VARIABLES, "") | {"KV_CONTEXT": name}
+        variables = {"KV_CONTEXT": DEFAULT_CONTEXT}
+        if "endpoints" in self.credentials.on_command_line:
+            variables |= {"KV_ENDPOINTS": absolute_urls(self.endpoints), **self.credentials.as_variables()}
+        return variables
 
     def explain(self, error: KvError) -> str:
         """Return the error's text, with its cause and a remedy if they can be found. This may contact the server."""
@@ -104,11 +139,16 @@ class Settings:
             return f"{error}; {denials.describe(self.credentials)}"
         if isinstance(error, Compacted):
             return f"{error}; `kv-client history KEY {self.connection_options()}` lists the values that are left"
+        has_endpoints_option = "endpoints" in self.credentials.on_command_line
+        if isinstance(error, TlsError) and has_endpoints_option and (variables := self.credentials.tls_variables()):
+            return f"{error}; the certificates come from {', '.join(variables)}, which may be for another cluster"
         # Timeouts count too: a leader that has just lost its quorum accepts requests, and leaves them unanswered.
         if isinstance(error, TlsError) or not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
             return str(error)
         if diagnosis.is_listening(error.endpoint):
             advice = self._describe_missing_quorum(error)
+        elif self.credentials.context_name:
+            advice = f"this endpoint comes from the context {self.credentials.context_name}"
         elif self.has_default_endpoints:
             advice = diagnosis.advise_on_default_endpoint()
         else:

@@ -25,6 +25,7 @@ from kvclient.cli.parsing.dispatch import LazyCommands
             "bench": "bench",
             "callers": "callers",
             "cluster": "status member finalize-upgrade",
+            "contexts": "context",
             "editing": "cas edit",
             "environment": "exec",
             "export": "export import",
@@ -40,7 +41,7 @@ from kvclient.cli.parsing.dispatch import LazyCommands
         "Keys": "put get ls edit del watch exec incr cas txn",
         "Locks and leases": "lock elect group lease",
         "Files and history": "import export history diff rollback",
-        "Cluster": "status member move-leader finalize-upgrade",
+        "Cluster": "context status member move-leader finalize-upgrade",
         "Access control": "auth user role",
         "Maintenance": "usage compaction alarm hashkv callers bench",
     },
@@ -96,7 +97,7 @@ from kvclient.cli.parsing.dispatch import LazyCommands
     "--output",
     type=OUTPUT_FORMATS,
     help="Output format. In JSON, what is not UTF-8 goes in key_base64 or value_base64.  "
-    "[default: table for status, member list and hashkv; otherwise plain]",
+    "[default: table for status, member list, context list and hashkv; otherwise plain]",
 )
 @credential_options
 @click.version_option(__version__, prog_name="kv-client")
@@ -111,6 +112,7 @@ def main(
       kv-client put greeting hello
       kv-client get greeting
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379 status
+      kv-client --context prod get greeting
       kv-client --cacert ca.crt --user web get greeting
       KV_ENDPOINTS=10.0.0.1:2379 kv-client get --prefix user/ -o json
     """

@@ -429,7 +429,8 @@ def _import_at_once(
         print_error(f"warning: {loss_warning}")
 
     deleted_count = sum(item.new is None for item in plan.differences)
-    question = f"Import, and delete {plans.count_keys(deleted_count)}?" if deleted_count and not yes else None
+    deletion = f"delete {plans.count_keys(deleted_count)}{settings.in_cluster}"
+    question = f"Import, and {deletion}?" if deleted_count and not yes else None
     folder = folder or undo.common_folder([item.key for item in plan.differences])
     with undo.reporting_partial_change(settings, folder, prefix=True):
         plan = plans.show_and_commit(

@@ -238,7 +238,7 @@ def rollback(
         _check_already_restored(client, key, plan, prefix=prefix, has_target=to is not None or bool(changes))
 
     target = f" to revision {plan.to}" if plan.to else ""
-    question = None if yes else f"Roll back {plans.count_keys(len(plan.differences))}{target}?"
+    question = None if yes else f"Roll back {plans.count_keys(len(plan.differences))}{target}{settings.in_cluster}?"
     commit = partial(roll_back, plan.to)
     with undo.reporting_partial_change(settings, key, prefix=prefix):
         plan = plans.show_and_commit(

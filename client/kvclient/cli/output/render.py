@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 import click
 
+from kvclient._contexts import Context
 from kvclient.api.auth import AuthStatus, Permission
 from kvclient.api.cluster import describe_pending_upgrade
 from kvclient.model.keys import prefix_range, to_bytes, to_printable
@@ -156,6 +157,16 @@ def print_members(results: Sequence[Member], output: str | None, connection_opti
     if pending := describe_pending_upgrade(results):
         state, next_step = pending
         click.echo(f"{state}: {next_step} {connection_options}", err=output == "plain")  # scripts parse plain output
+
+
+def print_contexts(contexts: Sequence[Context], in_use: str | None, output: str | None) -> None:
+    """Print one row per context, and mark the one that has the name `in_use`."""
+    document = [{"name": each.name, "in_use": each.name == in_use, **each.settings()} for each in contexts]
+    rows = [
+        (each.name, "*" if each.name == in_use else "-", each.endpoints, each.user or "-", each.cert or "-")
+        for each in contexts
+    ]
+    _print_rows(output, {"contexts": document}, ("name", "in use", "endpoints", "user", "certificate"), rows)
 
 
 def print_cluster_version(version: int, output: str | None) -> None:

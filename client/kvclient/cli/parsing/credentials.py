@@ -1,19 +1,20 @@
-"""The certificate and password options of every command that connects to a cluster."""
+"""The context, certificate and password options of every command that connects to a cluster."""
 
 import functools
 import os
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar, Unpack
 
 import click
 from click.core import ParameterSource
 
+from kvclient._contexts import PATH_SETTINGS, TLS_VARIABLES, choose_context, variables_set
 from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text
 from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
-from kvclient.options import ClientOptions, read_password, warn_of_ignored_ca
+from kvclient.options import ClientOptions, read_password, refuse_http_with, warn_of_ignored_ca
 
 _AnyClient = TypeVar("_AnyClient", Client, AsyncClient)
 
@@ -36,7 +37,46 @@ class CredentialOptions:
     key: str | None = field(default=None, repr=False)  # may be the key itself, by mistake
     user: str | None = field(default=None, repr=False)  # may include the password
     password_file: str | None = field(default=None, repr=False)
-    on_command_line: frozenset[str] = frozenset()  # the names of the fields above that were given as options
+    on_command_line: frozenset[str] = frozenset()  # which of the fields above, and "endpoints", were given there
+    context_option: str | None = None  # the value of --context
+    context_name: str | None = None  # the context that applies; set by `apply_context`
+
+    def apply_context(self, endpoints: str) -> tuple[str, "CredentialOptions"]:
+        """Return the endpoints and credentials of the context that applies, or else `endpoints` and these credentials.
+
+        Options override the credentials of a context, but variables do not.
+
+        Raises:
+            click.UsageError: If it is not certain which cluster is meant.
+        """
+        try:
+            context = choose_context(self.context_option, has_endpoints_option="endpoints" in self.on_command_line)
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+        if context is None:
+            return endpoints, self
+        options = self.options_given()
+        settings = context.settings_beside(options) | options
+        values: dict[str, Any] = {name: settings.get(name) for name in _OPTIONS}
+        return context.endpoints, replace(self, context_name=context.name, **values)
+
+    def options_given(self) -> dict[str, str]:
+        """Return the credentials on the command line, by the names of their fields."""
+        return {name: getattr(self, name) for name in _OPTIONS if name in self.on_command_line}
+
+    def tls_variables(self) -> list[str]:
+        """Return the names of the variables from which certificates come."""
+        overridden = {_variable_of(name) for name in self.options_given()}
+        return [] if self.context_name else [name for name in variables_set(TLS_VARIABLES) if name not in overridden]
+
+    def as_variables(self) -> dict[str, str]:
+        """Return the options on the command line as variables, without a password. An empty value stands for unset."""
+        variables = {}
+        for name, value in self.options_given().items():
+            variables[_variable_of(name)] = os.path.abspath(value) if value and name in PATH_SETTINGS else value
+        if ":" in variables.get("KV_USER", ""):  # any other password is not this user's
+            variables |= {"KV_USER": variables["KV_USER"].partition(":")[0], "KV_PASSWORD": "", "KV_PASSWORD_FILE": ""}
+        return variables
 
     def connect(
         self, client_class: type[_AnyClient], endpoints: str | Sequence[str], **options: Unpack[ClientOptions]
@@ -51,12 +91,21 @@ class CredentialOptions:
         if self.password_file and not self.user:
             raise click.UsageError("--password-file needs --user")
         try:
+            refuse_http_with(endpoints, self.tls_variables())
             if self.user:
                 options["user"], options["password"] = self._user_and_password
-            warn_of_ignored_ca(endpoints, options)
+            if not self.context_name:
+                warn_of_ignored_ca(endpoints, options)
             return client_class(endpoints, **options)
         except ValueError as error:
-            raise click.UsageError(str(error)) from None
+            raise click.UsageError(
+                f"context {self.context_name}: {error}" if self.context_name else str(error)
+            ) from None
+
+    @property
+    def in_context(self) -> str:
+        """A phrase such as " in the context prod" for a prompt or an error, or "" if no context applies."""
+        return f" in the context {self.context_name}" if self.context_name else ""
 
     def public_arguments(self) -> list[str]:
         """Return these options as arguments for a suggested command line: with absolute paths, and no password.
@@ -70,6 +119,8 @@ class CredentialOptions:
         if self.user and "user" in self.on_command_line:
             arguments += ["--user", self.user.partition(":")[0]]
             files["password_file"] = self.password_file
+        if self.context_name:  # the options amend the context's own certificate and user
+            files |= {"key": self.key, "password_file": self.password_file}
         for name, path in files.items():
             if name in self.on_command_line and path and os.path.isfile(path):  # a pipe cannot be read again
                 arguments += [_flag_of(name), os.path.abspath(path)]
@@ -83,30 +134,38 @@ class CredentialOptions:
             return name, password
         if self.password_file:
             return name, read_password(self.password_file)
-        if password := os.environ.get("KV_PASSWORD", ""):
+        if not self.context_name and (password := os.environ.get("KV_PASSWORD", "")):
             return name, password
         # The prompt reads directly from the terminal, so it works even if standard input is redirected.
         has_terminal = any(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
         if not has_terminal:
-            raise click.UsageError(f"no password for the user {name}; use --password-file or set KV_PASSWORD")
-        return name, click.prompt(f"Password for {name}", hide_input=True, err=True)
+            advice = "--password-file" if self.context_name else "--password-file or set KV_PASSWORD"
+            raise click.UsageError(f"no password for the user {name}{self.in_context}; use {advice}")
+        return name, click.prompt(f"Password for {name}{self.in_context}", hide_input=True, err=True)
 
 
 def credential_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add `--cacert`, `--cert`, `--key`, `--user` and `--password-file`, passed to `command` as `credentials`."""
+    """Add `--context`, `--cacert`, `--cert`, `--key`, `--user` and `--password-file`, passed as `credentials`.
+
+    The command must have a parameter `endpoints`, and call `apply_context` before it connects.
+    """
 
     @functools.wraps(command)
     def wrapper(*arguments: Any, **options: Any) -> None:
         source_of = click.get_current_context().get_parameter_source
-        given = frozenset(name for name in _OPTIONS if source_of(name) is ParameterSource.COMMANDLINE)
-        credentials = CredentialOptions(**{name: options.pop(name) for name in _OPTIONS}, on_command_line=given)
+        given = frozenset(name for name in (*_OPTIONS, "endpoints") if source_of(name) is ParameterSource.COMMANDLINE)
+        values = {name: options.pop(name) for name in _OPTIONS}
+        credentials = CredentialOptions(**values, on_command_line=given, context_option=options.pop("context"))
         command(*arguments, credentials=credentials, **options)
 
     for name, help_text in reversed(_OPTIONS.items()):
         flag = _flag_of(name)
         metavar = "NAME" if name == "user" else "FILE"
-        variable = f"KV_{name.upper()}"
+        variable = _variable_of(name)
         click.option(flag, envvar=variable, show_envvar=True, metavar=metavar, callback=_check, help=help_text)(wrapper)
+    # click is not told of KV_CONTEXT, because it would ignore an empty value.
+    help_text = "Saved endpoints and credentials to use; see kv-client context.  [env var: KV_CONTEXT]"
+    click.option("--context", metavar="NAME", help=help_text)(wrapper)
     return wrapper
 
 
@@ -118,6 +177,10 @@ def _check(_ctx: click.Context, option: click.Parameter, value: str | None) -> s
     if option.name in ("cacert", "cert", "key") and value == "":
         raise click.BadParameter("it is empty; give it a path, or leave it out")
     return value
+
+
+def _variable_of(name: str) -> str:
+    return f"KV_{name.upper()}"
 
 
 def _flag_of(name: str) -> str:

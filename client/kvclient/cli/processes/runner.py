@@ -68,10 +68,13 @@ def replace_process(command: Sequence[bytes], variables: Mapping[str, str]) -> N
     """
     if sys.platform == "win32":  # its `exec` returns to the shell without waiting for the command
         signal.signal(signal.SIGINT, lambda *_: None)
-        sys.exit(subprocess.call(command, env={**os.environ, **variables}))  # noqa: S603  # the user's own command
+        sys.exit(subprocess.call(command, env={**_inherited_environment(), **variables}))  # noqa: S603  # the user's own command
     supervisor.restore_signals()
     supervisor.restore_locale(os.getpid())
-    os.environ.update(variables)
+    environment = {**_inherited_environment(), **variables}
+    for name in os.environ.keys() - environment.keys():
+        del os.environ[name]
+    os.environ.update(environment)
     error_number = supervisor.execute(list(command))
     raise OSError(error_number, os.strerror(error_number))
 
@@ -113,7 +116,15 @@ def _stop(child: subprocess.Popen[bytes] | None) -> None:
 def _child_environment(environment: Mapping[str, bytes]) -> dict[str, str]:
     # Windows takes only text, and its `os.fsdecode` refuses invalid UTF-8. Elsewhere, the child gets the same bytes.
     encoding = sys.getfilesystemencoding()
-    return os.environ | {name: value.decode(encoding, "surrogateescape") for name, value in environment.items()}
+    added = {name: value.decode(encoding, "surrogateescape") for name, value in environment.items()}
+    return _inherited_environment() | added
+
+
+def _inherited_environment() -> dict[str, str]:
+    """Return this process's environment, changed so that a `kv-client` or `Client()` in it reaches the same cluster."""
+    ctx = click.get_current_context(silent=True)
+    changes: dict[str, str] = {} if ctx is None else ctx.obj.child_variables()
+    return {name: value for name, value in (os.environ | changes).items() if value or name not in changes}
 
 
 @contextmanager

@@ -1,0 +1,276 @@
+"""Named contexts: the file that holds them, and the rules that say which one applies.
+
+A *context* is the endpoints and credentials of one cluster, as in kubectl and Docker. The first of these sources that
+is present decides where a command or a `Client()` connects:
+
+1. The command line: `--context`, or endpoints.
+2. The environment: `KV_CONTEXT`, or `KV_ENDPOINTS`.
+3. The context that `kv-client context use` has selected.
+
+A context takes no setting from a variable, and lends none to other endpoints. Variables are ignored only for
+`--context`, which is plainly meant to outrank them. Any other combination of a context and variables is refused.
+"""
+
+import json
+import os
+import re
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field, fields
+from pathlib import Path
+from typing import Any, Final
+
+from kvclient._connection.endpoints import UNIX_SCHEME, parse_endpoints, split_urls, url_scheme
+from kvclient._partial_files import PartialFile
+from kvclient._secrets import has_key_text
+
+DEFAULT_CONTEXT: Final = "default"
+"""As in Docker, the name that stands for no context: the variables apply, or else the default endpoint."""
+
+TLS_VARIABLES: Final = ("KV_CACERT", "KV_CERT", "KV_KEY")
+CLUSTER_VARIABLES: Final = ("KV_ENDPOINTS", *TLS_VARIABLES, "KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE")
+PATH_SETTINGS: Final = ("cacert", "cert", "key", "password_file")
+
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]*")
+_HEADER: Final = "# The contexts of kv-client and kv-admin. `kv-client context` rewrites this file, without comments."
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """The settings of one cluster, named like the options of `kv-client`. An empty one is not set.
+
+    Raises:
+        ValueError: If a setting is invalid. The message quotes no credential.
+    """
+
+    name: str
+    endpoints: str
+    cacert: str = ""
+    cert: str = ""
+    key: str = ""
+    user: str = ""
+    password_file: str = ""
+
+    def __post_init__(self) -> None:
+        if self.name == DEFAULT_CONTEXT:
+            raise ValueError(f"the name {DEFAULT_CONTEXT} stands for the KV_* variables; choose another")
+        if not _NAME.fullmatch(self.name):
+            raise ValueError(f"{self.name!r} is no name for a context; use letters and digits, with _ . @ - in between")
+        parse_endpoints(self.endpoints)
+        for url in split_urls(self.endpoints):
+            if url_scheme(url) == "unix" and not os.path.isabs(url[len(UNIX_SCHEME) :]):
+                raise ValueError(f"the path of the endpoint {url} must be absolute")
+        for name in PATH_SETTINGS:
+            path = getattr(self, name)
+            if path and (not os.path.isabs(path) or has_key_text(path)):
+                raise ValueError(f"{name} must be the absolute path of a file")
+        if ":" in self.user:
+            raise ValueError("a context holds no password; give only the user's name, and a password file")
+        if self.password_file and not self.user:
+            raise ValueError("a password file needs a user")
+
+    def settings(self) -> dict[str, str]:
+        """Return the settings that are set, by name."""
+        return {name: value for name, value in asdict(self).items() if value and name != "name"}
+
+    def settings_beside(self, overridden: Mapping[str, object]) -> dict[str, str]:
+        """Return the settings that still apply beside options or arguments. Each of those replaces its setting.
+
+        Another certificate does not get the context's key, nor another user its password.
+        """
+        dropped = set(overridden)
+        if "cert" in overridden:
+            dropped.add("key")
+        if overridden.get("user", self.user) != self.user:
+            dropped.add("password_file")
+        return {name: value for name, value in self.settings().items() if name not in dropped}
+
+
+@dataclass(slots=True)
+class ContextsFile:
+    """The contents of the file. `selected` may name a context that has been removed."""
+
+    selected: str = DEFAULT_CONTEXT
+    contexts: dict[str, Context] = field(default_factory=dict)
+
+    def find(self, name: str) -> Context:
+        """Return a context, or raise ValueError."""
+        if name not in self.contexts:
+            known = f"only {', '.join(self.contexts)}" if self.contexts else "none; see `kv-client context add --help`"
+            raise ValueError(f"there is no context {name!r}: {contexts_path()} has {known}")
+        return self.contexts[name]
+
+
+def choose_context(option: str | None = None, *, has_endpoints_option: bool = False) -> Context | None:
+    """Return the context that applies, or None if the options and variables do. Read the file only if it matters.
+
+    Args:
+        option: The value of `--context`.
+        has_endpoints_option: Whether the command line has endpoints.
+
+    Raises:
+        ValueError: If it is not certain which cluster is meant, or the file is unusable.
+    """
+    if option is not None:
+        if has_endpoints_option and option != DEFAULT_CONTEXT:
+            raise ValueError("--context cannot be combined with endpoints, because a context has its own")
+        return _find_named(option, source="--context")
+    if has_endpoints_option:
+        return None
+
+    if "KV_CONTEXT" in os.environ:
+        context = _find_named(os.environ["KV_CONTEXT"], source="KV_CONTEXT")
+        source, way_out = "KV_CONTEXT names", "unset KV_CONTEXT"
+    elif os.environ.get("KV_ENDPOINTS"):
+        return None
+    else:
+        context = _find_selected()
+        source, way_out = "you have selected", f"set KV_CONTEXT={DEFAULT_CONTEXT}"
+
+    if context is not None and (variables := variables_set(CLUSTER_VARIABLES)):
+        names = " ".join(variables)
+        raise ValueError(
+            f"{source} the context {context.name}, but the environment has settings of its own: {names}. "
+            f"To use the context, run `unset {names}`; to use the variables, {way_out}"
+        )
+    return context
+
+
+def variables_set(names: tuple[str, ...]) -> list[str]:
+    """Return those of the environment variables `names` that have a value."""
+    return [name for name in names if os.environ.get(name)]
+
+
+def _find_named(name: str, *, source: str) -> Context | None:
+    if not name.strip():  # as an unset shell variable leaves it
+        raise ValueError(f"{source} is empty; give it the name of a context, or leave it out")
+    if name == DEFAULT_CONTEXT:
+        return None
+    try:
+        return read_contexts().find(name)
+    except ValueError as error:
+        raise ValueError(f"{source}: {error}") from None
+
+
+def _find_selected() -> Context | None:
+    file = read_contexts()
+    if file.selected == DEFAULT_CONTEXT:
+        return None
+    if file.selected not in file.contexts:
+        raise ValueError(
+            f"the selected context {file.selected!r} is not in {contexts_path()}; "
+            f"run `kv-client context use` with another name, or with {DEFAULT_CONTEXT} for none"
+        )
+    if "KV_ENDPOINTS" in os.environ:  # `KV_ENDPOINTS=$STAGING` must not reach production because of a typo
+        raise ValueError(f"KV_ENDPOINTS is empty; give it endpoints, or unset it to use the context {file.selected}")
+    return file.contexts[file.selected]
+
+
+def contexts_path() -> Path:
+    """Return the file's path, by the XDG Base Directory Specification. It is relative if the user has no home."""
+    directory = os.environ.get("XDG_CONFIG_HOME", "")
+    if not os.path.isabs(directory):
+        directory = os.path.expanduser("~/.config")  # unlike `Path.home`, this does not raise
+    return Path(directory, "kvstore", "contexts.toml")
+
+
+def read_contexts() -> ContextsFile:
+    """Read the file, which may be missing. Raise ValueError if any part of it is unusable."""
+    path = contexts_path()
+    # A service may be unable to look into the home directory that it has inherited. It has no contexts.
+    if not path.is_absolute() or not os.path.lexists(path.parent):
+        return ContextsFile()
+    try:
+        return _parse(path.read_text(encoding="utf-8"))
+    except OSError as error:
+        if isinstance(error, FileNotFoundError) and not path.is_symlink():
+            return ContextsFile()
+        raise ValueError(f"cannot read {path}: {error.strerror}") from None
+    except ValueError as error:
+        raise ValueError(f"cannot use {path}: {error}; correct the file, or delete it") from None
+
+
+def _parse(text: str) -> ContextsFile:
+    import tomllib  # noqa: PLC0415  # only those who have contexts wait for this import
+
+    document = tomllib.loads(text)
+    selected = document.pop("selected", DEFAULT_CONTEXT)
+    tables = document.pop("contexts", {})
+    if document or not isinstance(selected, str) or not isinstance(tables, dict):
+        raise ValueError('expected only `selected = "NAME"` and tables [contexts.NAME]')
+    contexts = {}
+    for name, table in tables.items():
+        try:
+            contexts[name] = _parse_context(name, table)
+        except ValueError as error:
+            raise ValueError(f"in the context {name!r}, {error}") from None
+    return ContextsFile(selected, contexts)
+
+
+def _parse_context(name: str, table: Any) -> Context:
+    if not isinstance(table, dict) or "endpoints" not in table:
+        raise ValueError("endpoints is missing")
+    known = [each.name for each in fields(Context) if each.name != "name"]
+    for setting, value in table.items():
+        if setting not in known:
+            raise ValueError(f"{setting!r} is none of the settings {', '.join(known)}")
+        if not isinstance(value, str) or not value:
+            raise ValueError(f"{setting} must be a string that is not empty")
+    return Context(name, **table)
+
+
+@contextmanager
+def editing_contexts() -> Iterator[ContextsFile]:
+    """Yield the file's contents, and replace the file with them if the block succeeds. Only its owner can read it.
+
+    Raises:
+        ValueError: If the file cannot be read or written.
+    """
+    if not contexts_path().is_absolute():
+        raise ValueError("there is no home directory to keep contexts in; set XDG_CONFIG_HOME")
+    path = Path(os.path.realpath(contexts_path()))  # a link into a repository of dotfiles stays a link
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with _locked(path.parent):
+            file = read_contexts()
+            yield file
+            with PartialFile(path) as partial:
+                partial.file.write(_format(file).encode())
+                partial.file.flush()
+                os.fsync(partial.file.fileno())
+                partial.publish()
+    except OSError as error:
+        raise ValueError(f"cannot write {path}: {error.strerror}") from None
+    except UnicodeEncodeError:
+        raise ValueError("the paths and names in a context must be valid UTF-8") from None
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    """Keep other commands from editing the file, which could undo a selection. Windows has no such lock."""
+    if sys.platform == "win32":
+        yield
+    else:
+        import fcntl  # noqa: PLC0415  # Windows lacks it
+
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            with suppress(OSError):  # NFS cannot lock a directory
+                fcntl.flock(descriptor, fcntl.LOCK_EX)
+            yield
+        finally:
+            os.close(descriptor)
+
+
+def _format(file: ContextsFile) -> str:
+    lines = [_HEADER, f"selected = {_quote(file.selected)}"]
+    for name, context in file.contexts.items():
+        lines += ["", f"[contexts.{_quote(name)}]"]
+        lines += [f"{setting} = {_quote(value)}" for setting, value in context.settings().items()]
+    return "\n".join(lines) + "\n"
+
+
+def _quote(text: str) -> str:
+    """Return a TOML string. JSON's strings are the same, except that they may hold DEL and escaped surrogates."""
+    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")

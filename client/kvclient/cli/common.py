@@ -29,6 +29,7 @@ from kvclient.errors import (
     KvError,
     NoLeader,
     NotAcquired,
+    PasswordOutdated,
     PermissionDenied,
     TlsError,
     Unavailable,
@@ -142,8 +143,10 @@ class Settings:
         has_endpoints_option = "endpoints" in self.credentials.on_command_line
         if isinstance(error, TlsError) and has_endpoints_option and (variables := self.credentials.tls_variables()):
             return f"{error}; the certificates come from {', '.join(variables)}, which may be for another cluster"
+        if isinstance(error, TlsError | PasswordOutdated):
+            return str(error)
         # Timeouts count too: a leader that has just lost its quorum accepts requests, and leaves them unanswered.
-        if isinstance(error, TlsError) or not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
+        if not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
             return str(error)
         if diagnosis.is_listening(error.endpoint):
             advice = self._describe_missing_quorum(error)

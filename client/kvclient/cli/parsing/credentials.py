@@ -10,11 +10,12 @@ from typing import Any, Final, TypeVar, Unpack
 import click
 from click.core import ParameterSource
 
+from kvclient._connection.credentials import read_password
 from kvclient._contexts import PATH_SETTINGS, TLS_VARIABLES, choose_context, variables_set
 from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text
 from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
-from kvclient.options import ClientOptions, read_password, refuse_http_with, warn_of_ignored_ca
+from kvclient.options import ClientOptions, refuse_http_with, warn_of_ignored_ca
 
 _AnyClient = TypeVar("_AnyClient", Client, AsyncClient)
 

@@ -49,6 +49,7 @@ class Shell:
         self._env = environment_without_kv_settings()
         self._env["PATH"] = f"{Path(sys.executable).parent}:{self._env['PATH']}"
         self._env |= {"KV_ENDPOINTS": f"127.0.0.1:{self._base_port}", "KV_TIMEOUT": str(WAIT_S)}
+        self._env["XDG_CONFIG_HOME"] = str(directory / ".config")  # other tests must not see a page's contexts
         self._env |= {"GIT_AUTHOR_NAME": "Ada", "GIT_COMMITTER_NAME": "Ada", "EMAIL": "ada@example.com"}
 
     def run_page(self, page: Page) -> None:

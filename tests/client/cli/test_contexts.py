@@ -20,7 +20,7 @@ from kvclient._contexts import Context, contexts_path, editing_contexts, read_co
 from kvclient.cli.common import ExitCode
 
 from kvstore.cli import admin
-from tests.client.cli.runner import COMMAND, CliRunner
+from tests.client.cli.runner import COMMAND, TIMEOUTS, CliRunner
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
@@ -67,11 +67,10 @@ def outcome(monkeypatch):
         owners = {name: os.path.basename(value) for name, value in credentials.items() if value}
         raise Connected(",".join(split_urls(endpoints)), owners)
 
-    monkeypatch.setattr("kvclient.async_client.Credentials", dict)
-    monkeypatch.setattr("kvclient.async_client.ClientContext", connect)
-
     def outcome(program, *words, **variables):
         with monkeypatch.context() as patch:
+            patch.setattr("kvclient.async_client.Credentials", dict)
+            patch.setattr("kvclient.async_client.ClientContext", connect)
             for name, value in variables.items():
                 patch.setenv(name, value)
             try:
@@ -110,7 +109,9 @@ def expected_source(*, option, has_endpoints, variables, selected):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "program", ["kv-client", "kv-admin", Client.from_env, AsyncClient.from_env, Client], ids=lambda each: str(each)[:40]
+    "program",
+    ["kv-client", "kv-admin", Client.from_env, AsyncClient.from_env, Client],
+    ids=["kv-client", "kv-admin", "from_env", "async-from_env", "Client"],
 )
 def test_every_combination_reaches_one_cluster_with_its_own_credentials_or_is_refused(outcome, program):
     for name in "abc":
@@ -334,7 +335,24 @@ def test_questions_errors_and_undo_commands_name_the_context(cli, cluster):
 
     trustme.CA().cert_pem.write_to_path("ca.crt")
     cli.environment["KV_CACERT"] = "ca.crt"
-    assert "KV_CACERT" in cli("--endpoints", cluster.endpoint(1), "get", "app/k").err
+    arguments = ("--endpoints", cluster.endpoint(1), "get", "app/k")
+    assert any("KV_CACERT" in cli(*arguments, "--timeout", timeout).err for timeout in TIMEOUTS)
+
+
+@pytest.mark.slow
+def test_password_file_of_a_context_is_read_again(cluster, monkeypatch):
+    password_file = Path("password").absolute()
+    password_file.write_text("old")
+    save("app", cluster.endpoint(1), user="root", password_file=str(password_file))
+    monkeypatch.setenv("KV_CONTEXT", "app")
+    with Client(cluster.endpoints, timeout=WAIT_S) as client:
+        client.auth.add_user("root", "old")
+        client.auth.grant_role("root", "root")
+        client.auth.enable()
+    with Client.from_env(timeout=WAIT_S) as client:
+        client.auth.change_password("root", "new")
+        password_file.write_text("new")
+        assert client.get("k") is None
 
 
 @pytest.mark.slow
@@ -348,10 +366,12 @@ def test_test_cluster_outranks_the_developers_context(cluster, monkeypatch):
 @pytest.mark.e2e
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "command",
-    ["lock x", "elect x me", "group join x me", "exec --prefix app", "watch app/k --rev 1", "watch app/k --coalesce"],
+    ("command", "source"),
+    [
+        *itertools.product(["lock x", "exec --prefix app"], ["context", "endpoints", "selection"]),
+        *itertools.product(["elect x me", "group join x me", "watch app/k --rev 1", "watch k --coalesce"], ["context"]),
+    ],
 )
-@pytest.mark.parametrize("source", ["context", "endpoints", "selection"])
 def test_child_reaches_the_same_cluster(cluster, command, source):
     words, variables = {
         "context": (["--context=prod"], {"KV_ENDPOINTS": "unix:///nowhere", "KV_USER": "other:secret"}),

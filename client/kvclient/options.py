@@ -107,7 +107,8 @@ def _parse_context(context: Context, overrides: ClientOptions) -> ClientOptions:
 def refuse_http_with(endpoints: str | Iterable[str], tls_variables: Sequence[str]) -> None:
     """Raise ValueError, with the variables' names, if they turn on TLS for an `http://` endpoint."""
     if tls_variables and "http" in map(url_scheme, split_urls(endpoints)):
-        names = " ".join(tls_variables)
+        # Whoever unset only the certificates would send the password of that cluster to this one, without TLS.
+        names = " ".join([*tls_variables, *variables_set(("KV_USER",))])
         raise ValueError(
             f"http:// endpoints cannot be combined with the certificates in the environment; run `unset {names}`, "
             "or give each cluster a context with `kv-client context add`"

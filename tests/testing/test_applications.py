@@ -115,6 +115,7 @@ def test_exported_cluster_is_left_alone(kv_cluster, kv_client, pytester, monkeyp
     assert os.environ["KV_ENDPOINTS"] == kv_cluster.endpoint(1)
     for name, value in {"KV_TIMEOUT": "59", "KV_USER": "ada", "KV_PASSWORD": "secret", "KV_DATA_DIR": "real"}.items():
         monkeypatch.setenv(name, value)
+    monkeypatch.setenv("KV_CONTEXT", "real")
     if tests == AT_IMPORT:
         guide = (ROOT / "docs/guides/testing-applications.md").read_text()
         pytester.makeconftest(guide.partition("# conftest.py")[2].partition("```")[0])

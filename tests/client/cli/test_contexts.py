@@ -307,7 +307,8 @@ def test_http_with_exported_certificates_names_the_variables(cli, monkeypatch):
     assert "KV_CACERT" not in cli("--endpoints=http://a:1", "--cacert=ca.crt", "get", "k").err
     assert "KV_CACERT" in click.testing.CliRunner().invoke(admin.cli, ["doctor", "http://a:1"]).output
     monkeypatch.setenv("KV_ENDPOINTS", "http://a:1")
-    with pytest.raises(ValueError, match="KV_CACERT"):
+    monkeypatch.setenv("KV_USER", "ada:secret")
+    with pytest.raises(ValueError, match="unset KV_CACERT KV_USER"):
         Client.from_env()
 
 

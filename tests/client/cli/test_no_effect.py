@@ -18,16 +18,16 @@ WITHOUT_EFFECT = {
     "alarm disarm, auth disable, finalize-upgrade, move-leader 1",
     1: "get k, ls k, cas k a b, history k, rollback k, exec --prefix k -- false, lease timetolive 7, "
     "lease keep-alive 7",
-    2: "put k -, txn, user passwd u",
+    2: "put k -, txn, user passwd u, context use c, context remove c",
     3: "compaction 99, lease revoke 7, member promote 7, member remove 7, member update 7 a:1, auth enable, "
     "user get u, user delete u, user grant-role u r, user revoke-role u r, role get r, role delete r, "
     "role grant-permission r read k, role revoke-permission r k",
 }
 # Scripts take no output for an empty list, as with etcdctl.
-EMPTY_LISTS = "get --prefix k, ls, alarm list, lease list, user list, role list, group list g"
+EMPTY_LISTS = "get --prefix k, ls, alarm list, lease list, user list, role list, group list g, context list -o plain"
 ALWAYS_ACT = (
     "incr, watch, lock, elect, group join, lease grant, user add, role add, member add, member list, auth status, "
-    "status, hashkv, callers, bench"
+    "status, hashkv, callers, bench, context add"
 )
 
 

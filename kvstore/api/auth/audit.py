@@ -80,10 +80,20 @@ class _RotatingFile:
                 os.close(fd)
 
     def _open(self) -> int:
-        """Return the file descriptor, opening the file first if necessary."""
+        """Return the descriptor of the file that has the path now, which changes when logrotate renames the file."""
+        if self._fd is not None and self._was_replaced(self._fd):
+            self.close()
         if self._fd is None:
             self._fd = open_unplanted(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         return self._fd
+
+    def _was_replaced(self, fd: int) -> bool:
+        try:
+            return not os.path.samestat(os.fstat(fd), self._path.stat())
+        except FileNotFoundError:
+            return True
+        except PermissionError:  # the open file is the only one that can still be written
+            return False
 
     def _rotate(self) -> None:
         """Rename the file to `<path>.1`, the previous `<path>.1` to `<path>.2`, and so on. The oldest file is lost."""

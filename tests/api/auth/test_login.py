@@ -23,7 +23,7 @@ from kvstore.callers import Account, Scheduler
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
 from tests.api.fake_replica import FakeReplica
 from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
-from tests.waiting import WAIT_S
+from tests.waiting import WAIT_S, block_until
 
 LOGIN_FAILED = "etcdserver: authentication failed, invalid user ID or password"
 
@@ -269,6 +269,30 @@ def test_audit_log_rotates(tmp_path, monkeypatch):
         for number in range(7):
             log.record("admin", method=str(number))
     assert [read_audit_log(path)[0]["method"] for path in sorted(tmp_path.iterdir())] == list("65432")
+
+
+def rename_and_create(path):
+    path.rename(path.with_name("old"))
+    path.touch()
+
+
+ROTATIONS = {
+    "create": rename_and_create,
+    "nocreate": lambda path: path.rename(path.with_name("old")),
+    "rotate 0": lambda path: path.unlink(),
+    "copytruncate": lambda path: path.write_bytes(b""),
+}
+
+
+@pytest.mark.parametrize("logrotate_directive", ROTATIONS)
+def test_audit_log_follows_a_rotation_by_another_program(tmp_path, logrotate_directive):
+    path = tmp_path / "audit"
+    with closing(audit.AuditLog(path)) as log:
+        for method in ("first", "second", "third"):
+            log.record("admin", method=method)
+            block_until(lambda: path.exists() and path.read_text().endswith("\n"))
+            assert [record["method"] for record in read_audit_log(path)] == [method]
+            ROTATIONS[logrotate_directive](path)
 
 
 async def test_login_says_that_authentication_is_off():

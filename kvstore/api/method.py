@@ -17,7 +17,7 @@ from kvproto.status import Code
 
 from kvstore.api.errors import ApiError
 from kvstore.callers import UNMETERED, Account
-from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, ANONYMOUS, Auth
+from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, ANONYMOUS, Auth, PermissionDenied
 
 READ_ONLY_PATHS: Final = (
     PATHS["KV/Range"],
@@ -74,6 +74,7 @@ class Context:
         account: The account that pays for the call's time and memory. Start the call's tasks with its `spawn`.
         principal: A number that identifies the user and whether they authenticated by password or by certificate.
         user: That user's name, for the audit log.
+        is_user_provisional: The call has a certificate, and began while authentication was off. See `update_user`.
         policy: Who may call the method. It is checked again after the node has caught up with the leader.
         audit: Writes an error message to the audit log, for `audit_denial`. It takes the context as an argument,
             because capturing it would make a reference cycle that keeps the connection's buffers alive.
@@ -90,6 +91,7 @@ class Context:
     account: Account = UNMETERED
     principal: int = ANONYMOUS
     user: str = ""
+    is_user_provisional: bool = False
     policy: Policy = Policy.PUBLIC
     audit: Callable[["Context", str, Message | None], None] = lambda _context, _message, _request: None
     consensus_s: float = 0.0
@@ -99,11 +101,36 @@ class Context:
     def for_request(self) -> "Context":
         """Return a context for requests within this stream, without the stream's timeout, metadata and policy."""
         return Context(
-            caller=self.caller, account=self.account, principal=self.principal, user=self.user, audit=self.audit
+            caller=self.caller,
+            account=self.account,
+            principal=self.principal,
+            user=self.user,
+            is_user_provisional=self.is_user_provisional,
+            audit=self.audit,
         )
+
+    def update_user(self, auth: Auth) -> None:
+        """Look up a provisional user again, since the certificate's user may have been added after the call began.
+
+        The first user that is found while authentication is on is final, so that deleting it ends the call.
+
+        Raises:
+            PermissionDenied: If authentication is on, and the certificate names no user.
+        """
+        if not self.is_user_provisional:
+            return
+        user = auth.users.get(self.caller.common_name)
+        if user is not None:
+            self.principal = user.id
+            self.user = user.name
+            self.is_user_provisional = not auth.is_enabled
+        elif auth.is_enabled:
+            raise PermissionDenied
 
     def check_policy(self, auth: Auth) -> None:
         """Raise `ApiError` unless `auth` still lets the caller use the method."""
+        if self.is_user_provisional:  # saves a call on the path of every read
+            self.update_user(auth)
         if self.policy is Policy.ROOT:
             auth.check_root(self.principal)
         elif self.policy is not Policy.PUBLIC:

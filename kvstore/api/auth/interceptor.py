@@ -167,7 +167,7 @@ class AuthInterceptor(Service):
             async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
                 async for response in responses:
                     if needs_root:
-                        self._backend.store.auth.check_root(context.principal)
+                        context.check_policy(self._backend.store.auth)
                     yield response
                     del response  # an idle stream must not keep memory that is no longer charged
         except ApiError as error:
@@ -180,6 +180,9 @@ class AuthInterceptor(Service):
         async for request in requests:
             auth = self._backend.store.auth
             if auth.is_enabled:
+                if context.is_user_provisional:
+                    context.update_user(auth)
+                    self._log_in(context)
                 auth.permissions(context.principal)  # raises if the login was revoked
                 if token:
                     self._renew_stream_token(token, request)
@@ -263,6 +266,7 @@ class AuthInterceptor(Service):
             principal = ANONYMOUS if user is None else user.id
         context.principal = principal
         context.user = "" if user is None else user.name
+        context.is_user_provisional = not auth.is_enabled and not token and bool(context.caller.common_name)
 
         if not auth.is_enabled:
             return

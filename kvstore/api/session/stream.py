@@ -133,6 +133,8 @@ class SessionStream:
     async def _write(self, writes: "list[_Write]") -> None:
         """Have writes checked and proposed. The stream reads on while they are replicated."""
         self._count_writes()
+        if self.context.is_user_provisional:
+            self.context.update_user(self._backend.store.auth)
         try:
             await self._write_path.write(writes, self.context, self._session)
         except (NoLeader, CannotApply) as error:  # the stream stays open for serializable reads

@@ -118,6 +118,7 @@ class WatchService(Service):
         self._auth_version = version
         for call in self._calls:
             try:
+                call.context.update_user(auth)
                 readable = auth.permissions(call.context.principal).readable
                 canceled_count = call.stream.cancel_forbidden(readable, _DENIED_REASON)
                 if canceled_count:

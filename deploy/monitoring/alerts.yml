@@ -207,6 +207,14 @@ groups:
           summary: "The {{ $labels.certificate }} certificate of the {{ $labels.port }} port of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           runbook: docs/guides/runbook.md#kvstorecertificateexpiring
 
+      - alert: KvstoreClientCertificateExpiring
+        expr: kvstore_tls_expiring_clients{job=~".*kvstore.*"} > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The certificates of {{ $value }} users of {{ $labels.instance }} expire soon. Its log names them."
+          runbook: docs/guides/runbook.md#kvstoreclientcertificateexpiring
+
       - alert: KvstoreCertificateReloadFailed
         expr: kvstore_tls_reload_failed{job=~".*kvstore.*"} == 1
         for: 5m

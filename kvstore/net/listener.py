@@ -415,6 +415,9 @@ class Listener:
             connection.grace_from = asyncio.get_running_loop().time()
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
                 await tls_transport.handshake(rejection_reason)
+            certificate = tls_transport.get_extra_info("certificate")
+            if certificate is not None and tls.clients is not None:
+                tls.clients.add(certificate, tls_transport)
         except TlsError as error:
             tls.handshake_failures += 1
             _, port, *_ = tls_transport.get_extra_info("sockname") or ("", 0)

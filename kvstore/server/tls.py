@@ -15,6 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from kvstore.net.tls import Certificate, TlsConfigError, TlsCredentials
+from kvstore.net.tls.expiry import ExpiringClients
 from kvstore.server.config.server_config import Address, ServerConfig
 
 logger = logging.getLogger(__name__)
@@ -36,6 +37,7 @@ class NodeTls(Collector):
 
     def __init__(self, config: ServerConfig) -> None:
         self._config = config
+        self._expiring_clients = ExpiringClients()
         self.client = self._load_client_credentials()
         self.peer = self._load_peer_credentials()
         ports = {"client": self.client, "peer": self.peer}
@@ -44,7 +46,9 @@ class NodeTls(Collector):
     def _load_client_credentials(self) -> TlsCredentials | None:
         if self._config.client_tls is None:
             return None
-        return TlsCredentials(self._config.client_tls, check_own_names=self._check_advertised_hosts)
+        return TlsCredentials(
+            self._config.client_tls, check_own_names=self._check_advertised_hosts, clients=self._expiring_clients
+        )
 
     def _load_peer_credentials(self) -> TlsCredentials | None:
         config = self._config
@@ -66,10 +70,15 @@ class NodeTls(Collector):
         """Return the credentials for a client or metrics address, or None if it is to use plaintext."""
         return None if address.is_unix or address in self._config.plaintext_addresses else self.client
 
+    def warn(self) -> None:
+        """Log the warnings about this node's own certificates with which `watch` begins."""
+        for credentials in self._by_port.values():
+            credentials.warn()
+
     async def watch(self) -> None:
         """Reload changed files, and warn of expiring certificates and of unauthenticated peers, until cancelled."""
         watchers = [credentials.watch() for credentials in self._by_port.values()]
-        await asyncio.gather(*watchers, self._warn_of_plaintext_peers())
+        await asyncio.gather(*watchers, self._expiring_clients.watch(), self._warn_of_plaintext_peers())
 
     async def _warn_of_plaintext_peers(self) -> None:
         """Warn periodically for as long as the peer port accepts plaintext connections as well as TLS."""
@@ -99,6 +108,11 @@ class NodeTls(Collector):
             reload_failed.add_metric([port], credentials.reload_error is not None)
             failures.add_metric([port], credentials.handshake_failures)
         yield from (expiry, reload_failed, failures)
+
+        clients = GaugeMetricFamily("kvstore_tls_expiring_clients", "Users whose certificate is overdue for renewal.")
+        if self.client is not None:
+            clients.add_metric([], len(self._expiring_clients.overdue()))
+        yield clients
 
     def _check_advertised_hosts(self, certificate: Certificate) -> str | None:
         """Return why the certificate does not match the advertised HTTPS client URLs, or None if it does."""

@@ -91,6 +91,8 @@ SCENARIOS = [
     ("RequestsSlow", slow_histogram("grpc_server_handling_seconds", 'grpc_method="Put"')),
     ("EventLoopLagging", slow_histogram("kvstore_event_loop_lag_seconds")),
     ("CertificateExpiring", {"kvstore_tls_certificate_expiry_timestamp_seconds{}": "864000"}),
+    ("ClientCertificateExpiring", {"kvstore_tls_expiring_clients{}": "2"}),
+    ("", {"kvstore_tls_expiring_clients{}": "0x9 1"}),  # a renewal is a few minutes late
     ("CertificateReloadFailed", {"kvstore_tls_reload_failed{}": "1"}),
 ]
 

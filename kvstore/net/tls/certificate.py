@@ -10,10 +10,12 @@ import re
 import ssl
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from datetime import datetime
-from typing import TypeAlias
+from datetime import datetime, timedelta
+from typing import Final, TypeAlias
 
 from kvstore.net.tls.config import NODE_URI_PREFIX
+
+EXPIRY_WARNING: Final = timedelta(days=30)
 
 Serial: TypeAlias = tuple[str, int]
 """An issuer's name and a serial number, which together identify a certificate."""
@@ -73,6 +75,13 @@ class Certificate:
     def is_server_certificate(self) -> bool:
         """Whether the certificate allows server authentication and names a host or node id. A node needs both."""
         return self.allows_server_auth and bool(self.node_ids or self.dns_names or self.ip_addresses)
+
+    @property
+    def overdue_at(self) -> datetime:
+        """When the renewal becomes overdue: `EXPIRY_WARNING` before the expiry, or later if it is short-lived."""
+        # Short-lived certificates are usually renewed automatically, when a third of their life is left.
+        lifetime = self.not_after - self.not_before
+        return self.not_after - min(EXPIRY_WARNING, lifetime / 4)
 
     def host_mismatch_reason(self, hosts: Collection[str]) -> str | None:
         """Return why the certificate is valid for none of `hosts`, or None if it is valid for one."""

@@ -9,13 +9,14 @@ import logging
 import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from kvstore.net.tls.certificate import Certificate, CertificateCheck, Serial, parse_certificates, parse_revoked
 from kvstore.net.tls.config import TlsConfig, TlsConfigError
+from kvstore.net.tls.expiry import WARNING_INTERVAL_S, ExpiringClients
 from kvstore.system.threads import run_in_own_thread
 
 logger = logging.getLogger(__name__)
@@ -23,8 +24,6 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _RELOAD_INTERVAL_S: Final = 1.0
-_WARNING_INTERVAL_S: Final = 3600.0
-_EXPIRY_WARNING: Final = timedelta(days=30)
 _DEFAULT_CIPHERS: Final = "ECDHE+AESGCM:ECDHE+CHACHA20"
 _TLS_1_3_SUITES: Final = ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")
 _CIPHER_NAMES: Final = {
@@ -68,6 +67,7 @@ class TlsCredentials:
     Args:
         check_own_names: Checks the names in this node's certificate. A failure is only a warning, because the
             node may have other names too. But a certificate that passes is never replaced by one that fails.
+        clients: Is told of the certificate of each accepted connection.
 
     Attributes:
         current: The files in use.
@@ -78,8 +78,15 @@ class TlsCredentials:
         TlsConfigError: If the files or settings are unusable.
     """
 
-    def __init__(self, config: TlsConfig, *, check_own_names: CertificateCheck = lambda _certificate: None) -> None:
+    def __init__(
+        self,
+        config: TlsConfig,
+        *,
+        check_own_names: CertificateCheck = lambda _certificate: None,
+        clients: ExpiringClients | None = None,
+    ) -> None:
         self.config = config
+        self.clients = clients
         self._check_own_names = check_own_names
         self.current = _load(config, _read_files(config))
         self.reload_error: str | None = None
@@ -111,10 +118,10 @@ class TlsCredentials:
         """Reload changed files and warn about expiring certificates, until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
-            self._warn()
+            self.warn()
             loaded = self.current
             warned_at = loop.time()
-            while self.current is loaded and loop.time() < warned_at + _WARNING_INTERVAL_S:
+            while self.current is loaded and loop.time() < warned_at + WARNING_INTERVAL_S:
                 await asyncio.sleep(_RELOAD_INTERVAL_S)
                 await self.reload()
 
@@ -187,21 +194,18 @@ class TlsCredentials:
                 return f"{certificate} has been revoked"
         return None
 
-    def _warn(self) -> None:
+    def warn(self) -> None:
         """Log a warning if this node's certificate has the wrong names, and for each certificate near its expiry."""
         config = self.config
         own_certificate = self.current.certificate
         problem = self._check_own_names(own_certificate)
         if problem:
             logger.warning("others may reject this certificate", extra={"file": config.cert_file, "reason": problem})
+        now = datetime.now(UTC)
         for certificate in (own_certificate, *self.current.intermediates, *self.current.authorities):
-            time_left = certificate.not_after - datetime.now(UTC)
-            # Short-lived certificates are usually renewed automatically, when a third of their life is left.
-            # Warn only when a quarter is left, which means that the renewal is overdue.
-            lifetime = certificate.not_after - certificate.not_before
-            if time_left < min(_EXPIRY_WARNING, lifetime / 4):
+            if certificate.overdue_at < now:
                 path = config.trusted_ca_file if certificate in self.current.authorities else config.cert_file
-                message = "certificate expires soon" if time_left > timedelta() else "certificate has expired"
+                message = "certificate expires soon" if now < certificate.not_after else "certificate has expired"
                 fields = {"file": path, "common_name": certificate.common_name, "expires": certificate.not_after}
                 logger.warning("%s; renew it", message, extra=fields)
 

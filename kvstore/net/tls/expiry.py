@@ -1,0 +1,65 @@
+"""Finds the clients whose certificates are overdue for renewal, so that a node can warn before they are refused.
+
+A certificate is presented only at the handshake. An open connection therefore does not show whether its client has a
+newer one by now. A short-lived certificate probably was renewed, so it counts only for an hour after a handshake.
+"""
+
+import asyncio
+import logging
+from datetime import UTC, datetime, timedelta
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from kvstore.net.tls.certificate import EXPIRY_WARNING, Certificate
+
+logger = logging.getLogger(__name__)
+
+WARNING_INTERVAL_S: Final = 3600.0
+_NAMES_MAX: Final = 100  # that are remembered from handshakes, and that are logged in one interval
+
+
+class ExpiringClients:
+    """The overdue certificates of one port's clients, by common name."""
+
+    def __init__(self) -> None:
+        self._long_lived: WeakKeyDictionary[asyncio.BaseTransport, Certificate] = WeakKeyDictionary()
+        self._presented: dict[str, tuple[Certificate, datetime]] = {}  # each with the time until which it counts
+        self._warned: set[str] = set()  # in this interval
+
+    def add(self, certificate: Certificate, connection: asyncio.BaseTransport) -> None:
+        """Note an accepted certificate, and warn if it is overdue. A renewed one replaces its predecessor."""
+        now = datetime.now(UTC)
+        name = certificate.common_name
+        if certificate.not_after - certificate.overdue_at == EXPIRY_WARNING:
+            self._long_lived[connection] = certificate
+        self._presented.pop(name, None)
+        if certificate.overdue_at < now:
+            until = min(certificate.not_after, now + timedelta(seconds=WARNING_INTERVAL_S))
+            self._presented[name] = (certificate, until)
+            if len(self._presented) > _NAMES_MAX:
+                del self._presented[next(iter(self._presented))]  # the oldest
+            self._warn(certificate)
+
+    def overdue(self) -> dict[str, Certificate]:
+        """Return the overdue certificates that are in use."""
+        now = datetime.now(UTC)
+        certificates = {name: certificate for name, (certificate, until) in self._presented.items() if now < until}
+        for connection, certificate in self._long_lived.items():
+            if certificate.overdue_at < now and not connection.is_closing():
+                certificates[certificate.common_name] = certificate
+        return certificates
+
+    async def watch(self) -> None:
+        """Repeat the warnings once in each interval, until cancelled."""
+        while True:
+            await asyncio.sleep(WARNING_INTERVAL_S)
+            self._warned.clear()
+            for certificate in self.overdue().values():
+                self._warn(certificate)
+
+    def _warn(self, certificate: Certificate) -> None:
+        name = certificate.common_name
+        if name not in self._warned and len(self._warned) < _NAMES_MAX:
+            self._warned.add(name)
+            fields = {"user": name, "expires": certificate.not_after}
+            logger.warning("a client's certificate expires soon; renew it, and restart the client", extra=fields)

@@ -33,6 +33,7 @@ from kvstore.server.embedding.owners import EMBEDDED_CONFIG
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
 from kvstore.server.startup.bootstrap_or_join import ClusterMismatch, ReplacementNeeded
+from kvstore.server.tls import NodeTls
 from kvstore.system import failpoints
 from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE
@@ -61,7 +62,7 @@ _SERVICE_VARIABLE: Final = re.compile(
 
 # The headings of `--help`, and the flags under each.
 SECTIONS: Final = {
-    "Start a node": "--id --peers --data-dir --certs-dir --insecure --config",
+    "Start a node": "--id --peers --data-dir --certs-dir --insecure --config --dry-run",
     "Join a running cluster": "--join --learner --replace --auto-join",
     "Addresses": """
         --listen-client --listen-peer --advertise-client --advertise-peer --peer-addresses --listen-metrics-urls""",
@@ -163,7 +164,12 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     callback=_load_config,
     help="TOML file whose keys are the names of these flags.",
 )
-@click.option("--dry-run", is_flag=True, hidden=True, allow_from_autoenv=False, help="Check the settings and exit.")
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    allow_from_autoenv=False,
+    help="Check the settings and the TLS files, and exit. Opens no port and no database, so the node may be running.",
+)
 @click.version_option(package_name="paxos-kvstore", message="%(prog)s %(version)s", allow_from_autoenv=False)
 @click.pass_context
 def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> None:
@@ -192,10 +198,13 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
         if refused := blank.keys() & _NEVER_BLANK:
             raise ConfigError(f"{blank[min(refused)]} is empty; give it a value, or leave it out to use the default")
         config = _build_config(settings)
-        if not dry_run:
-            configure_logging(level=config.log_level, log_format=config.log_format, node_id=config.node_id)
-            warn_of_blank_settings(list(blank.values()))
-            _warn_of_unknown_variables(context.command)
+        configure_logging(level=config.log_level, log_format=config.log_format, node_id=config.node_id)
+        warn_of_blank_settings(list(blank.values()))
+        _warn_of_unknown_variables(context.command)
+        if dry_run:
+            NodeTls(config).warn()
+            click.echo("the settings are valid; no node was started")
+        else:
             _run(config)
     except StartError as error:
         if not error.remedies:

@@ -19,6 +19,7 @@ from kvstore.server.config.server_config import Address
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.tls import NodeTls
 from tests.net.tls.certificates import node_tls_config
+from tests.net.tls.test_credentials import MISTAKES
 
 CERT_AND_KEY = ("--cert-file=a", "--key-file=b")
 
@@ -44,6 +45,15 @@ def test_certs_dir_requires_client_certificates_by_default(config_or_exit_status
     Path("node.toml").write_text('certs-dir = "certs"\nclient-cert-auth = false')
     config = config_or_exit_status(server.main, "--config=node.toml")
     assert (config.client_tls.require_certificate, config.peer_tls.require_certificate) == (False, True)
+
+
+@pytest.mark.parametrize("cause", MISTAKES)
+def test_dry_run_refuses_the_files_that_a_start_refuses(config_or_exit_status, capfd, cause):
+    certs = ensure_certificates(Path("certs"), nodes=[1, 2])
+    assert config_or_exit_status(server.main, "--certs-dir=certs", "--dry-run") == 0
+    MISTAKES[cause](certs)
+    assert config_or_exit_status(server.main, "--certs-dir=certs", "--dry-run") == 2
+    assert cause in capfd.readouterr().err
 
 
 def start_tls(config) -> NodeTls:

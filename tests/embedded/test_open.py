@@ -438,6 +438,7 @@ def test_what_belongs_to_another_user_is_refused(tmp_path, monkeypatch, foreign)
 
 
 def test_server_refuses_the_store_of_another_user(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "configure_logging", lambda **_: None)  # that would outlast the test
     (tmp_path / "embedded.toml").touch()
     arguments = ["--data-dir", str(tmp_path), "--dry-run"]
     server.command.main(arguments, standalone_mode=False)

@@ -11,7 +11,7 @@ so no two runs delete each other's.
 import re
 import secrets
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,11 +19,13 @@ from typing import Final
 
 from kvclient._partial_files import remove_abandoned
 
-from kvstore.acceptor_log.directory import sync_directory
-from kvstore.admin.errors import UnusableBackup
+from kvstore.acceptor_log.directory import holds_store, sync_directory
+from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import read_cluster_id, verify_backup
+from kvstore.system.sqlite import SNAPSHOT_MAGIC
 
-_NAME: Final = re.compile(r"kvstore-\d{8}T\d{6}Z((-[0-9a-f]{16})?-[0-9a-f]{8})?\.db")
+_NAME: Final = re.compile(r"kvstore-(?P<time>\d{8}T\d{6}Z)((-(?P<cluster>[0-9a-f]{16}))?-[0-9a-f]{8})?\.db")
+_TIME: Final = "%Y%m%dT%H%M%SZ"
 # Earlier builds do not lock their downloads, so only its age shows that such a file is abandoned.
 _UNLOCKED_DOWNLOADS: Final = f"kvstore-{'[0-9]' * 8}T{'[0-9]' * 6}Z.db.part"
 _ABANDONED_AFTER_S: Final = 3600
@@ -34,6 +36,33 @@ def list_backups(directory: Path) -> list[Path]:
     return sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
 
 
+def refuse_folder_of_backups(directory: Path) -> None:
+    """Raise `AdminError`, naming each cluster's newest backup, if `directory` holds backups and is no node's.
+
+    It is not chosen for the user, since every node must be restored from the same file, and a newer one can appear.
+    """
+    if holds_store(directory):
+        return
+    newest = {cluster_id: path for _, cluster_id, path in sorted(_dated_backups(directory))}
+    if newest:
+        which = "the newest is" if len(newest) == 1 else "the newest of each cluster are"
+        paths = ", ".join(map(str, newest.values()))
+        raise AdminError(f"{directory} is a folder of backups, so name one of its files; {which} {paths}")
+
+
+def _dated_backups(directory: Path) -> Iterator[tuple[str, int, Path]]:
+    """Yield the time, the cluster id and the path of each backup. A copy has a new mtime, so a name's time wins."""
+    for path in directory.glob("*.db"):
+        with suppress(OSError):
+            if match := _NAME.fullmatch(path.name):
+                yield match["time"], int(match["cluster"] or "0", 16), path
+            elif path.is_file():
+                with path.open("rb") as file:
+                    is_backup = file.read(len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC
+                if is_backup:
+                    yield f"{datetime.fromtimestamp(path.stat().st_mtime, UTC):{_TIME}}", read_cluster_id(path), path
+
+
 def prepare_backup_path(directory: Path) -> Path:
     """Delete the partial downloads of killed runs, and return the path for a new backup, whose cluster is not known."""
     remove_abandoned(directory, _NAME.pattern)
@@ -41,7 +70,7 @@ def prepare_backup_path(directory: Path) -> Path:
         with suppress(FileNotFoundError):
             if time.time() - download.stat().st_mtime > _ABANDONED_AFTER_S:
                 download.unlink()
-    return directory / f"kvstore-{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(4)}.db"
+    return directory / f"kvstore-{datetime.now(UTC):{_TIME}}-{secrets.token_hex(4)}.db"
 
 
 def add_cluster_to_name(saved: Path) -> Path:

@@ -61,7 +61,13 @@ from kvstore.admin.ownership import keeping_owner
 from kvstore.admin.quorum_loss import SalvageSummary, force_new_cluster, salvage
 from kvstore.admin.rebuild import prepare_rebuild
 from kvstore.admin.restore import RestoreSummary, hold_for_restore, restore
-from kvstore.admin.retention import add_cluster_to_name, list_backups, prepare_backup_path, prune_backups
+from kvstore.admin.retention import (
+    add_cluster_to_name,
+    list_backups,
+    prepare_backup_path,
+    prune_backups,
+    refuse_folder_of_backups,
+)
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
@@ -176,6 +182,7 @@ def check(ctx: click.Context, *, source: str, output: str) -> None:
 
 def _check_directory(directory: Path) -> list[CheckResult]:
     refuse_prerelease_data(directory)
+    refuse_folder_of_backups(directory)
     with _progress() as progress:
         task = progress.add_task(f"verifying {escape(str(directory))}", total=None)
         return [
@@ -575,9 +582,10 @@ def restore_command(
         location = None if source == "-" else Location(source, _warn, progress)
         if location is not None and location.is_directory():
             on_replayed = partial(progress, "replaying segments")
-            summary, last_file = Archive(location, _warn).restore(
-                to, data_dir, bump_revision=bump_revision, progress=on_replayed
-            )
+            stored = Archive(location, _warn)
+            if location.local_path is not None and not stored.planner().bases:
+                refuse_folder_of_backups(location.local_path)
+            summary, last_file = stored.restore(to, data_dir, bump_revision=bump_revision, progress=on_replayed)
         elif to is not None:
             raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
         else:

@@ -2,6 +2,8 @@
 
 import errno
 import json
+import os
+import shutil
 import tarfile
 import tempfile
 from collections.abc import Iterator
@@ -142,3 +144,32 @@ def test_backup_of_an_earlier_release_matches_its_data_directory(fixture: Path, 
     saved, stopped = check(tmp_path / "backup.db"), check(tmp_path / "state.db")
     assert saved["ok"]
     assert (saved["revision"], saved["keys"]) == (stopped["revision"], stopped["keys"])
+
+
+@pytest.mark.parametrize("command", [["check"], ["restore", "--data-dir=restored"]], ids=lambda words: words[0])
+def test_folder_of_backups_is_refused_with_the_newest_of_each_cluster(backup: Path, monkeypatch, command) -> None:
+    def run(source: Path):
+        return CliRunner().invoke(cli, [*command, str(source)])
+
+    def named_backups() -> list[Path]:
+        result = run(folder)
+        assert result.exit_code == 3
+        return [path for path in sorted(folder.iterdir()) if str(path) in result.output]
+
+    folder = backup.parent
+    monkeypatch.chdir(folder.parent)
+    older = Path(shutil.copy(backup, folder / "z.db"))
+    os.utime(older, (0, 0))
+    (folder / "other.db").write_text("not a backup")
+    shutil.copy(backup, folder / "unfinished.db.01234567.part")
+    assert named_backups() == [backup]
+
+    # A copy has a new modification time, so the time in a name counts instead.
+    scheduled = [
+        Path(shutil.copy(backup, folder / f"kvstore-{day}T000000Z-{cluster * 16}-01234567.db"))
+        for day, cluster in (("20200102", "a"), ("20200103", "b"), ("20200101", "a"))
+    ]
+    backup.unlink()
+    older.unlink()
+    assert named_backups() == scheduled[:2]
+    assert run(scheduled[0]).exit_code == 0

@@ -7,7 +7,6 @@ import os
 import re
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
@@ -45,6 +44,10 @@ T = TypeVar("T")
 
 def _parse_alarms(response: rpc.AlarmResponse) -> tuple[Alarm, ...]:
     return tuple(Alarm(alarm.memberID, rpc.AlarmType.Name(alarm.alarm)) for alarm in response.alarms)
+
+
+# A directory may not be opened, or its file system cannot sync one. Some report that as EBADF.
+_CANNOT_SYNC: Final = {errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EBADF}
 
 
 def _parse_caller_usage(message: Message) -> CallerUsage:
@@ -150,12 +153,16 @@ def _sync(file: BinaryIO) -> None:
 
 def _sync_directory(directory: Path) -> None:
     """Make a rename durable, where that is possible: not on Windows, or in a directory that is only writable."""
-    with suppress(OSError):
+    try:
         descriptor = os.open(directory, os.O_RDONLY)
         try:
             os.fsync(descriptor)
         finally:
             os.close(descriptor)
+    except OSError as error:
+        if error.errno not in _CANNOT_SYNC:
+            problem = f"{error.strerror}; the backup may not survive a power loss, so take it again"
+            raise OSError(error.errno, problem, str(directory)) from error
 
 
 class AsyncMaintenance:

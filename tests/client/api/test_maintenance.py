@@ -1,9 +1,12 @@
 """The maintenance API against kvstore and etcd."""
 
+import errno
 import hashlib
+import os
+from contextlib import nullcontext
 
 import pytest
-from kvclient import Compacted
+from kvclient import Client, Compacted
 from kvclient.types import Alarm
 
 
@@ -68,3 +71,23 @@ def test_snapshot_has_valid_checksum(client, tmp_path):
     assert len(data) == size == received_bytes[-1]
     assert hashlib.sha256(data[:-32]).digest() == data[-32:]
     assert list(tmp_path.iterdir()) == [path]
+
+
+@pytest.mark.parametrize("call", ["open", "fsync"])
+@pytest.mark.parametrize("name", ["EACCES", "EPERM", "EINVAL", "ENOTSUP", "EIO", "ENOSPC", "EMFILE"])
+def test_backup_fails_if_its_directory_should_sync_but_does_not(server, tmp_path, monkeypatch, call, name):
+    original = getattr(os, call)
+
+    def fail_for_a_directory(target, *arguments, **options):
+        if os.path.isdir(target):
+            raise OSError(getattr(errno, name), name)
+        return original(target, *arguments, **options)
+
+    async def download(*_arguments):
+        return 0
+
+    monkeypatch.setattr("kvclient.api.maintenance._download", download)
+    monkeypatch.setattr(os, call, fail_for_a_directory)
+    is_fatal = name in ("EIO", "ENOSPC", "EMFILE")
+    with Client(server.endpoint) as client, pytest.raises(OSError, match=name) if is_fatal else nullcontext():
+        client.maintenance.snapshot(tmp_path / "backup.db")

@@ -1,6 +1,7 @@
 """`kv-client import` and `export`, against kvstore and etcd."""
 
 import errno
+import itertools
 import json
 import os
 import shlex
@@ -419,3 +420,30 @@ def test_stream_writes_no_key_that_was_appended_after_the_check(cli, client, mon
     assert "it had 3 keys, and now has more" in error_line(result.err)
     undo(cli, error_line(result.err))
     assert contents(client) == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_base", [False, True])
+def test_export_ends_the_drift_after_a_put_below_any_setting(cli, tmp_path, has_base):
+    files = [tmp_path / "base.json", tmp_path / "prod.yaml"][-1 - has_base :]
+    values = ["{}", "[]", "null", "1", '{"a": {}}', '{"gzip": {}}']
+    for number, (value, name) in enumerate(itertools.product(values, ["gzip", "gzip/level"])):
+        files[-1].write_text("port: 2\n")
+        files[0].write_text(f'{{"config": {value}, "port": 1}}')
+        arguments = [*map(str, files), "--prefix", f"app{number}/"]
+        check = ["import", *arguments, "--prune", "--dry-run", "--exit-code"]
+        assert cli("import", *arguments).code == 0
+        cli.ok("put", f"app{number}/config/{name}", "true")
+        assert cli(*check).code == 1
+
+        export = cli("export", *arguments)
+        if export.code == 3 and has_base and "{}" not in value:
+            continue  # a later file cannot both keep a value and add to it
+        assert (export.code, export.err, cli(*check).code) == (0, "", 0), (value, name)
+        assert cli("import", *arguments, "--prune").out == b"nothing to change\n"
+
+
+def test_prune_deletes_an_empty_mapping_when_it_fills_it(cli):
+    for text in (b"config: {}", b"config: {gzip: true}"):
+        cli.ok("import", "--format=yaml", "--prefix=app/", "--prune", "--yes", stdin=text)
+    assert cli.ok("ls", "app") == b"app/config/\n"

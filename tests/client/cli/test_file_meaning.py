@@ -255,7 +255,7 @@ def test_value_in_another_spelling_keeps_its_type_and_is_reported():
     values = {b"a": b"[1,2]", b"b": b"False", b"c": b"{}", b"c/d": b"1"}
     result = formats.write_tree(values, "yaml", b"", existing=b"a: [1]\nb: True\nc: {}\n")
     assert yaml.safe_load(result.data) == {"a": [1, 2], "b": False, "c": {"d": 1}}
-    assert result.respelled_keys == [b"a", b"b", b"c"]
+    assert result.respelled_keys == [b"a", b"b"]
     assert write_tree(values, "yaml", b"", result.data) == result.data
 
 

@@ -13,7 +13,7 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import IO, Final, NamedTuple
@@ -37,6 +37,7 @@ from kvclient.cli.common import (
     revision_option,
     to_folder,
 )
+from kvclient.cli.formats.layers import folders_of
 from kvclient.cli.formats.pitfalls import warn_of_blank_overrides, warn_of_losses
 from kvclient.cli.formats.tree import Table
 from kvclient.cli.output import plans, render, undo
@@ -325,6 +326,7 @@ def import_(
             values,
             folder,
             loss_warning=loss_warning,
+            is_tree=any(source.file_format != "jsonl" for source in sources),
             prune=prune,
             yes=yes,
             dry_run=dry_run,
@@ -414,6 +416,7 @@ def _import_at_once(
     folder: bytes,
     *,
     loss_warning: str | None,
+    is_tree: bool,
     prune: bool,
     yes: bool,
     dry_run: bool,
@@ -425,6 +428,8 @@ def _import_at_once(
         denials.note_keys((key, False) for key in values)
     put = partial(settings.connect().put_many, values, prune=folder if prune else None, atomic=not in_steps)
     plan = put(dry_run=True)
+    if is_tree and _only_deletes_filled_mappings(plan, values):
+        plan = replace(plan, differences=())
     if loss_warning and plan.differences:  # a job that only confirms the keys stays quiet
         print_error(f"warning: {loss_warning}")
 
@@ -438,6 +443,16 @@ def _import_at_once(
     tally = _Tally(folder)
     tally.add(plan)
     return tally
+
+
+def _only_deletes_filled_mappings(plan: Plan, values: dict[bytes, bytes]) -> bool:
+    """Return whether the plan only deletes keys that hold `{}` for a mapping that now has entries.
+
+    A put below an empty mapping leaves such a key. It adds nothing to the tree, so no export can bring it to the file.
+    """
+    if not all(item.new is None and item.old and item.old.value == b"{}" for item in plan.differences):
+        return False
+    return not plan.differences or {item.key for item in plan.differences} <= folders_of(values)
 
 
 def _reread_lines(source: _Source, folder: bytes, expected_count: int) -> Iterator[tuple[bytes, bytes]]:

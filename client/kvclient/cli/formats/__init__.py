@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from kvclient.cli.common import preview
 from kvclient.cli.formats.editor import Editor
-from kvclient.cli.formats.layers import Layer, merge_layers, merge_trees, update_last_layer
+from kvclient.cli.formats.layers import Layer, folders_of, merge_layers, merge_trees, update_last_layer
 from kvclient.cli.formats.lines import INCOMPLETE_LINE, encode_line, parse_lines
 from kvclient.cli.formats.parsers import parse_env, parse_json, parse_toml
 from kvclient.cli.formats.tree import Document, FormatError, Table, describe, flatten, leaves
@@ -142,7 +142,8 @@ def _check_round_trip(wanted: dict[bytes, bytes], imported: dict[bytes, bytes]) 
     for key in differing_keys:
         if not _means_the_same(wanted.get(key), imported.get(key)):
             raise FormatError(f"the file's names leave no place for {preview(key)}; export to a new file")
-    return differing_keys
+    filled_mappings = folders_of(imported) - imported.keys() if differing_keys else set()
+    return [key for key in differing_keys if key not in filled_mappings]  # an import accepts their `{}`
 
 
 def _removed_mappings(old: Table, new: Table, folder: bytes) -> Iterator[bytes]:

@@ -38,7 +38,7 @@ class Permission:
     range_end: bytes = b""
 
 
-def _key_range(key: Text, range_end: Text, *, prefix: bool) -> KeyRange:
+def permission_range(key: Text, range_end: Text, *, prefix: bool) -> KeyRange:
     """Return the keys that a permission covers, given the arguments of `grant_permission`."""
     if prefix and range_end:
         raise ValueError("prefix and range_end are mutually exclusive")
@@ -183,7 +183,7 @@ class AsyncAuth:
         """
         if access not in ACCESS_TYPES:
             raise ValueError(f"access must be one of {ACCESS_TYPES}, not {access!r}")
-        start, end = _key_range(key, range_end, prefix=prefix)
+        start, end = permission_range(key, range_end, prefix=prefix)
         perm = rpc.Permission(permType=access.upper(), key=start, range_end=end)
         await self._call("RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest(name=role, perm=perm), timeout)
 
@@ -200,7 +200,7 @@ class AsyncAuth:
         Raises:
             FailedPrecondition: If the role does not exist or lacks the permission.
         """
-        start, end = _key_range(key, range_end, prefix=prefix)
+        start, end = permission_range(key, range_end, prefix=prefix)
         request = rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=end)
         await self._call("RoleRevokePermission", request, timeout)
 

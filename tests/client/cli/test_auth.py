@@ -3,6 +3,8 @@
 import json
 import os
 import pty
+import re
+import shlex
 import subprocess
 from urllib.parse import urlencode
 
@@ -140,3 +142,16 @@ def test_denial_names_the_user_and_the_key_but_not_the_password(cli):
     for command in ("get", "del", "incr", "ls", "edit", "watch", "history", "rollback", "export"):
         message = cli(command, "shop/", "--user", "web:sesame").err
         assert ("user web" in message, "'shop/'" in message, "sesame" in message) == (True, True, False), message
+
+
+@pytest.mark.parametrize("keys", ["a", "a c", "--prefix a/", "--from-key a", "--prefix '' --all"])
+def test_grant_says_which_access_it_withdraws(cli, keys):
+    rights = {"read": {"read"}, "write": {"write"}, "readwrite": {"read", "write"}}
+    cli.ok("role", "add", "shop")
+    cli.ok("role", "grant-permission", "shop", "readwrite", "b", "c")  # other keys, so it stays
+    held = set()
+    for access in ("write", "write", "read", "read", "write", "readwrite", "readwrite", "read", "readwrite", "write"):
+        result = cli("role", "grant-permission", "shop", access, *shlex.split(keys))
+        assert (result.code, result.out) == (0, b"OK\n")
+        assert set(re.findall(r"withdraws (\w+)", result.err)) == held - rights[access]
+        held = rights[access]

@@ -77,13 +77,13 @@ def test_missing_key_exits_with_1(cli):
     assert (result.code, result.out, error_line(result.err)) == (
         ExitCode.NEGATIVE_RESULT,
         b"",
-        "key not found: missing",
+        "key not found: missing; if it is a folder, list it with `kv-client ls missing`",
     )
     result = cli("get", "--keys-only", "missing")
     assert (result.code, result.out, error_line(result.err)) == (
         ExitCode.NEGATIVE_RESULT,
         b"",
-        "key not found: missing",
+        "key not found: missing; if it is a folder, list it with `kv-client ls missing`",
     )
     result = cli("get", "caf\udce9\n\x1b[31m☃")
     assert error_line(result.err) == r"key not found: caf\xe9\n\x1b[31m☃"

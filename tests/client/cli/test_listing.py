@@ -2,6 +2,7 @@
 
 import json
 import random
+import shlex
 
 import pytest
 from kvclient import Client
@@ -71,3 +72,14 @@ def test_prefix_option_means_the_same_as_the_argument(monkeypatch, endpoint, tmp
     base.write_text("a: 1\n")
     cli.ok("export", str(base), str(prod), "--prefix", "shop/")
     assert (base.read_text(), prod.read_text()) == ("a: 1\n", "b: 2\n")
+
+
+@pytest.mark.parametrize("folder", ["app", "app/", "app/my db", "-x"])
+def test_get_of_a_folder_suggests_ls_without_another_request(cli, client, monkeypatch, folder):
+    key = f"{folder.removesuffix('/')}/host"
+    client.put(key, "v")
+    read_range, ranges = Client.range, []
+    monkeypatch.setattr(Client, "range", lambda *args, **options: ranges.append(args) or read_range(*args, **options))
+    result = cli("get", "--", folder)
+    assert (result.code, len(ranges)) == (ExitCode.NEGATIVE_RESULT, 1)
+    assert cli.ok(*shlex.split(result.err.split("`")[1])[1:]) == f"{key}\n".encode()

@@ -3,14 +3,18 @@
 import shlex
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 import click
 
-from kvclient.api.auth import ACCESS_TYPES, Access
+from kvclient.api.auth import ACCESS_TYPES, Access, permission_range
+from kvclient.blocking.client import Client
 from kvclient.cli.common import ALL_OPTION, BYTES, Settings, check_prefix, preview, print_error, run_writes
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
+from kvclient.errors import KvError
+from kvclient.model.keys import KeyRange
 
 
 def _read_new_password(name: str) -> str:
@@ -247,6 +251,9 @@ def grant_permission(
 
     That is KEY, or the keys in [KEY, END). There are no wildcards: use --prefix.
 
+    This replaces the role's permission for exactly these keys, so granting write withdraws read. For both, grant
+    readwrite.
+
     \b
     Examples:
       kv-client role grant-permission shop read motd
@@ -257,8 +264,12 @@ def grant_permission(
         check_prefix(key, allows_all=allows_all)
     elif not key:
         raise click.UsageError("KEY is empty; for all keys, use --prefix '' --all")
-    settings.connect().auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
+    client = settings.connect()
+    withdrawn = _find_withdrawn(client, name, access, permission_range(key, range_end, prefix=prefix))
+    client.auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
 
+    if withdrawn:
+        print_error(f"warning: granting {access} withdraws {withdrawn} for these keys; for both, grant readwrite")
     looks_like_pattern = b"*" in key
     looks_like_folder = key.endswith(b"/") and not prefix
     if not range_end and (looks_like_pattern or looks_like_folder):
@@ -268,6 +279,17 @@ def grant_permission(
             f"for all keys that begin with {stem}, use --prefix {stem}"
         )
     render.print_ok(settings.output)
+
+
+def _find_withdrawn(client: Client, role_name: str, access: Access, keys: KeyRange) -> str | None:
+    """Return the access that a role would lose by a grant. A failure only loses the warning."""
+    if access == "readwrite":
+        return None
+    with suppress(KvError):
+        for old in client.auth.role_permissions(role_name):
+            if (old.key, old.range_end) == keys and old.access != access:
+                return "read" if access == "write" else "write"
+    return None
 
 
 @role.command(name="revoke-permission")

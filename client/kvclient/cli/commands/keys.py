@@ -1,5 +1,6 @@
 """The `kv-client` commands that read, write and watch keys: put, get, del, txn, watch and incr."""
 
+import shlex
 import sys
 from collections.abc import Iterator
 from typing import BinaryIO
@@ -123,7 +124,16 @@ def get(
     else:
         render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
-        fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}{prefix_hint(key)}")
+        fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}{_folder_hint(key)}{prefix_hint(key)}")
+
+
+def _folder_hint(key: bytes) -> str:
+    """Suggest `ls`, without asking whether `key` is a folder: that request could be denied, or count a million keys."""
+    name = preview(key)
+    if key.endswith(b"*") or to_bytes(name) != key:  # a pattern, or a name that cannot be shown exactly
+        return ""
+    separator = "-- " if name.startswith("-") else ""
+    return f"; if it is a folder, list it with `kv-client ls {separator}{shlex.quote(name)}`"
 
 
 @click.command(name="del")

@@ -33,12 +33,13 @@ from kvclient.cli.parsing.dispatch import LazyCommands
             "keys": "put get del txn watch incr",
             "leases": "lock elect lease",
             "listing": "ls",
+            "locks": "locks",
             "maintenance": "usage compaction alarm hashkv move-leader",
         }
     ),
     sections={
         "Keys": "put get ls edit del watch exec incr cas txn",
-        "Locks and leases": "lock elect group lease",
+        "Locks and leases": "lock locks elect group lease",
         "Files and history": "import export history diff rollback",
         "Cluster": "status member move-leader finalize-upgrade",
         "Access control": "auth user role",

@@ -25,7 +25,7 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import EllipsisType
-from typing import Any, Final, Generic, Self
+from typing import Any, Final, Generic, NamedTuple, Self
 
 from kvproto.etcd import rpc_pb2 as rpc
 
@@ -140,8 +140,26 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
     return holder
 
 
-async def _format_holders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[KeyValue]) -> list[str]:
-    """Return the key and description of each contender that certainly holds, given the queue's keys, oldest first."""
+class Contender(NamedTuple):
+    """A key in a queue, and its description. `holds` is False for a permit that is not known to hold."""
+
+    kv: KeyValue
+    description: bytes
+    holds: bool
+
+
+def find_queue(kv: KeyValue) -> KeyRange | None:
+    """Return the queue in which a key may be a contender or a description, judging without its value."""
+    match = _DESCRIPTION_KEY.fullmatch(kv.key)
+    is_description = match and match["contender"].endswith(b"/%x" % kv.lease)
+    name, _, lease_id = (match["contender"] if match and is_description else kv.key).rpartition(b"/")
+    is_named_after_lease = kv.lease != 0 and lease_id == b"%x" % kv.lease
+    may_be_overwritten = kv.version > 1 and _LEASE_ID.fullmatch(lease_id)
+    return reserved_range(name, b"") if name and (is_named_after_lease or may_be_overwritten) else None
+
+
+async def list_contenders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[KeyValue]) -> list[Contender]:
+    """Return the contenders among a queue's keys, which must be sorted by create revision."""
     descriptions = {}
     limits = {}
     for kv in kvs:
@@ -149,19 +167,24 @@ async def _format_holders(connections: ConnectionManager, queue: KeyRange, kvs: 
             descriptions[match["contender"]] = kv.value
             limits[match["contender"]] = int(match["limit"] or 1)
 
-    names = []
-    ahead: list[KeyValue] = []
+    contenders: list[Contender] = []
+    is_blocked = False
     for kv in kvs:
         if not await _is_contender(connections, queue, kv):
             continue
         is_shared = kv.value in (READER, PERMIT)
-        if ahead and not (is_shared and kv.value == ahead[0].value):
-            break
+        if contenders and not (is_shared and kv.value == contenders[0].kv.value):
+            is_blocked = True
         # Each permit has its own limit. Without a description, only the first permit is known to hold.
-        if kv.value != PERMIT or len(ahead) < limits.get(kv.key, 1):
-            names.append(format_holder(kv.key, descriptions.get(kv.key, b"") if is_shared else kv.value))
-        ahead.append(kv)
-    return names
+        holds = not is_blocked and (kv.value != PERMIT or len(contenders) < limits.get(kv.key, 1))
+        contenders.append(Contender(kv, descriptions.get(kv.key, b"") if is_shared else kv.value, holds))
+    return contenders
+
+
+async def _format_holders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[KeyValue]) -> list[str]:
+    """Return the key and description of each contender that certainly holds, given the queue's keys, oldest first."""
+    contenders = await list_contenders(connections, queue, kvs)
+    return [format_holder(each.kv.key, each.description) for each in contenders if each.holds]
 
 
 async def _explain_refusal(connections: ConnectionManager, queue: KeyRange, create_revision: int) -> str | None:

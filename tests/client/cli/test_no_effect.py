@@ -24,7 +24,7 @@ WITHOUT_EFFECT = {
     "role grant-permission r read k, role revoke-permission r k",
 }
 # Scripts take no output for an empty list, as with etcdctl.
-EMPTY_LISTS = "get --prefix k, ls, alarm list, lease list, user list, role list, group list g"
+EMPTY_LISTS = "get --prefix k, ls, locks, alarm list, lease list, user list, role list, group list g"
 ALWAYS_ACT = (
     "incr, watch, lock, elect, group join, lease grant, user add, role add, member add, member list, auth status, "
     "status, hashkv, callers, bench"

@@ -94,6 +94,11 @@ def print_group(members: dict[str, bytes], output: str | None) -> None:
         click.echo(f"{to_printable(to_bytes(member_id))}\t{to_printable(data)}")
 
 
+def print_locks(document: object, rows: Sequence[Sequence[str]], output: str | None) -> None:
+    """Print `document` as JSON, or else one row per holder or waiter."""
+    _print_rows(output or "plain", document, ("name", "state", "lease", "fencing token", "description"), rows)
+
+
 def print_delete(result: DeleteResult, output: str | None) -> None:
     """Print the number of deleted keys."""
     _print_result(output, _result_json(result), b"%d" % result.deleted)

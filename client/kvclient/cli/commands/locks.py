@@ -1,0 +1,135 @@
+"""`kv-client locks`, which lists locks and elections as the console's `leases.js` does.
+
+Locks have no register, so it finds them by the names of their keys. It reads only their values, at the same revision.
+"""
+
+from collections import defaultdict
+from typing import Any
+
+import click
+from kvproto.etcd import rpc_pb2 as rpc
+from kvproto.methods import PATHS
+
+from kvclient._connection import calls
+from kvclient._connection.manager import ConnectionManager
+from kvclient.cli import denials
+from kvclient.cli.common import BYTES, FOLDER_AS_OPTION, Settings, choose_folder, preview, print_error
+from kvclient.cli.output import render
+from kvclient.model.keys import NO_END, KeyRange, key_or_prefix, to_printable
+from kvclient.model.results import KeyValue, RangeResult
+from kvclient.recipes.locks import Contender, find_queue, list_contenders
+
+
+@click.command()
+@click.argument("folder", type=BYTES, default="")
+@FOLDER_AS_OPTION
+@click.pass_obj
+def locks(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
+    """List locks and elections, with who holds and who waits.
+
+    Prints a line for each holder and waiter, in their order: the name, "holds" or "waits", the lease, the fencing token
+    and the description. Semaphores and read-write locks are included.
+
+    It only reads, and skips the keys that the user may not read. It passes over the names of all keys in FOLDER, so
+    give one in a large store. A lock's name is a folder too.
+
+    \b
+    Examples:
+      kv-client locks
+      kv-client locks jobs/ -o json
+    """
+    folder = choose_folder(folder, prefix)
+    prefix = folder.removesuffix(b"/") + b"/" if folder else b""
+    denials.note_keys([(prefix, True)])
+    client = settings.connect()
+    queues, unreadable = client._run(_read_queues(client._inner._connections, prefix))  # noqa: SLF001
+    for name in unreadable:
+        print_error(f"warning: left out {preview(name)}, since you may not read all of its keys")
+
+    document = []
+    rows = []
+    for name, contenders in queues.items():
+        holders = [_to_json(each) for each in contenders if each.holds]
+        waiters = [_to_json(each) for each in contenders if not each.holds]
+        document.append({**render.text_field("name", name), "holders": holders, "waiters": waiters})
+        for kv, description, holds in contenders:
+            state = "holds" if holds else "waits"
+            rows.append([to_printable(name), state, _lease(kv), str(kv.create_revision), to_printable(description)])
+    render.print_locks(document, rows, settings.output)
+
+
+def _lease(kv: KeyValue) -> str:
+    """Return a contender's lease in hex. Its key has that name even if it was overwritten, and has lost the lease."""
+    return kv.key.rpartition(b"/")[2].decode()
+
+
+def _to_json(contender: Contender) -> dict[str, Any]:
+    kv = contender.kv
+    return {
+        **render.text_field("key", kv.key),
+        "lease": int(_lease(kv), 16),
+        "fencing_token": kv.create_revision,
+        **render.text_field("description", contender.description),
+    }
+
+
+async def _read_queues(
+    connections: ConnectionManager, prefix: bytes
+) -> tuple[dict[bytes, list[Contender]], list[bytes]]:
+    """Return the contenders of each lock under `prefix`, by name, and the locks that are only partly readable."""
+    wanted = key_or_prefix(prefix, prefix=True)
+    overlaps = [_intersect(wanted, readable) for readable in await _readable_ranges(connections)]
+    ranges = [keys for keys in overlaps if keys] or [wanted]  # if none is readable, let the server say so
+    revision = 0
+    keys_by_queue: dict[KeyRange, list[bytes]] = defaultdict(list)
+    for keys in ranges:
+        scan = calls.Scan(keys, revision=revision, keys_only=True)
+        while scan.next_page_call is not None:
+            page = await connections.run_unary(scan.next_page_call, None)
+            revision = revision or page.revision
+            for kv in scan.consume_page(page):
+                queue = find_queue(kv)
+                if queue and queue.key.startswith(prefix):
+                    keys_by_queue[queue].append(kv.key)
+
+    queues = {}
+    unreadable = []
+    for queue in sorted(keys_by_queue):
+        name = queue.key.removesuffix(b"/")
+        if not any(_intersect(queue, keys) == queue for keys in ranges):
+            unreadable.append(name)
+            continue
+        kvs = await _get_each(connections, keys_by_queue[queue], revision)
+        if contenders := await list_contenders(connections, queue, sorted(kvs, key=lambda kv: kv.create_revision)):
+            queues[name] = contenders
+    return queues, unreadable
+
+
+async def _readable_ranges(connections: ConnectionManager) -> list[KeyRange]:
+    """Return the keys that the user may read. etcd does not say, so there they are taken to be all."""
+
+    def parse(response: rpc.StatusResponse) -> list[KeyRange]:
+        if not response.HasField("caller"):
+            return [key_or_prefix(b"", prefix=True)]
+        return [KeyRange(each.key, each.range_end) for each in response.caller.readable]
+
+    request = rpc.StatusRequest(with_caller=True)
+    call = calls.Call(PATHS["Maintenance/Status"], request, rpc.StatusResponse, parse, is_read=True)
+    return await connections.run_unary(call, None)
+
+
+def _intersect(first: KeyRange, second: KeyRange) -> KeyRange | None:
+    """Return the keys that are in both ranges, or None if there are none."""
+    start = max(first.key, second.key)
+    end = min((keys.range_end for keys in (first, second) if keys.range_end != NO_END), default=NO_END)
+    return KeyRange(start, end) if end == NO_END or start < end else None
+
+
+async def _get_each(connections: ConnectionManager, keys: list[bytes], revision: int) -> list[KeyValue]:
+    """Read keys by name, since the range of a lock can hold other keys with large values."""
+    kvs: list[KeyValue] = []
+    for start in range(0, len(keys), calls.TXN_OPERATIONS_MAX):
+        call = calls.get_many(keys[start : start + calls.TXN_OPERATIONS_MAX], revision=revision, serializable=False)
+        result = await connections.run_unary(call, None)
+        kvs += [kv for read in result.results if isinstance(read, RangeResult) for kv in read.kvs]
+    return kvs

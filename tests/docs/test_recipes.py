@@ -26,7 +26,7 @@ def files(kv_cluster, tmp_path, monkeypatch):
     """Work in a directory with the files that the pages name."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=":")
-    for page in ("client", "configuration", "first-service", "recipes"):
+    for page in ("backup", "client", "configuration", "first-service", "recipes"):
         for _language, code in Page(ROOT / f"docs/guides/{page}.md").blocks:
             if name := FILE_NAME.match(code):
                 Path(name[1]).write_text(code)
@@ -50,8 +50,8 @@ def run(command: str, **variables: str) -> int:
     return subprocess.run(command, shell=True, env=os.environ | variables, timeout=2 * WAIT_S, check=False).returncode
 
 
-def find_command(beginning: str) -> str:
-    lines = [line for _language, code in RECIPES.blocks for line in code.splitlines()]
+def find_command(beginning: str, page: Page = RECIPES) -> str:
+    lines = [line for _language, code in page.blocks for line in code.splitlines()]
     (command,) = (line.removeprefix("$ ") for line in lines if line.startswith(f"$ {beginning}"))
     return command
 
@@ -339,3 +339,42 @@ def test_workflow_previews_applies_and_finds_drift(kv_client):
     assert [run_job(name) for name in ("preview", "drift", "apply", "drift")] == [0, 1, 0, 0]
     assert run("kv-client put shop/prod/extra 1", KV_USER="root", KV_PASSWORD="root") == 0
     assert run_job("drift") == 1
+
+
+def test_program_starts_from_the_last_good_settings(kv_client):
+    def start(**variables: str) -> str:
+        run("sh start.sh > out", **variables)
+        return Path("out").read_text()
+
+    outage = {"KV_ENDPOINTS": "127.0.0.1:1", "KV_TIMEOUT": "0.1"}
+    assert start(**outage) == ""
+    kv_client.put_many({"shop/test/db/host": "db", "shop/test/db/port": "1"})
+    assert start() == start(**outage) == "started with db:1\n"
+    kv_client.put("shop/test/db/port", "typo")
+    assert start() == "started with db:1\n"
+    kv_client.put("shop/test/db/port", "2")
+    assert start() == "started with db:2\n"
+    kv_client.delete("shop/", prefix=True)
+    assert start() == "started with db:2\n"
+    assert [(path.name, path.stat().st_mode & 0o777) for path in Path().glob("last-good*")] == [
+        ("last-good.json", 0o600)
+    ]
+
+
+def test_one_folder_comes_back_from_a_backup_byte_for_byte(kv_client):
+    saved = {b"text": "é".encode(), b"\xff\0": b"\0\xff", b"empty": b"", b"number": b"007", b"a/b": b"1"}
+    kv_client.namespace("shop/").put_many(saved)
+    kv_client.put("shop/deleted", "old")
+    kv_client.delete("shop/deleted")
+    kv_client.put("shop/temporary", "old", ttl=600)
+    kv_client.put("shop2/other", "old")
+    kv_client.maintenance.snapshot("monday.db")
+    kv_client.delete("shop/", prefix=True)
+    kv_client.put_many({"shop/text": "new", "shop/added": "new", "shop2/other": "new"})
+
+    assert run("kv-admin restore monday.db --data-dir scratch") == 0
+    command = find_command("python folder.py", Page(ROOT / "docs/guides/backup.md")) + " --prune --yes"
+    assert run(command.replace("scratch shop/", "scratch typo/")) == 2
+    assert run(command) == 0
+    assert read_folder(kv_client, "shop/") == saved
+    assert kv_client.get("shop2/other").value == b"new"

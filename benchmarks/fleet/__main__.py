@@ -9,7 +9,7 @@ import click
 
 from benchmarks import BenchmarkError
 from benchmarks.clusters import EtcdCluster, KvStoreCluster
-from benchmarks.fleet.trial import FAULTS, Trial, run_trial
+from benchmarks.fleet.trial import FAULTS, HISTORY, Trial, run_trial
 from benchmarks.harness import Harness, SharedClusters
 from benchmarks.settings import FULL
 from kvstore.testing.devcluster.base import ClusterError
@@ -23,6 +23,8 @@ _STORES = {store.name: store for store in (KvStoreCluster, EtcdCluster)}
 @click.option("--baseline", metavar="PATH", default="", help="Run this kv-server in place of this build's.")
 @click.option("--ttl", "ttl_s", type=click.IntRange(min=2), default=10, help="Of each lease, in seconds.")
 @click.option("--secure", "is_secure", is_flag=True, help="Use TLS and passwords.")
+@click.option("--hosts", type=click.IntRange(min=0), default=0, help="Connect from this many addresses; 0: one each.")
+@click.option("--history", type=click.IntRange(min=0), default=HISTORY, help="Changes to other keys before each fault.")
 @click.option("--fault", "faults", type=click.Choice(list(FAULTS)), multiple=True, help="Cause it. Repeatable.")
 @click.option("--learners", type=click.IntRange(0, 6), default=0, help="Add learners, which serve clients too.")
 @click.option("--proxies", type=click.IntRange(min=0), default=0, help="Connect through this many of etcd's proxies.")

@@ -10,9 +10,11 @@ import itertools
 import math
 import ssl
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
+from ipaddress import IPv4Address
 from random import Random
 from typing import Any, Final, Self
 
@@ -28,6 +30,8 @@ MEMBERS_PREFIX: Final = f"{PREFIX}members/"
 RENEWALS_PER_TTL: Final = 3
 
 _WATCHED_KEY: Final = f"{PREFIX}config".encode()
+_HISTORY_KEYS: Final = [f"{PREFIX}other/{number}".encode() for number in range(100)]
+_FIRST_ADDRESS: Final = IPv4Address("127.1.0.1")  # Linux takes all of 127/8 for loopback
 _RECONNECT_MAX_S: Final = 1.0
 _DIALS_MAX: Final = 128  # at a time; thousands of TLS handshakes in one pass of the event loop would stall all renewals
 _POLL_S: Final = 0.05
@@ -168,9 +172,11 @@ class _Service:
     def __init__(self, fleet: "Fleet", number: int) -> None:
         self._fleet = fleet
         self._key = f"{MEMBERS_PREFIX}{number}".encode()
+        self._address = str(_FIRST_ADDRESS + number % fleet.hosts)
         self._random = Random(number)
         self._lease_id = 0
-        self._gives_up_at = math.inf  # a TTL after the lease's grant or latest renewal was answered, on any connection
+        self._valid_from = math.inf  # when the grant or the latest answered renewal was sent, on any connection
+        self._sent_at: deque[float] = deque()  # for each unanswered renewal on the current connection
         self._is_registered = False
         self._renewal = b""  # the frame for the current stream, if there is one
         self._next_revision = 0
@@ -185,7 +191,7 @@ class _Service:
         try:
             for endpoint in itertools.cycle(self._random.sample(fleet.endpoints, len(fleet.endpoints))):
                 with suppress(OSError):
-                    self.connection = await fleet.connect(endpoint)
+                    self.connection = await fleet.connect(endpoint, source=self._address)
                     await self._use_connection()
                 await asyncio.sleep(self._random.uniform(0, _RECONNECT_MAX_S))
         finally:
@@ -201,6 +207,7 @@ class _Service:
         finally:
             self.connection.transport.abort()
             self._renewal = b""
+            self._sent_at.clear()
             self.is_watching = False
             self.renewed_at = -math.inf
 
@@ -212,13 +219,15 @@ class _Service:
     async def _hold_lease(self) -> None:
         if self._lease_id and not self._is_registered:  # the put may have failed because the lease is gone
             renewal = rpc.LeaseKeepAliveRequest(ID=self._lease_id)
+            self._sent_at.append(time.monotonic())
             self._on_renewed(await self.connection.call("Lease/LeaseKeepAlive", renewal))
         if not self._lease_id:
+            self._valid_from = time.monotonic()
             response = await self.connection.call("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=self._fleet.ttl_s))
             self._lease_id = rpc.LeaseGrantResponse.FromString(response).ID
-            self._gives_up_at = time.monotonic() + self._fleet.ttl_s
             self._is_registered = False
         renewal = rpc.LeaseKeepAliveRequest(ID=self._lease_id)
+        self._sent_at.append(time.monotonic())
         stream_id = self.connection.open_stream("Lease/LeaseKeepAlive", renewal, self._on_renewed)
         self._renewal = _encode_request(stream_id, renewal)
         if not self._is_registered:
@@ -231,16 +240,18 @@ class _Service:
     def _renew(self, due_at: float) -> None:
         self._schedule_renewal(due_at + self._fleet.renewal_interval_s)  # so that a stall leaves them spread
         if self._renewal:
+            self._sent_at.append(time.monotonic())
             self.connection.write(self._renewal)
 
     def _on_renewed(self, message: bytes) -> None:
+        sent_at = self._sent_at.popleft()
         if rpc.LeaseKeepAliveResponse.FromString(message).TTL > 0:
             self.renewed_at = time.monotonic()
-            waited_s = self.renewed_at - (self._gives_up_at - self._fleet.ttl_s)
+            waited_s = self.renewed_at - self._valid_from
             self._fleet.longest_wait_s = max(self._fleet.longest_wait_s, waited_s)
-            if self.renewed_at > self._gives_up_at:
+            if waited_s > self._fleet.ttl_s:
                 self._fleet.lost_leases += 1
-            self._gives_up_at = self.renewed_at + self._fleet.ttl_s
+            self._valid_from = sent_at
         elif self._lease_id:
             self._fleet.lost_leases += 1
             self._fleet.ended_leases += 1
@@ -261,10 +272,11 @@ class Fleet:
     """A context in which `size` services run. All start at once. A wait may raise `FleetTimeout`.
 
     Attributes:
+        hosts: The number of addresses from which the services connect. By default, each has its own.
         ended_leases: How often a store has answered a renewal by saying that the lease is gone.
-        lost_leases: Those, and how often a service has gone without an answered renewal for longer than its TTL.
-            A real client has given up by then, even if the store still has the lease.
-        longest_wait_s: The longest time between two answered renewals of one lease. The caller may reset it.
+        lost_leases: Those, and how often a TTL has passed since a service sent its latest answered renewal. A real
+            client has given up by then, even if the store still has the lease.
+        longest_wait_s: The longest time from sending an answered renewal to the next answer. The caller may reset it.
     """
 
     def __init__(
@@ -273,11 +285,13 @@ class Fleet:
         size: int,
         *,
         ttl_s: int,
+        hosts: int = 0,
         tls: ssl.SSLContext | None = None,
         login: rpc.AuthenticateRequest | None = None,
     ) -> None:
         self.endpoints = endpoints
         self.ttl_s = ttl_s
+        self.hosts = hosts or size
         self.renewal_interval_s = ttl_s / RENEWALS_PER_TTL
         self._tls = tls
         self._dialing = asyncio.Semaphore(_DIALS_MAX)
@@ -298,18 +312,26 @@ class Fleet:
             if isinstance(outcome, Exception):
                 raise outcome
 
-    async def connect(self, endpoint: str) -> _Connection:
+    async def connect(self, endpoint: str, *, source: str) -> _Connection:
         """Open a connection for a service, or raise `OSError`."""
         host, _, port = endpoint.rpartition(":")
         loop = asyncio.get_running_loop()
         async with self._dialing:
-            _, connection = await loop.create_connection(_Connection, host, int(port), ssl=self._tls)
+            _, connection = await loop.create_connection(
+                _Connection, host, int(port), ssl=self._tls, local_addr=(source, 0)
+            )
         return connection
 
     async def wait_renewed(self) -> None:
         """Wait until every service has its watch and has renewed once more. By then, every lost lease is counted."""
         since = time.monotonic()
         await self._wait_for_each(lambda service: service.is_watching and service.renewed_at >= since, "renewed")
+
+    async def write_history(self, changes: int) -> None:
+        """Change keys that nobody watches, so that the watches resume far behind the store's revision."""
+        puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=b"changed")) for key in _HISTORY_KEYS]
+        for _ in range(changes // len(puts)):
+            await self._services[0].connection.call("KV/Txn", rpc.TxnRequest(success=puts))
 
     async def broadcast(self) -> float:
         """Change the watched key, and return the seconds until the last service heard of that."""

@@ -21,6 +21,8 @@ from benchmarks.clusters import Cluster, EtcdCluster
 from benchmarks.fleet.services import PREFIX, Fleet, FleetTimeout
 from benchmarks.harness import Harness
 
+HISTORY: Final = 30_000
+
 _LOGIN: Final = AuthenticateRequest(name="service", password="password")
 # etcd hashes the password at every login. At the default cost, 5,000 logins take minutes, and nothing else would show.
 _ETCD_FLAGS: Final = ("--bcrypt-cost=4",)
@@ -75,6 +77,8 @@ class Trial:
 
     Attributes:
         is_secure: Whether the services use TLS and log in with a password.
+        hosts: The number of addresses from which the services connect, or 0 for one each.
+        history: The number of changes to other keys before each fault.
         faults: Keys of `FAULTS`.
         learners: Further nodes, which serve clients but do not vote.
         proxies: If not 0, the services connect to this many processes of `etcd grpc-proxy`, and not to the nodes.
@@ -83,6 +87,8 @@ class Trial:
     services: int
     ttl_s: int = 10
     is_secure: bool = False
+    hosts: int = 0
+    history: int = HISTORY
     faults: Iterable[str] = tuple(FAULTS)
     learners: int = 0
     proxies: int = 0
@@ -102,14 +108,15 @@ def run_trial(harness: Harness, store: type[Cluster], trial: Trial) -> Json:
         for _ in range(trial.learners):
             cluster.add(learner=True)
         endpoints = [cluster.start_grpc_proxy(harness.settings.etcd) for _ in range(trial.proxies)] or cluster.endpoints
+        make_fleet = partial(Fleet, endpoints, trial.services, ttl_s=trial.ttl_s, hosts=trial.hosts)
         if trial.is_secure:
             _require_passwords(cluster)
-            fleet = Fleet(endpoints, trial.services, ttl_s=trial.ttl_s, tls=_cheap_tls(), login=_LOGIN)
+            fleet = make_fleet(tls=_cheap_tls(), login=_LOGIN)
         else:
-            fleet = Fleet(endpoints, trial.services, ttl_s=trial.ttl_s)
+            fleet = make_fleet()
         gc.disable()  # a collection would stall all services at once
         cleanup.callback(gc.enable)
-        return uvloop.run(_run_phases(cluster, fleet, trial.faults, harness.show_progress))
+        return uvloop.run(_run_phases(cluster, fleet, trial, harness.show_progress))
 
 
 def _require_passwords(cluster: Cluster) -> None:
@@ -127,27 +134,30 @@ def _cheap_tls() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    context.set_ecdh_curve("prime256v1")  # on some machines, X25519 triples the cost
+    context.set_ecdh_curve("prime256v1")  # OpenSSL may be configured to prefer P-384, which costs five times as much
     context.set_alpn_protocols(["h2"])
     return context
 
 
-async def _run_phases(cluster: Cluster, fleet: Fleet, faults: Iterable[str], show: Callable[[str], None]) -> Json:
+async def _run_phases(cluster: Cluster, fleet: Fleet, trial: Trial, show: Callable[[str], None]) -> Json:
     async def change() -> Json:
         return {"reached_all_s": await fleet.broadcast()}
 
     async def survive(fault: str) -> Json:
         ended_before = fleet.ended_leases
+        await fleet.write_history(trial.history)
         await FAULTS[fault](cluster, fleet)
         await fleet.wait_renewed()
-        # The outage lasts a TTL, so every service waits too long on any store. Only the leases that end can differ.
-        return {"lost_leases": fleet.ended_leases - ended_before} if fault == "outage" else {}
+        figures = await change()  # it reaches a watch only once that has caught up
+        if fault == "outage":  # it lasts a TTL, so every service waits too long. Only the leases that end can differ.
+            figures["lost_leases"] = fleet.ended_leases - ended_before
+        return figures
 
     phases: dict[str, Callable[[], Awaitable[Json | None]]] = {
         "start": fleet.wait_renewed,
         "idle": partial(_measure_idle, cluster, fleet),
         "change": change,
-        **{fault: partial(survive, fault) for fault in faults},
+        **{fault: partial(survive, fault) for fault in trial.faults},
     }
     results = {}
     async with fleet:

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from benchmarks import Json
-from benchmarks.fleet.trial import FAULTS, Trial, run_trial
+from benchmarks.fleet.trial import FAULTS, HISTORY, Trial, run_trial
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite
 
 _SIZES: Final = (500, 2_000, 5_000)
@@ -34,7 +34,8 @@ _FIGURES: Final = (
 
 def _measure(harness: Harness, *, size: int, is_secure: bool) -> Json:
     settings = harness.settings
-    trial = Trial(services=size // settings.fleet_divisor, ttl_s=settings.fleet_ttl_s, is_secure=is_secure)
+    services, history = size // settings.fleet_divisor, HISTORY // settings.fleet_divisor
+    trial = Trial(services=services, ttl_s=settings.fleet_ttl_s, is_secure=is_secure, history=history)
     return {"services": trial.services, **{store.name: run_trial(harness, store, trial) for store in harness.stores}}
 
 

@@ -28,6 +28,7 @@ from weakref import WeakValueDictionary
 from kvstore.callers import Account, Group, Scheduler
 from kvstore.net import unix
 from kvstore.net.scheduled import ScheduledTransport
+from kvstore.net.start_queue import StartQueue
 from kvstore.net.tls import Certificate, CertificateCheck, TlsCredentials, TlsError, TlsTransport
 from kvstore.system import platform
 
@@ -49,11 +50,7 @@ _TLS_BYTES: Final = 40 << 10  # the additional memory of a connection with TLS
 _ANONYMOUS_DIVISOR: Final = 8
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
-"""Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later.
-
-A small batch also admits connections no faster than the node can set them up. With large batches, every connection of a
-burst would be served late.
-"""
+"""Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later."""
 _EVICTION_SAMPLE: Final = 256  # connections examined in one search for an idle one
 _EVICTABLE_AFTER_IDLE_S: Final = 0.1
 """A connection that was accepted or used within this many seconds is not evicted."""
@@ -139,8 +136,8 @@ class _Connection:
     peername: object
     host: str
     accepted_at: float
-    grace_from: float
-    """The loop time at which the client's grace period for logging in started."""
+    grace_from: float = math.inf
+    """The loop time at which the client's grace period for logging in started, or infinity while it waits for us."""
     account: Account = field(init=False)
     transport: asyncio.Transport | None = None
     """None until the TLS handshake, if any, is complete."""
@@ -208,6 +205,7 @@ class Listener:
         self._check_certificate = check_certificate
         self._scheduler = scheduler
         self._pool = scheduler.pool(name, wanted_bytes=2 * limit * (CONNECTION_BYTES + _TLS_BYTES))
+        self._start_queue = StartQueue(scheduler)
         self._sockets: dict[socket.socket, TlsCredentials | None] = {}
         self._accept_loops: list[asyncio.Task[None]] = []
         # The connections that are still being set up, with the task that does so.
@@ -302,7 +300,7 @@ class Listener:
         sock.setblocking(False)
         platform.set_tcp_timeout(sock, self._tcp_timeout_s)
         now = asyncio.get_running_loop().time()
-        connection = _Connection(sock, remote, host, accepted_at=now, grace_from=now)
+        connection = _Connection(sock, remote, host, accepted_at=now)
         self._connections[connection] = None
 
         account = self._scheduler.open(self._pool, host, partial(self._cut_off, connection))
@@ -379,6 +377,8 @@ class Listener:
             return transport
 
         try:
+            await self._start_queue.wait(connection.account)
+            connection.grace_from = asyncio.get_running_loop().time()
             if tls is not None and tls.config.accepts_plaintext:
                 client_uses_tls = await _starts_with_tls(connection)
                 if not client_uses_tls:
@@ -410,7 +410,7 @@ class Listener:
         try:
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
                 await tls_transport.wait_for_client()
-            connection.grace_from = math.inf  # the grace period does not run while the client waits for this node
+            connection.grace_from = math.inf
             await self._wait_to_start(connection.account)
             connection.grace_from = asyncio.get_running_loop().time()
             async with asyncio.timeout(_TLS_HANDSHAKE_TIMEOUT_S):
@@ -457,6 +457,7 @@ class Listener:
         """Stop counting a connection, and close its account. Further calls do nothing."""
         if connection in self._connections:
             connection.account.close()
+            self._start_queue.release(connection.account)
             del self._connections[connection]
             del self._by_account[connection.account]
 

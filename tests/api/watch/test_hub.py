@@ -497,6 +497,18 @@ def test_quiet_watch_resumes_without_reading_the_history(range_end: bytes, monke
     assert client.events() == [f"{harness.revision} a=2"]
 
 
+def test_watch_that_resumes_at_a_compacted_deletion_is_not_taken_for_quiet() -> None:
+    harness = HubHarness()
+    harness.write(put(b"a", b"1"), delete(b"a"))
+    start = harness.revision
+    harness.write(*(put(b"other", b"") for _ in range(5)), compact(start))
+    collect_garbage(harness.replica.store)
+    client = harness.client()
+    client.watch(b"a", start_revision=start)
+    harness.run_until_idle()
+    assert client.events() == [f"{start} -a"]
+
+
 def test_watch_that_starts_while_a_revision_is_being_matched_gets_it_once() -> None:
     harness = HubHarness(step_matches_max=1, response_bytes_max=1)
     harness.client().watch(b"other")

@@ -38,6 +38,8 @@ PENDING_RENEWALS_MAX: Final = 4096
 """A stream is not read while this many of its requests are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long a renewal may hold up the others on its stream."""
+_MOVE_S: Final = 10.0  # ample time for a client to move to another node, even in a crowd
+_JUST_RENEWED_S: Final = 0.3
 _LOOP_STREAK_MIN: Final = 2  # see `_RenewalLoopDetector`; a single renewal may come right after an answer by chance
 
 _Renewing: TypeAlias = asyncio.Future[Mapping[int, int]]
@@ -72,6 +74,7 @@ class LeaseService(Service):
         stream = _RenewalStream(self._backend, detector, cancel_at_deadline)
         reader = context.account.spawn(self._read_renewals(requests, stream, context))
         reader.add_done_callback(stream.on_reader_done)
+        loop = asyncio.get_running_loop()
 
         try:
             while not stream.is_finished:
@@ -79,6 +82,7 @@ class LeaseService(Service):
                     await stream.wait()
                 for lease_id, ttl_s in stream.take_answers():
                     yield self._keep_alive_response(lease_id, max(ttl_s, 0))
+                    context.account.may_move_until = loop.time() + max(ttl_s - _MOVE_S, _JUST_RENEWED_S)
         finally:
             stream.close()
             was_reading = reader.cancel()

@@ -164,6 +164,7 @@ class Account(_Branch):
         unsent_bytes: The held bytes that wait for the client to read them.
         reserved_bytes: The held bytes that are reserved for the parts of large requests that have yet to arrive.
         waiting: The slices that wait for a turn, oldest first.
+        may_move_until: The loop time after which the client's lease may not outlast a move to another node.
     """
 
     def __init__(self, scheduler: "Scheduler", host: str, on_cut_off: Callable[[str], None]) -> None:
@@ -179,6 +180,7 @@ class Account(_Branch):
         self.reserved_bytes = 0
         self.on_cut_off = on_cut_off
         self.waiting: deque[_Slice] = deque()
+        self.may_move_until = math.inf
         self._loop: asyncio.AbstractEventLoop | None = None
         self._path: tuple[Group, ...] = ()  # from the parent to the root
 

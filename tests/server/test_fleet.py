@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, closing
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from random import Random
@@ -143,6 +144,41 @@ async def test_stopping_node_admits_nobody_and_sheds_its_clients_gradually(virtu
             async with connect(endpoint):
                 pass
         await stopping
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("ttl_s", [4, 60])
+async def test_stopping_node_sends_holders_away_with_time_to_move(virtual_cluster: VirtualCluster, ttl_s: int) -> None:
+    """The holder of a short lease goes right after a renewal. That of a long one need not wait for it."""
+    node_id = virtual_cluster.followers[0]
+    times_left_s = []
+
+    def on_lost(lease_id: int, _closed: object) -> None:
+        times_left_s.append(ttl_s - (time.monotonic() - renewed_at[lease_id]))
+
+    async def hold(lease_id: int, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        host, _, port = virtual_cluster.endpoint(node_id).rpartition(":")
+        _, connection = await asyncio.get_running_loop().create_connection(_Connection, host, int(port))
+        request = LeaseKeepAliveRequest(ID=lease_id)
+        stream_id = connection.open_stream(
+            "Lease/LeaseKeepAlive", request, lambda _: renewed_at.update({lease_id: time.monotonic()})
+        )
+        connection.closed.add_done_callback(partial(on_lost, lease_id))
+        while not (await asyncio.wait([connection.closed], timeout=ttl_s / 3))[0]:
+            connection.write(_encode_request(stream_id, request))
+
+    renewed_at: dict[int, float] = {}
+    client = virtual_cluster.client(virtual_cluster.leader)
+    leases = await asyncio.gather(*(client.grant_lease(ttl_s) for _ in range(200)))
+    holders = asyncio.gather(*(hold(lease.lease_id, number / 150) for number, lease in enumerate(leases)))
+    await until(lambda: len(renewed_at) == len(leases))
+    await virtual_cluster.terminate(node_id)
+    await holders
+    if ttl_s == 4:
+        assert sum(left_s > ttl_s - 0.5 for left_s in times_left_s) > 0.9 * len(leases)
+    else:
+        assert sum(left_s > ttl_s - 2.5 for left_s in times_left_s) > 0.5 * len(leases)
 
 
 async def test_fleet_keeps_its_keys_in_a_rolling_restart(virtual_cluster: VirtualCluster) -> None:

@@ -9,6 +9,7 @@ A *probe* is an HTTP request from a monitoring system, such as a health check.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
@@ -25,7 +26,7 @@ from kvstore.api.frontend.health import HealthService
 from kvstore.api.frontend.reflection import reflection_method
 from kvstore.api.method import READ_ONLY_PATHS
 from kvstore.api.metrics import RequestMetrics
-from kvstore.callers import Scheduler
+from kvstore.callers import Account, Scheduler
 from kvstore.net import Listener, Spawn, connection_limits
 from kvstore.net.http2 import PREFACE
 from kvstore.net.tls import TlsCredentials, warn_if_tls_on_plaintext_port
@@ -37,8 +38,9 @@ from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 SNIFF_TIMEOUT_S: Final = 60.0
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
 
-# `shed_clients` sends one client away per interval. A busy node needs about this long to take on one more client.
-_SHED_INTERVAL_S: Final = 0.003
+# `shed_clients` sends one client away per interval. A busy node needs about this long for a handshake and a login.
+_SHED_INTERVAL_S: Final = 0.0125
+_SHED_POLL_S: Final = 0.05
 _DRAIN_POLL_S: Final = 0.01
 # `stop` waits for this many consecutive polls that find no activity. It counts polls instead of seconds so that it
 # waits longer on an overloaded machine.
@@ -67,6 +69,8 @@ class ServingState(NamedTuple):
 
 class _Connection(Protocol):
     """The shutdown interface of `GrpcConnection` and `HttpConnection`."""
+
+    account: Account
 
     def drain(self) -> None: ...
     def close(self) -> None: ...
@@ -329,7 +333,8 @@ class Frontend:
         """Refuse new connections, and send the clients to other nodes one by one, while serving the rest.
 
         If thousands of clients left at once, they would queue at the other nodes, unable to renew their leases. The
-        newest clients go last: in a rolling restart, they have just moved here and may not have renewed their leases.
+        holder of a short lease goes right after a renewal, when it has the most time to move. The newest clients go
+        last: in a rolling restart, they have just moved here and may not have renewed their leases.
 
         Return early once `is_futile` says that no other node will serve the clients. Going on would make the clients
         that have already left lose their leases: they could not renew anywhere, while this node keeps the lease clock
@@ -338,15 +343,19 @@ class Frontend:
         self._health.close()
         await self._listener.stop_accepting()
         loop = asyncio.get_running_loop()
-        clients = list(self._connections.clients)
-        due_at = loop.time()
-        for client in clients:
-            if due_at > loop.time() + _DRAIN_POLL_S:
-                await asyncio.sleep(due_at - loop.time())
+        staying = dict(self._connections.clients)
+        count = len(staying)
+        within_s = min(within_s, count * _SHED_INTERVAL_S)
+        started_at = loop.time()
+        while staying and (now := loop.time()) < started_at + within_s:
             if is_futile():
                 return
-            client.drain()
-            due_at += min(_SHED_INTERVAL_S, within_s / len(clients))
+            due_count = math.ceil(count * (now - started_at) / within_s) - (count - len(staying))
+            movable = [client for client in staying if now < client.account.may_move_until]
+            for client in movable[:due_count]:
+                client.drain()
+                del staying[client]
+            await asyncio.sleep(min(_SHED_POLL_S, within_s))
 
     async def stop(self, *, grace_s: float) -> None:
         """Reject new requests, half-close streams, and wait up to `grace_s` for running calls to finish.

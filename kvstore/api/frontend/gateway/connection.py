@@ -216,10 +216,10 @@ class HttpConnection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
         self._caller = identify_caller(transport)
         self._scheduled = scheduled_transport(transport)
-        self._account = self._scheduled.account
-        self._buffers = Reservation(self._account)
+        self.account = self._scheduled.account
+        self._buffers = Reservation(self.account)
         if self._routes:
-            self._dispatcher.identify(Context(caller=self._caller, account=self._account))
+            self._dispatcher.identify(Context(caller=self._caller, account=self.account))
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes. Reading pauses while too many bytes wait behind a request that is being served."""
@@ -268,13 +268,13 @@ class HttpConnection(asyncio.Protocol):
     def _count_buffers(self) -> None:
         """Charge the account for the buffered requests, and for the unsent responses if the socket is full."""
         unsent_bytes = 0 if self._can_write.is_set() else self._transport.get_write_buffer_size()
-        if unsent_bytes != self._account.unsent_bytes and not self._account.is_closed:
-            self._account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=self._account.reserved_bytes)
+        if unsent_bytes != self.account.unsent_bytes and not self.account.is_closed:
+            self.account.note_transfers(unsent_bytes=unsent_bytes, reserved_bytes=self.account.reserved_bytes)
         self._buffers.set(self._received_bytes + unsent_bytes)
 
     @property
     def _request_timeout_s(self) -> float:
-        return min(REQUEST_TIMEOUT_S, ANONYMOUS_TIMEOUT_S) if self._account.is_anonymous else REQUEST_TIMEOUT_S
+        return min(REQUEST_TIMEOUT_S, ANONYMOUS_TIMEOUT_S) if self.account.is_anonymous else REQUEST_TIMEOUT_S
 
     def _set_timeout(self, seconds: float) -> None:
         self._timer.cancel()
@@ -302,7 +302,7 @@ class HttpConnection(asyncio.Protocol):
                     if len(self._body) > self._body_bytes_max:
                         self._reject_and_close(_BODY_TOO_LARGE)
                         return
-                    if self._account.is_slice_over():
+                    if self.account.is_slice_over():
                         self._expect_rest_of_body()  # otherwise the bytes received so far would be counted twice
                         self._scheduled.defer(self._parse_request)
                         return
@@ -324,7 +324,7 @@ class HttpConnection(asyncio.Protocol):
             self._reject_and_close(rejection)
             return
         may_call_api = bool(self._routes) and request.method == b"POST"
-        if may_call_api and self._account.is_anonymous:
+        if may_call_api and self.account.is_anonymous:
             self._dispatcher.identify(self._context(request))  # before a large body arrives
 
     def _add_to_body(self, data: bytes | bytearray) -> None:
@@ -332,7 +332,7 @@ class HttpConnection(asyncio.Protocol):
         steps_before = len(self._body) // UPLOAD_PROGRESS_BYTES
         self._body += data
         has_progressed = len(self._body) // UPLOAD_PROGRESS_BYTES > steps_before
-        if has_progressed and not self._account.is_anonymous:
+        if has_progressed and not self.account.is_anonymous:
             self._set_timeout(self._request_timeout_s)
 
     def _start_handler(self) -> None:
@@ -343,7 +343,7 @@ class HttpConnection(asyncio.Protocol):
         is_health_check = target.startswith(HEALTH_PATHS) and len(target) <= _HEALTH_URL_BYTES_MAX
         # On a busy node, a health check would wait for several turns. So the first request of a connection skips the
         # queue if it is a health check. The caller has already been charged for opening the connection.
-        account = UNMETERED if is_health_check and self._is_new else self._account
+        account = UNMETERED if is_health_check and self._is_new else self.account
         self._is_new = False
         self._handler_task = account.spawn(self._handle_request(self._request, bytes(self._body)))
         self._body.clear()
@@ -392,7 +392,7 @@ class HttpConnection(asyncio.Protocol):
             else:
                 await self._handle_stream(method, body, self._context(request))
 
-            if self._account.is_anonymous and not self._can_write.is_set():
+            if self.account.is_anonymous and not self._can_write.is_set():
                 self._set_timeout(self._request_timeout_s)
             await self._can_write.wait()
         except Exception:
@@ -411,9 +411,7 @@ class HttpConnection(asyncio.Protocol):
             header = name.decode("ascii")
             if header == "authorization" or header.startswith("grpc-metadata-"):
                 metadata.append((header.removeprefix("grpc-metadata-"), value.decode("latin-1")))
-        return Context(
-            metadata=metadata, stopping=self._dispatcher.stopping, caller=self._caller, account=self._account
-        )
+        return Context(metadata=metadata, stopping=self._dispatcher.stopping, caller=self._caller, account=self.account)
 
     def _start_next_request(self) -> None:
         if self._dispatcher.stopping.done() or self._http.our_state is not h11.DONE:
@@ -444,14 +442,14 @@ class HttpConnection(asyncio.Protocol):
     async def _decode(self, method: Method, body: bytes, context: Context, reservation: Reservation) -> list[Message]:
         """Admit a call, wait for memory if necessary, and return the requests in its body."""
         await self._dispatcher.admit(method, context)
-        check_anonymous_size(self._account, len(body))
-        if must_wait_to_parse(method, body, "", self._account):
-            await self._account.wait_until(self._account.can_parse_large_request, blocks_input=True)
-        return await run_in_slices(decode_in_steps(body, method, reservation), self._account)
+        check_anonymous_size(self.account, len(body))
+        if must_wait_to_parse(method, body, "", self.account):
+            await self.account.wait_until(self.account.can_parse_large_request, blocks_input=True)
+        return await run_in_slices(decode_in_steps(body, method, reservation), self.account)
 
     async def _handle_unary(self, method: Method, body: bytes, context: Context) -> None:
         self._dispatcher.bytes_received += len(body)
-        with closing(Reservation(self._account)) as reservation:
+        with closing(Reservation(self.account)) as reservation:
             with self._dispatcher.metrics.measure(method.path, context) as measurement:
                 try:
                     requests = await self._decode(method, body, context, reservation)
@@ -459,7 +457,7 @@ class HttpConnection(asyncio.Protocol):
                         problem = f"expected one JSON value in the body, got {len(requests)}"
                         raise ApiError(Code.INVALID_ARGUMENT, problem)
                     response = await self._dispatcher.call_unary(method, requests[0], context)
-                    pieces = await run_in_slices(encode_in_steps(response, reservation), self._account)
+                    pieces = await run_in_slices(encode_in_steps(response, reservation), self.account)
                 except Exception as error:
                     api_error = self._dispatcher.record_failure(error, method, measurement)
                     self._send_response(_error_response(api_error))
@@ -485,7 +483,7 @@ class HttpConnection(asyncio.Protocol):
                 start = end
                 size = 0
                 await self._can_write.wait()
-                if self._account.is_slice_over():
+                if self.account.is_slice_over():
                     await asyncio.sleep(0)
 
     async def _handle_stream(self, method: Method, body: bytes, context: Context) -> None:
@@ -495,7 +493,7 @@ class HttpConnection(asyncio.Protocol):
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
             self._dispatcher.streams += 1
             try:
-                with closing(Reservation(self._account)) as reservation:
+                with closing(Reservation(self.account)) as reservation:
                     requests = self._in_slices(await self._decode(method, body, context, reservation))
                     responses = self._dispatcher.stream_handler(method)(requests, context)
                     async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
@@ -521,14 +519,14 @@ class HttpConnection(asyncio.Protocol):
     async def _in_slices(self, requests: Iterable[Message]) -> AsyncIterator[Message]:
         """Yield the requests, letting other work run whenever the connection's slice is over."""
         for request in requests:
-            if self._account.is_slice_over():
+            if self.account.is_slice_over():
                 await asyncio.sleep(0)
             yield request
 
     async def _send_results(self, method: Method, items: tuple[Message | bytes | list[bytes], ...]) -> None:
         """Send one JSON line per item: a message, a serialized message, or a range response serialized in parts."""
         for item in items:
-            with closing(Reservation(self._account)) as reservation:
+            with closing(Reservation(self.account)) as reservation:
                 self._send(h11.Data(data=await self._encode_result(method, item, reservation)))
                 # The line now counts as part of the socket's buffer. The handler still holds the message.
                 reservation.set(item.ByteSize() if isinstance(item, Message) else 0)
@@ -538,7 +536,7 @@ class HttpConnection(asyncio.Protocol):
         self, method: Method, item: Message | bytes | list[bytes], reservation: Reservation
     ) -> bytes:
         response = method.response_class.FromString(item) if isinstance(item, bytes) else item
-        pieces = await run_in_slices(encode_in_steps(response, reservation), self._account)
+        pieces = await run_in_slices(encode_in_steps(response, reservation), self.account)
         line = b"".join((b'{"result":', *pieces, b"}\n"))  # one chunk, as some of etcd's clients expect
         self._dispatcher.bytes_sent += len(line)
         return line

@@ -1,4 +1,4 @@
-"""A crowd of new connections neither starves the established ones, nor can a flood use its pacing to keep others out."""
+"""A crowd of new connections does not starve the established ones, and a flood cannot use that to keep others out."""
 
 import asyncio
 import os
@@ -97,13 +97,14 @@ async def test_crowd_is_set_up_in_order_and_does_not_starve_a_connection_that_wa
         assert waits_s[-1] < 1.2 * 300 * 0.008  # the node does not idle
 
 
-@pytest.mark.parametrize(("host", "wait_max_s"), [(0, WAIT_MAX_S + 1), (1, 0.5)], ids=["same host", "other host"])
+@pytest.mark.parametrize(("host", "wait_max_s"), [(0, WAIT_MAX_S + 2), (1, 0.5)], ids=["same host", "other host"])
 @pytest.mark.parametrize("slice_ms", [1, 5])
 async def test_flood_of_busy_new_connections_keeps_nobody_out(host: int, wait_max_s: float, slice_ms: int):
+    """A caller on the flood's host also shares its time, and waits up to 2 s for one round of its slices."""
     async with serving() as port:
         for _ in range(400):
             port.connect(host=0).sendall(bytes([slice_ms] * 10_000))
-        await asyncio.sleep(0.5)
+        await until(lambda: port.listener.connections == 400)
         assert await time_call(port.connect(host=host), [0]) < wait_max_s
 
 

@@ -223,7 +223,7 @@ async def test_corruption_ends_all_streams():
         assert (await call.receive()).events
     # Corrupt the stored history of key changes.
     node.replica.store._connection.execute("UPDATE revisions SET record = 'other'")
-    calls[0].create(b"forces a history read", start_revision=2)
+    calls[0].create(b"a", start_revision=2, prev_kv=True)  # which no feed has, so it reads the history
 
     for call in calls:
         with pytest.raises(StateCorrupt):

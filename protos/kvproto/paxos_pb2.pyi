@@ -660,14 +660,16 @@ class HelloReply(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., storage_id: _Optional[bytes] = ..., known_storage_ids: _Optional[_Iterable[_Union[MemberStorageId, _Mapping]]] = ..., cluster_id: _Optional[bytes] = ..., error: _Optional[str] = ..., settings: _Optional[_Union[InitialSettings, _Mapping]] = ..., start_id: _Optional[int] = ...) -> None: ...
 
 class JoinRequest(_message.Message):
-    __slots__ = ("join", "cluster_id", "start_id")
+    __slots__ = ("join", "cluster_id", "start_id", "is_explicit")
     JOIN_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     START_ID_FIELD_NUMBER: _ClassVar[int]
+    IS_EXPLICIT_FIELD_NUMBER: _ClassVar[int]
     join: JoinMember
     cluster_id: bytes
     start_id: int
-    def __init__(self, join: _Optional[_Union[JoinMember, _Mapping]] = ..., cluster_id: _Optional[bytes] = ..., start_id: _Optional[int] = ...) -> None: ...
+    is_explicit: bool
+    def __init__(self, join: _Optional[_Union[JoinMember, _Mapping]] = ..., cluster_id: _Optional[bytes] = ..., start_id: _Optional[int] = ..., is_explicit: bool = ...) -> None: ...
 
 class JoinReply(_message.Message):
     __slots__ = ("cluster_id", "reconfig_delay_slots", "initial", "configuration", "refusal")

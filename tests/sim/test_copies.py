@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.peers.bootstrap.join import Joiner
 from kvstore.peers.transport.handshake import Handshake
-from kvstore.replica.membership.changes import AddMember, Join, RefusalReason, next_configuration
+from kvstore.replica.membership.changes import AddMember, Join, RefusalReason, UpdateMember, next_configuration
 from kvstore.sim import World
 from kvstore.state.slots.timeline import Run, TimelineTail
 from tests.sim.helpers import wait
@@ -87,6 +87,44 @@ def test_unknown_member_is_believed_only_if_no_known_one_can_be_asked(
         world.crash(3)
         world.run_for(0.1)
     assert (world.machines[1].process.accept_handshake(newcomer) is None) == is_believed
+
+
+def test_member_that_copies_have_added_among_themselves_is_not_believed() -> None:
+    world = world_with_spares()
+    handshake = handshake_of_copy(world)
+    join = Join(4, "node4:2380", storage_id=b"s" * 16)
+    configuration = next_configuration(next_configuration(handshake.configuration, UpdateMember(3, "copy:2380")), join)
+    newcomer = replace(
+        handshake, acceptor_id=configuration.acceptor_id_of(4), storage_id=join.storage_id, configuration=configuration
+    )
+    world.crash(2)
+    world.crash(3)
+    world.run_for(0.1)
+    assert world.machines[1].process.accept_handshake(newcomer).is_unconfirmed
+
+
+def test_reverted_node_is_judged_by_its_first_handshake_although_that_was_turned_away() -> None:
+    """It accepts the leader's calls from then on, and their records raise its log sequence."""
+    world = world_with_spares()
+    listener = world.machines[1].process
+    handshake = handshake_of_copy(world)
+    seen = 100
+    listener.log.record_peer_log_sequence(handshake.acceptor_id, log_sequence=seen)
+    assert listener.accept_handshake(replace(handshake, log_sequence=seen - 1)).is_unconfirmed
+    listener.confirmations.on_answer(handshake.acceptor_id, handshake.start_id)
+    assert listener.accept_handshake(replace(handshake, log_sequence=seen + 1)).log_sequence_seen == seen
+
+
+@pytest.mark.parametrize("is_original_down", [False, True])
+def test_node_that_cannot_be_called_back_replaces_no_member_at_another_address(is_original_down: bool) -> None:
+    world = world_with_spares()
+    if is_original_down:
+        power_off(world, 3)
+    with opened_log(empty_node(world, 3, machine_id=4)) as log:
+        request = Joiner(log, address="node4:2380", seeds=["node1:2380"], replace=True).request
+    request.ClearField("is_explicit")
+    assert "at node3:2380" in answer_join(world, request).refusal.message
+    assert configuration_of(world.machines[1]).member_at_address("node4:2380") is None
 
 
 @pytest.mark.parametrize("is_empty", [False, True], ids=["reset log", "empty with --auto-join"])

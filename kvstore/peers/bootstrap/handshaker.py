@@ -5,6 +5,8 @@ the sender's storage id, incarnation and log sequence. Peers remember the highes
 reject lower ones.
 """
 
+from dataclasses import replace
+
 from kvstore.acceptor_log.log import AcceptorLog
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
@@ -43,6 +45,7 @@ class LogHandshaker:
         self._log = log
         self._store = store
         self._last_accepted: dict[AcceptorId, Handshake] = {}
+        self._first_of_process: dict[AcceptorId, Handshake] = {}  # of each member's latest caller, accepted or not
         self._address = address
         self._release = release
         self._clock = clock
@@ -93,7 +96,20 @@ class LogHandshaker:
             diverged_slot=self.find_divergence(handshake.timeline),
             timeline=self._timeline(),
         )
-        return verify_handshake(handshake, context)
+        return verify_handshake(replace(handshake, log_sequence=self._first_log_sequence(handshake)), context)
+
+    def _first_log_sequence(self, handshake: Handshake) -> int:
+        """Return the log sequence with which a process first called.
+
+        That call is usually turned away as unconfirmed. By the next one, new records can hide that older ones are lost.
+        """
+        peer = handshake.acceptor_id
+        first = self._first_of_process.get(peer)
+        if first is not None and first.start_id == handshake.start_id != 0:
+            return first.log_sequence
+        if peer in self.cluster.configuration.storage_ids:
+            self._first_of_process[peer] = handshake
+        return handshake.log_sequence
 
     def record_accepted_handshake(self, handshake: Handshake) -> None:
         """Remember a peer's incarnation and log sequence, so that `verify` rejects lower ones from now on."""

@@ -118,7 +118,8 @@ class Joiner:
         self.request = pb.JoinRequest(
             join=join_to_wire(join),
             cluster_id=replaced_log.cluster_id if replaced_log else b"",
-            start_id=0 if join.replace else start_id,
+            start_id=start_id,
+            is_explicit=join.replace,
         )
         self.waiting_for = "no member has been contacted yet"
 
@@ -306,17 +307,20 @@ def member_to_call_back(request: pb.JoinRequest, configuration: ClusterConfigura
     """Return the member whose disk or address `request` would change without an operator's wish, if there is one."""
     join = join_from_wire(request.join)
     member = configuration.acceptor_id_of(join.node_id)
-    if not request.start_id or member not in configuration.storage_ids:
+    if request.is_explicit or member is None or member not in configuration.storage_ids:
+        return None
+    has_same_address = join.address == configuration.addresses[member]
+    if has_same_address and not request.start_id:  # it cannot be called back
         return None
     storage_id = configuration.storage_ids[member]
     if storage_id == join.storage_id:  # the request is repeated
-        return None if join.address == configuration.addresses[member] else member
+        return None if has_same_address else member
     return member if join.replace or storage_id in join.replaced_storage_ids else None
 
 
 def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, address: str) -> Refusal | None:
     """Refuse `request` unless its sender has given the `answer`, which came from the `address` of the member."""
-    if answer is not None and answer.start_id == request.start_id:
+    if answer is not None and answer.start_id == request.start_id != 0:
         return None
     node_id = request.join.node_id
     copy_advice = "If this node is a copy for another cluster, see docs/guides/membership.md#copy-a-cluster"
@@ -327,8 +331,8 @@ def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, addres
         )
     return Refusal(  # temporary, because a name may not resolve to a new pod yet
         RefusalReason.IN_PROGRESS,
-        f"this node does not answer at {address}, the address of node {node_id}. If it has moved, run 'kv-client "
-        f"member update {node_id} HOST:PORT', or start it with an empty directory and --replace. {copy_advice}",
+        f"this node does not answer at {address}, the address of node {node_id}. {copy_advice}. If it has moved, run "
+        f"'kv-client member update {node_id} HOST:PORT', or start it with an empty directory and --replace",
     )
 
 

@@ -65,9 +65,12 @@ class Confirmations:
 
         # The caller claims to have joined since. If so, a quorum will report that, and so will the caller itself if it
         # has replaced a member at the same address. Otherwise there is no one to ask, and it may be the leader.
+        claimed = handshake.configuration.addresses
+        if any(claimed.get(member, address) != address for member, address in configuration.addresses.items()):
+            return False  # it has joined members that have moved, or else their copies
         predecessor = configuration.acceptor_id_of(node_id_of(caller))
-        if predecessor in configuration.storage_ids:
-            has_same_address = configuration.addresses[predecessor] == handshake.configuration.addresses.get(caller)
+        if predecessor is not None and predecessor in configuration.storage_ids:
+            has_same_address = configuration.addresses[predecessor] == claimed.get(caller)
             return is_cut_off and not has_same_address
         return is_cut_off
 

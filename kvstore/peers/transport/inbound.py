@@ -122,7 +122,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
     @property
     def host(self) -> str:
         """The caller's IP address."""
-        return str(self).rpartition(":")[0]
+        return str(self).rpartition(":")[0].removeprefix("::ffff:")
 
     def idle_since(self) -> float | None:
         """Return None during a call. Otherwise return 0, so the connection counts as long idle and can be evicted."""

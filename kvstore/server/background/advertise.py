@@ -213,15 +213,17 @@ def _warn_of_other_address(config: ServerConfig, configuration: ClusterConfigura
     logger.warning("peers dial this node at another address", extra=fields)
 
 
-async def warn_while_unreachable(config: ServerConfig, transport: PeerTransport) -> None:
+async def warn_while_unreachable(config: ServerConfig, node: Node, transport: PeerTransport) -> None:
     """Log a warning for as long as a peer turns this node away because it cannot connect back."""
     while True:
         peers = transport.unconfirmed_by
         await asyncio.sleep(PERSISTENT_S)
         if not (peers := peers & transport.unconfirmed_by):
             continue
+        is_listed = str(config.advertise_peer) in node.configuration().addresses.values()
+        new_address = "HOST:PORT" if is_listed else str(config.advertise_peer)
         remedy = (
-            f"If this node has moved, {_advise_on_move(config, config.node_id, str(config.advertise_peer))}. If it is "
+            f"If this node has moved, {_advise_on_move(config, config.node_id, new_address)}. If it is "
             f"a copy, stop it, and make it a separate cluster with 'kv-admin force-new-cluster {config.data_dir}' "
             "(see docs/guides/membership.md#copy-a-cluster)"
         )

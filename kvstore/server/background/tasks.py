@@ -60,7 +60,7 @@ def background_tasks(
         # An operator may have left a new root password in the data directory while the node was stopped.
         "root password": apply_root_password_reset(config.data_dir, node, audit),
         # Warn the operator of network problems.
-        "reachability": warn_while_unreachable(config, transport),
+        "reachability": warn_while_unreachable(config, node, transport),
         "copies": warn_of_copies(config, transport),
         "slow links": warn_of_slow_links(node.replica, config.election_timeout_ms / 1000),
     }

@@ -216,6 +216,7 @@ def test_auto_join_replaces_only_a_failed_member() -> None:
     with pytest.raises(JoinFailed, match="still running"):
         admit_and_start(world, empty_node(world, 4, machine_id=5), auto_join=True)
     power_off(world, 4)
+    request_change(world, UpdateMember(4, "node5:2380"))
     admit_and_start(world, empty_node(world, 4, machine_id=5), auto_join=True)
     assert old.acceptor_id not in configuration_of(wait_for_leader(world)).members
 

@@ -92,7 +92,7 @@ class ClientContext:
             with the client option `refresh_members`.
         latest_key_check: The store's revision when the client last checked that a key it holds, such as a lock's,
             still exists. A `Mirror` uses this revision to confirm that it is current without sending a read.
-        slash_hints: The mirrors, groups and elections that get no further hint about a slash, by kind and name.
+        slash_hints: The mirrors and groups that get no further hint about a slash, by kind and name.
         check_connection: A hook that receives each new socket before anything is sent. It may raise `OSError` to
             refuse the connection.
         on_lock_wait: A hook that is told once, in a line of text, whom a lock's contender is waiting for.

@@ -35,13 +35,13 @@ from kvclient.errors import (
     RequestRejected,
 )
 from kvclient.model.arguments import Duration, to_wait_s
-from kvclient.model.keys import KeyRange, Text, single_key, to_bytes, to_printable
+from kvclient.model.keys import Text, single_key, to_bytes, to_printable
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, V
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
 from kvclient.model.values import Codec, decode_kv, encode_value
 from kvclient.recipes._put_once import put_once
-from kvclient.recipes._slash import SlashHint
+from kvclient.recipes._slash import explain_empty_group
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer, request_timeout_s
 from kvclient.recipes.locks import reserved_range
 
@@ -55,10 +55,6 @@ def _parse_member(prefix: bytes, values: Codec[V], kv: KeyValue) -> KeyValue[V] 
     if not kv.lease:
         raise ValueError(f"{to_printable(kv.key)} has no lease, so it is not a member; delete it if it stays")
     return decode_kv(values, kv)
-
-
-def _is_member(group: KeyRange, kv: KeyValue) -> bool:
-    return kv.lease != 0 and b"/" not in kv.key.removeprefix(group.key)
 
 
 def _data_by_id(members: list[KeyValue[V]]) -> dict[str, V]:
@@ -78,12 +74,12 @@ class AsyncGroup(Generic[V]):
     ) -> None:
         self._connections = connections
         self._range = reserved_range(name, namespace)
+        self._name = to_bytes(name)
         self._ttl_s = ttl_s
         self._timeout_s = connections.context.timeout_s
         self._values = values
         self._parse = partial(_parse_member, self._range.key, values)
         self._listed = Entries(self._range.key, self._parse)  # kept so that `members` reports a bad entry only once
-        self._hint = SlashHint(connections, "group", to_bytes(name), namespace=namespace, belongs=_is_member)
         # Maps each member that joined through this object to the thread or task that joined. The entry is removed when
         # that caller's first `wait_for` succeeds, or when the member leaves.
         self._arrivals: dict[AsyncGroupMember, object] = {}
@@ -112,13 +108,14 @@ class AsyncGroup(Generic[V]):
         self._listed.replace(listing)
         members = _data_by_id(self._listed.by_arrival())
         if not members:
-            await self._hint.explain(listing)
+            hinted = self._connections.context.slash_hints
+            explain_empty_group(self._name, listing, prefix=self._range.key, hinted=hinted)
         return members
 
     def watch(self) -> AsyncObserver[dict[str, V]]:
         """Return an iterator over the result of `members`, now and after each change."""
         informer = Informer(self._connections, Entries(self._range.key, self._parse))
-        return AsyncObserver(informer, _data_by_id, self._hint.explain)
+        return AsyncObserver(informer, _data_by_id)
 
     async def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.
@@ -143,7 +140,7 @@ class AsyncGroup(Generic[V]):
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(limit_s):
-                    await _follow_until(informer, count, self._hint, since=since, timeout_s=timeout_s)
+                    await _follow_until(informer, count, since=since, timeout_s=timeout_s)
         finally:
             await informer.close()
 
@@ -162,16 +159,12 @@ class AsyncGroup(Generic[V]):
         return DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=endpoint)
 
 
-async def _follow_until(
-    informer: Informer[Any], count: int, hint: SlashHint, *, since: int, timeout_s: float | None
-) -> None:
+async def _follow_until(informer: Informer[Any], count: int, *, since: int, timeout_s: float | None) -> None:
     """Advance to the first revision that has `count` entries. Start at `since`, where 0 means the latest revision."""
     try:
         await informer.load(since)
     except OutOfRange:  # a compaction or a restore has discarded that revision
         await informer.load()
-    if count and not informer.entries.good:
-        await hint.explain()
     try:
         async with asyncio.timeout(timeout_s):
             while len(informer.entries.by_arrival()) < count:

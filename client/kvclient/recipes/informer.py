@@ -7,7 +7,7 @@ fails. It stores them in `Entries`. `AsyncObserver` presents the changes to the 
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from copy import copy
 from typing import Any, Final, Generic, TypeVar
 
@@ -214,21 +214,12 @@ def _versions(kvs: list[KeyValue[Any]]) -> list[tuple[bytes, int]]:
 class AsyncObserver(AsyncIterator[T], Generic[T]):
     """The asyncio version of `Observer`: an iterator that yields the current state, and then each new state."""
 
-    def __init__(
-        self,
-        informer: Informer[Any],
-        view: Callable[[list[KeyValue[Any]]], T],
-        explain_empty: Callable[[], Awaitable[None]],
-    ) -> None:
+    def __init__(self, informer: Informer[Any], view: Callable[[list[KeyValue[Any]]], T]) -> None:
         self._informer = informer
         self._view = view  # converts the entries, oldest first, to the item that is yielded
-        self._explain_empty = explain_empty
         self._reported: list[tuple[bytes, int]] | None = None  # the `_versions` of the entries last yielded
 
     async def __anext__(self) -> T:
-        # Explaining before the empty state is yielded would delay it, and lose it if this call were cancelled.
-        if self._reported == [] and not self._informer.is_closed:
-            await self._explain_empty()
         kvs = await self._next_change()
         self._reported = _versions(kvs)
         return self._view(kvs)

@@ -55,7 +55,6 @@ from kvclient.model.results import KeyValue, RangeResult, V
 from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_value
 from kvclient.recipes._description import TIME_RESOLUTION_S, describe, format_holder
 from kvclient.recipes._put_once import put_once
-from kvclient.recipes._slash import SlashHint
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 
 logger = logging.getLogger(__name__)
@@ -574,14 +573,10 @@ class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
     """
 
     def __init__(
-        self,
-        connections: ConnectionManager,
-        queue: KeyRange,
-        decode: Callable[[KeyValue | None], KeyValue[V] | None],
-        hint: SlashHint,
+        self, connections: ConnectionManager, queue: KeyRange, decode: Callable[[KeyValue | None], KeyValue[V] | None]
     ) -> None:
         informer = Informer(connections, Entries(queue.key, lambda kv: kv))
-        super().__init__(informer, lambda kvs: decode(kvs[0] if kvs else None), hint.explain)
+        super().__init__(informer, lambda kvs: decode(kvs[0] if kvs else None))
         self._connections = connections
         self._queue = queue
 
@@ -622,7 +617,6 @@ class AsyncElection(Generic[V]):
         self._ttl_s = to_lease_ttl_s(ttl_s)
         self._queue = reserved_range(name, namespace)
         self._namespace = namespace
-        self._hint = SlashHint(connections, "election", to_bytes(name), namespace=namespace, belongs=_is_intact)
 
     def campaign(self, value: V | str, *, timeout: Duration | None = None) -> "AsyncLeadership[V]":
         """Wait until this client is the leader. With asyncio, use `async with` or `await`.
@@ -646,8 +640,6 @@ class AsyncElection(Generic[V]):
         A value that the client's `values` format cannot decode is returned as text.
         """
         holder = await _find_holder(self._connections, self._queue)
-        if holder is None:
-            await self._hint.explain()
         return self._decode(holder)
 
     def observe(self) -> AsyncObserver[KeyValue[V] | None]:
@@ -655,7 +647,7 @@ class AsyncElection(Generic[V]):
 
         A slow consumer may skip intermediate leaders but always receives the latest.
         """
-        return _LeaderObserver(self._connections, self._queue, self._decode, self._hint)
+        return _LeaderObserver(self._connections, self._queue, self._decode)
 
     def _decode(self, kv: KeyValue | None) -> KeyValue[V] | None:
         if kv is None:

@@ -1,14 +1,16 @@
-"""A lookup that misses only because of a slash logs a hint, once. No other lookup does, and no result changes."""
+"""A lookup whose own result shows that it missed only because of a slash logs a hint, once. No hint costs a request."""
 
-import asyncio
 from contextlib import suppress
 from itertools import product
 
 import pytest
-from kvclient import AsyncClient, Client, DeadlineExceeded
+from kvclient import AsyncClient, Client
 from kvclient._connection import calls
 
 from tests.client.cli.runner import CliRunner
+from tests.e2e.clusters import run_cluster
+from tests.metrics import scrape
+from tests.state.accounts import DENIED
 from tests.waiting import WAIT_S
 
 
@@ -52,101 +54,51 @@ async def test_mirror(endpoint, hints, read):
         assert len(hints()) == ((prefix, name) in explained), (prefix, name)
 
 
-async def wait_in_vain(observer):
-    """Check that the first state is empty, and that no other follows."""
-    assert not await anext(observer)
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(anext(observer), 0.5)
-    await observer.close()
-
-
-async def miss(client, lookup, name):
-    match lookup:
-        case "members":
-            assert await client.group(name).members() == {}
-        case "watch":
-            await wait_in_vain(client.group(name).watch())
-        case "wait_for":
-            with pytest.raises(DeadlineExceeded, match="has 0 of 1 members"):
-                await client.group(name).wait_for(1, timeout=0)
-        case "leader":
-            assert await client.election(name).leader() is None
-        case "observe":
-            await wait_in_vain(client.election(name).observe())
-
-
-LOOKUPS = ["members", "watch", "wait_for", "leader", "observe"]
-
-
 @pytest.mark.parametrize("namespace", ["", "app/"])
-@pytest.mark.parametrize("lookup", LOOKUPS)
-async def test_group_and_election(endpoint, hints, lookup, namespace):
+async def test_members_that_joined_with_the_slash(endpoint, hints, namespace):
     async with AsyncClient(endpoint) as root:
         client = root.namespace(namespace) if namespace else root
+        await client.put("data//key", "v")
+        async with client.group("web/").join(), client.group("outer//inner").join():
+            for name in ("absent", "data", "outer"):
+                assert await client.group(name).members() == {}
+            assert not hints()
 
-        async def enter(name):
-            is_election = lookup in ("leader", "observe")
-            return await (client.election(name).campaign("v") if is_election else client.group(name).join())
-
-        await miss(client, lookup, "web/")  # nobody is there yet
-        await client.put("data/key", "v")
-        held = [await enter("web"), await enter("outer/inner")]
-        for name in ("absent", "absent/", "data/", "outer", "outer/", "/"):
-            await miss(client, lookup, name)
-        assert not hints()
-
-        for _ in range(2):
-            await miss(client, lookup, "web/")
-        (hint,) = hints()
-        assert "'web/'" in hint
-        assert "'web'" in hint
-        for holder in held:
-            await holder.release()
+            for _ in range(2):
+                assert await client.group("web").members() == {}
+            (hint,) = hints()
+            assert "'web/'" in hint
 
 
-async def test_members_that_joined_with_the_slash(endpoint, hints):
-    async with AsyncClient(endpoint) as client, client.group("web/").join():
-        await miss(client, "members", "web")
-        assert len(hints()) == 1
-
-
-async def test_hit_and_ordinary_miss_cost_one_read(endpoint, hints, monkeypatch):
-    async with AsyncClient(endpoint) as client, client.group("web").join(), client.group("web/").join():
+async def test_miss_costs_one_read(endpoint, monkeypatch):
+    async with AsyncClient(endpoint) as client:
         reads, original = [], calls._range_request
         monkeypatch.setattr(calls, "_range_request", lambda keys: reads.append(keys) or original(keys))
-        assert [len(await client.group(name).members()) for name in ("web", "web/", "absent")] == [1, 1, 0]
-        assert len(reads) == 3
-        assert not hints()
+        assert await client.group("web/").members() == {}
+        assert await client.election("web/").leader() is None
+        assert len(reads) == 2
 
 
-@pytest.mark.parametrize("lookup", LOOKUPS)
-async def test_user_who_may_not_read_the_other_name(endpoint, hints, lookup):
-    async with AsyncClient(endpoint) as admin:
-        await admin.election("web").campaign("v")
-        for user in ("root", "ann"):
-            await admin.auth.add_user(user, "password")
-            await admin.auth.add_role(user)
-            await admin.auth.grant_role(user, user)
-        await admin.auth.grant_permission("ann", "read", "web//", prefix=True)
-        await admin.auth.enable()
-        async with AsyncClient(endpoint, user="ann", password="password") as client:
-            await miss(client, lookup, "web/")
-    assert not hints()
+@pytest.mark.e2e
+def test_lock_with_a_final_slash_reads_only_its_own_keys(tmp_path, monkeypatch):
+    value = bytes(1 << 20)
+    with run_cluster(tmp_path, nodes=1) as cluster:
+        endpoint = cluster.endpoint(1)
+        with Client(endpoint, timeout=WAIT_S) as admin:
+            admin.put("job/data", value)
+            for user in ("root", "ann"):
+                admin.auth.add_user(user, "password")
+                admin.auth.add_role(user)
+                admin.auth.grant_role(user, user)
+            admin.auth.grant_permission("ann", "readwrite", "job//", prefix=True)
+            admin.auth.enable()
 
+        cli = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint)
+        for user in ("ann", "root"):
+            result = cli.run_process(f"--user={user}:password", "lock", "job/", "--", "true")
+            assert result.code == 0, result
+        sent_bytes = scrape(endpoint)("etcd_network_client_grpc_sent_bytes_total")
 
-@pytest.mark.slow
-def test_group_list_prints_the_hint_and_succeeds(endpoint, monkeypatch):
-    cli = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint)
-    with Client(endpoint, timeout=WAIT_S) as client, client.group("web", ttl=600).join():
-        result = cli.run_process("group", "list", cli.ok("ls").strip())
-    assert (result.code, result.out) == (0, b"")
-    assert "slash" in result.err
-
-
-@pytest.mark.slow
-def test_lock_command_warns_only_while_the_name_without_the_slash_is_held(endpoint, monkeypatch):
-    cli = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint)
-    with Client(endpoint, timeout=WAIT_S) as client, client.lock("door", ttl=600):
-        result = cli.run_process("lock", cli.ok("ls").strip(), "--", "true")
-    assert (result.code, "slash" in result.err) == (0, True)
-    assert cli.run_process("lock", "door/", "--", "true").err == ""
+    audit_log = (cluster.node_dir(1) / "audit.log").read_text()  # complete, now that the node has stopped
+    assert '"ann"' in audit_log
+    assert (DENIED in audit_log, sent_bytes > len(value)) == (False, False)

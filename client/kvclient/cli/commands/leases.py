@@ -6,7 +6,7 @@
 import math
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from random import SystemRandom
 from typing import Final
 
@@ -28,14 +28,13 @@ from kvclient.cli.common import (
     fail,
     parse_lease_id,
     parse_ttl,
-    preview,
     print_warning,
     until_interrupted,
 )
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termination, load_helpers, run_while_held
-from kvclient.errors import ClusterChanged, DeadlineExceeded, KvError, LeaseLost, Unavailable, UnknownOutcome
+from kvclient.errors import ClusterChanged, DeadlineExceeded, LeaseLost, Unavailable, UnknownOutcome
 from kvclient.model.arguments import to_wait_s
 
 TTL_OPTION: Final = click.option(
@@ -209,16 +208,8 @@ def lock(
                 return stack.enter_context(named_lock)
 
             named_lock = _wait_for_turn(client, acquire, wait)
-            if name.endswith(b"/"):  # as `ls` spells a lock
-                _warn_if_locked(client, name.rstrip(b"/"))
             exit_code = _run_with_lock(named_lock, command)
         exit_like_command(exit_code)
-
-
-def _warn_if_locked(client: Client, name: bytes) -> None:
-    with suppress(KvError):  # a hint must not fail the job
-        if name and client.lock(name).locked():
-            print_warning(f"warning: this is not the lock {preview(name)}, which is held; the final slash counts")
 
 
 @click.command()

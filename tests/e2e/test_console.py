@@ -329,7 +329,7 @@ def test_holders_are_described_and_waiters_only_counted(page, client):
         visit(page, client, "leases")
         texts = [MARKUP + r"\x1b\xff\xe2\x80\xae", f"{socket.gethostname()} pid {os.getpid()}", "second reader"]
         described = [
-            re.compile(rf"^{re.escape(text)} since \S+Z$") for text in (*texts, "first permit", "second permit")
+            re.compile(rf"^{re.escape(text)} requested at \S+Z$") for text in (*texts, "first permit", "second permit")
         ]
         expect(page.locator("#locks td:nth-child(3)")).to_have_text([*described, ""])
         expect(page.locator("#locks td:nth-child(5)")).to_have_text(["1", "2", "", "1", "", "up to 1"])

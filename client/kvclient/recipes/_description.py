@@ -1,4 +1,4 @@
-"""The description of a lock's contender, such as `web-1 pid 4242 since 2030-01-02T03:04:05Z`.
+"""The description of a lock's contender, such as `web-1 pid 4242 requested at 2030-01-02T03:04:05Z`.
 
 Only people read descriptions. No client's decision depends on one, and any client can write anything in its place.
 """
@@ -6,13 +6,11 @@ Only people read descriptions. No client's decision depends on one, and any clie
 import os
 import socket
 from datetime import UTC, datetime
-from time import time
 from types import EllipsisType
 from typing import Final
 
 from kvclient.model.keys import to_bytes, to_printable
 
-TIME_RESOLUTION_S: Final = 1
 _TEXT_BYTES_MAX: Final = 200
 _SHOWN_BYTES_MAX: Final = 256  # the text and the time
 
@@ -23,7 +21,7 @@ def describe(text: bytes | EllipsisType) -> bytes:
         text = to_bytes(f"{socket.gethostname()} pid {os.getpid()}")  # unlike `getfqdn`, this asks no name server
     if not text:
         return b""
-    return text[:_TEXT_BYTES_MAX] + to_bytes(f" since {datetime.fromtimestamp(time(), UTC):%Y-%m-%dT%H:%M:%SZ}")
+    return text[:_TEXT_BYTES_MAX] + to_bytes(f" requested at {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}")
 
 
 def format_holder(key: bytes, description: bytes) -> str:

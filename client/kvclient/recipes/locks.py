@@ -53,7 +53,7 @@ from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_byt
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, RangeResult, V
 from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_value
-from kvclient.recipes._description import TIME_RESOLUTION_S, describe, format_holder
+from kvclient.recipes._description import describe, format_holder
 from kvclient.recipes._put_once import put_once
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 
@@ -63,6 +63,7 @@ READER: Final = b"read"  # the value of a reader's key
 PERMIT: Final = b"permit"  # the value of a permit's key
 
 _HOLDERS_NAMED_MAX: Final = 5
+_ANNOUNCE_WAIT_AFTER_S: Final = 1
 _DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))/[0-9a-f]+", re.DOTALL)
 # A lease id in hex. Ids have up to 63 random bits, so a key that ends in a shorter number is probably ordinary data.
 _LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")
@@ -364,16 +365,13 @@ class AsyncLock(AsyncLeaseHolder):
         keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         self._keep_alive = keep_alive
         try:
-            queued_at = clock()
             call = _enqueue_call(self._queue, self._puts(), self._ttl_s)
             create_revision, is_alone = await keep_alive.start(answer_by(failover_s) - clock(), call)
             keep_alive.follow(self._stored_key, create_revision=create_revision)
             if not is_alone:
                 waiting = self._wait_until_first(create_revision, wait_until, answer_by(failover_s))
                 with self._announcing_wait(create_revision):
-                    was_blocked = await keep_alive.run_while_held(waiting)
-                if was_blocked and self._holder and clock() - queued_at >= TIME_RESOLUTION_S:
-                    self._connections.spawn(self._update_description(self._puts()[-1], create_revision, use))
+                    await keep_alive.run_while_held(waiting)
         except BaseException as error:
             leave_s = INTERRUPTED_WAIT_S
             if isinstance(error, NotAcquired):  # the key is certainly queued, so its removal is worth a failover
@@ -399,7 +397,7 @@ class AsyncLock(AsyncLeaseHolder):
             return
 
         async def announce() -> None:
-            await asyncio.sleep(TIME_RESOLUTION_S)
+            await asyncio.sleep(_ANNOUNCE_WAIT_AFTER_S)
             holders = await _explain_refusal(self._connections, self._queue, create_revision)
             name = to_printable(to_bytes(self._name))
             report(f"waiting for the {self._noun} {name}; {holders or 'its holder could not be looked up'}")
@@ -418,21 +416,6 @@ class AsyncLock(AsyncLeaseHolder):
             description_key = b"%s/%s/%x" % (key, self._role, self.lease_id) if self._role else key
             values[description_key] = description
         return [rpc.PutRequest(key=key, value=value, lease=self.lease_id) for key, value in values.items()]
-
-    async def _update_description(self, put: rpc.PutRequest, create_revision: int, use: Use) -> None:
-        """Replace the time at which the wait began, unless the key has been deleted or overwritten since.
-
-        A brief holder writes nothing, because one more write for each would slow down a long queue.
-        """
-        request = rpc.TxnRequest(
-            compare=[rpc.Compare(key=put.key, target="MOD", result="EQUAL", mod_revision=create_revision)],
-            success=[rpc.RequestOp(request_put=put)],
-        )
-        call = Call(TXN_METHOD, request, rpc.TxnResponse, lambda _: None, is_read=False)
-        with suppress(KvError, asyncio.CancelledError):  # a stored exception would keep the client alive
-            await asyncio.sleep(TIME_RESOLUTION_S)
-            if self._owner is use:
-                await self._connections.run(call, self._timeout_s, is_idempotent=True)
 
     async def _leave_queue(self, error: BaseException, *, wait_until: float, revoke_by: float) -> None:
         """Revoke the lease after `error`. The caller waits up to `wait_until`, and `close` up to `revoke_by`."""
@@ -470,13 +453,10 @@ class AsyncLock(AsyncLeaseHolder):
                 self._owner = None
                 self._mutex.release()
 
-    async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> bool:
+    async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
         """Wait until no earlier contender blocks this contender. Raise `NotAcquired` at time `wait_until`.
 
         The first read of the queue may take until `deadline`, so that even a caller who does not wait gets an answer.
-
-        Returns:
-            Whether there was such a contender.
         """
         is_first_look = True
         # This contender comes first, and each contender has up to two keys. 0 reads all.
@@ -505,7 +485,7 @@ class AsyncLock(AsyncLeaseHolder):
                 ahead = ahead[: self._lookahead]
             blockers = self._blockers(ahead)
             if not blockers:
-                return not is_first_look
+                return
             is_first_look = False
             if clock() < wait_until:
                 await self._wait_for_change(blockers, since=page.revision, deadline=wait_until)

@@ -158,7 +158,7 @@ def test_lock_wait_timeout_exits_with_1(cli, client):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "shown"),
-    [((), "({host} pid {pid} since "), (("--holder", "a\x1b"), "(a\\x1b since "), (("--holder", ""), "")],
+    [((), "({host} pid {pid} requested at "), (("--holder", "a\x1b"), "(a\\x1b requested at "), (("--holder", ""), "")],
 )
 def test_lock_names_its_holder_but_not_the_command(cli, start_cli, client, options, shown):
     holder = start_cli("lock", "door", *options, "--", "sh", "-c", "exec sleep 600", "s3cret")

@@ -1,4 +1,4 @@
-"""A lock, a semaphore and a read-write lock say who holds them, and since when."""
+"""A lock, a semaphore and a read-write lock say who holds them, and when the holder asked for them."""
 
 import asyncio
 import itertools
@@ -47,7 +47,7 @@ async def async_refusal(lock) -> str:
 
 
 def time_in(message: str) -> float:
-    return datetime.fromisoformat(re.search(r"since (\S+Z)", message)[1]).timestamp()
+    return datetime.fromisoformat(re.search(r"requested at (\S+Z)", message)[1]).timestamp()
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -55,7 +55,7 @@ def test_holder_is_its_host_and_process_by_default(client, kind):
     before = int(time.time())
     with KINDS[kind](client):
         message = refusal(client)
-        assert f"{holder_key(client)} ({socket.gethostname()} pid {os.getpid()} since " in message
+        assert f"{holder_key(client)} ({socket.gethostname()} pid {os.getpid()} requested at " in message
         assert before <= time_in(message) <= time.time()
     assert not client.get("", prefix=True).count
 
@@ -92,39 +92,19 @@ async def test_exactly_the_holders_are_named_in_every_short_queue(virtual_cluste
 
 
 @pytest.mark.kv_cluster(nodes=1)
-async def test_holder_that_had_waited_is_named_with_the_time_of_its_acquisition(virtual_cluster):
+async def test_holder_that_had_waited_keeps_the_keys_of_its_request(virtual_cluster):
     async with virtual_cluster.client() as client:
         for kind, create in KINDS.items():
-            first, second = client.lock("door", holder="first"), create(client, holder="second")
-            await first.acquire()
-            waiting = asyncio.create_task(second.acquire())
-            await asyncio.sleep(1.5)
-            refused = asyncio.create_task(async_refusal(client.lock("door", timeout=2)))
-            await asyncio.sleep(0.2)
-            tomorrow = time.time() + 86_400
-            with pytest.MonkeyPatch.context() as patch:
-                patch.setattr("kvclient.recipes._description.time", lambda now=tomorrow: now)
-                await first.release()
-                await waiting
-                message = await refused
-            assert ("first" in message, "second" in message, time_in(message)) == (False, True, int(tomorrow)), kind
-            await second.release()
-
-
-@pytest.mark.kv_cluster(nodes=1)
-async def test_brief_holder_that_had_waited_makes_no_further_write(virtual_cluster):
-    async with virtual_cluster.client() as client:
-        for kind, create in KINDS.items():
-            second = create(client)
-            async with client.lock("door"):
+            second = create(client, holder="second")
+            async with client.lock("door", holder="first"):
                 waiting = asyncio.create_task(second.acquire())
-                await asyncio.sleep(1.5)
-                revision = (await client.put("other", "")).revision
+                await asyncio.sleep(5)
+                refused = asyncio.create_task(async_refusal(client.lock("door", timeout=2)))
             await waiting
-            await asyncio.sleep(0.1)
+            message = await refused
+            assert ("first" in message, "second" in message) == (False, True), kind
+            assert {kv.mod_revision for kv in await client.get("door/", prefix=True)} == {second.fencing_token}, kind
             await second.release()
-            await asyncio.sleep(2)
-            assert (await client.put("other", "")).revision == revision + 3, kind  # with the two releases
 
 
 def test_other_keys_and_many_holders(client):
@@ -170,7 +150,7 @@ def test_beside_etcdctl(client, endpoint):
     with KINDS["reader"](client, holder="ada") as reader:
         other = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
         block_until(lambda: max(kv.create_revision for kv in client.scan("door/")) > reader.fencing_token)
-        assert re.search(r"held by \S+ \(ada since \S+\)$", refusal(client))
+        assert re.search(r"held by \S+ \(ada requested at \S+\)$", refusal(client))
     with other:
         key = other.stdout.readline().strip()
         message = refusal(client)

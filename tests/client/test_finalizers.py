@@ -11,7 +11,8 @@ from itertools import count
 
 import pytest
 from kvclient import Client, ClientClosed, KvError
-from kvclient._connection import bridge, process
+from kvclient._connection import process
+from kvclient._connection.bridge import dispatcher, speed, waiter
 
 import kvstore
 from kvstore.embedded import local_reads
@@ -133,7 +134,7 @@ def test_thread_of_one_client_can_call_another(client, open_client):
 
 
 def test_close_there_follows_the_release(client, open_client, monkeypatch):
-    monkeypatch.setattr(bridge, "INTERRUPTED_WAIT_S", WAIT_S)
+    monkeypatch.setattr(dispatcher, "INTERRUPTED_WAIT_S", WAIT_S)
     for run in (on_loop, during_fork):
         other = open_client()
         lock = other.lock("a", TTL_S)
@@ -155,11 +156,12 @@ def test_embedded_node_stops_after_a_close_there(tmp_path):
 def interrupt_at(position: int, call: Callable, finalizer: Callable) -> bool:
     """Make `call`, run `finalizer` before its line number `position`, and return whether it had so many lines."""
     lines = count()
+    files = {module.__file__ for module in (dispatcher, speed, waiter, local_reads)}
 
     def trace(frame, event, _argument):
         if event == "line" and next(lines) == position:
             finalizer()
-        return trace if frame.f_code.co_filename in (bridge.__file__, local_reads.__file__) else None
+        return trace if frame.f_code.co_filename in files else None
 
     sys.settrace(trace)
     call()

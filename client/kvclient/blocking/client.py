@@ -11,7 +11,7 @@ from os import PathLike
 from types import EllipsisType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
-from kvclient._connection.bridge import BlockingDispatcher
+from kvclient._connection.bridge.dispatcher import BlockingDispatcher
 from kvclient._connection.calls import RangeOptions
 from kvclient.api.history import Change, Diff, Moment
 from kvclient.api.lease import DEFAULT_TTL_S

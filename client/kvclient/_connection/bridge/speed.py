@@ -1,0 +1,154 @@
+"""Three ways to make a blocking call cheaper. Each class says how much of the client's CPU time it saves."""
+
+import asyncio
+import selectors
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+
+from kvclient._connection.bridge.waiter import Waiter
+from kvclient._connection.clock import monotonic
+from kvclient._connection.manager import ConnectionManager
+from kvclient._connection.process import unpatched_by_gevent
+from kvclient._connection.session.driver import StreamUnsupported
+from kvclient._connection.session.pending import PendingCall
+from kvclient.errors import Code, KvError
+
+_sleep = unpatched_by_gevent("time", "sleep")
+
+
+class NotifiableLoop(asyncio.SelectorEventLoop):
+    """An event loop that calls `on_notified` after any thread calls `notify`.
+
+    `call_soon_threadsafe` would do the same job, but makes a single get 7% more expensive.
+    """
+
+    time = staticmethod(monotonic)
+
+    def __init__(self, selector: selectors.BaseSelector, *, on_notified: Callable[[], None]) -> None:
+        super().__init__(selector)
+        self._sockets = socket.socketpair()
+        receiver, self._sender = self._sockets
+        for sock in self._sockets:
+            sock.setblocking(False)
+
+        def on_readable() -> None:
+            receiver.recv(256)
+            on_notified()
+
+        self.add_reader(receiver, on_readable)
+
+    def notify(self) -> None:
+        with suppress(OSError):  # the loop has unread notifications, or is closed and has failed all calls
+            self._sender.send(b"\0")
+
+    def close(self) -> None:
+        super().close()
+        for sock in self._sockets:
+            sock.close()
+
+
+class Inbox:
+    """Carries key-value calls from any thread to the session driver, without an asyncio task for each.
+
+    A task makes a get cost 1.3 times as much with one calling thread, and 2.5 times as much with 32.
+
+    Args:
+        get_loop: Returns the loop that calls `drain` when it is notified, or None if it has not started.
+
+    Attributes:
+        calls: The calls not yet submitted to the session driver.
+        has_concurrent_callers: Whether the last response batch woke several callers.
+    """
+
+    def __init__(self, connections: ConnectionManager, get_loop: Callable[[], NotifiableLoop | None]) -> None:
+        self._connections = connections
+        self._get_loop = get_loop
+        self._drain_scheduled = False  # whether the loop has been notified to empty the inbox
+        self.calls: deque[PendingCall] = deque()
+        self.has_concurrent_callers = False
+
+    def schedule_drain(self) -> None:
+        """Have the loop call `drain`, unless it is about to."""
+        if not self._drain_scheduled and (loop := self._get_loop()) is not None:
+            self._drain_scheduled = True
+            loop.notify()
+
+    def drain(self) -> None:
+        """Submit the calls to the session driver, and send them. Runs on the loop's thread."""
+        # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch (4% less CPU time).
+        queue_length = 0 if self.has_concurrent_callers else 1  # a lone caller does not wait
+        while len(self.calls) > queue_length:
+            queue_length = len(self.calls)
+            _sleep(0)
+        self._drain_scheduled = False
+
+        driver = None
+        while self.calls:
+            call = self.calls.popleft()
+            try:
+                driver = driver or self._connections.session_driver()
+                if driver is None:  # the caller must use a unary RPC instead
+                    raise StreamUnsupported(code=Code.UNIMPLEMENTED, message="", endpoint="")
+                driver.submit(call, flush_soon=False)
+            except KvError as error:
+                call.future.set_exception(error)
+        if driver is not None:
+            driver.flush()
+
+
+class WakeupChain:
+    """Wakes the callers whose results have arrived, one after another.
+
+    Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
+    arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
+    which sends their new calls as one batch. With 32 threads, waking each directly takes 1.4 times the CPU time.
+
+    KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so the chain never depends
+    on such a caller, whose `wakes_next` is false. The thread that wakes it also wakes the next caller, and each of
+    its calls wakes the loop directly.
+
+    Attributes:
+        finished: The callers that got their result in this iteration of the loop.
+        callers_to_wake: The rest of the running chain.
+        waiters_by_thread: The callers with `wakes_next`. Each adds itself before its call, and afterwards calls
+            `wake_next_caller` and removes itself.
+    """
+
+    def __init__(self, inbox: Inbox) -> None:
+        self._inbox = inbox
+        self.finished: list[Waiter] = []
+        self.callers_to_wake: deque[Waiter] = deque()
+        self.waiters_by_thread: dict[int, Waiter] = {}
+
+    def start(self) -> None:
+        """Start the chain of wakeups just before the loop waits. A caller woken earlier would only block on the GIL."""
+        if self.finished:
+            self.callers_to_wake += self.finished
+            self.finished.clear()
+            self._inbox.has_concurrent_callers = len(self.callers_to_wake) > 1
+            self.wake_next_caller()
+
+    def wake_next_caller(self) -> None:
+        """Wake callers until one of them will continue the chain. At the end of the chain, wake the loop."""
+        while self.callers_to_wake:
+            try:
+                waiter = self.callers_to_wake.popleft()
+            except IndexError:  # another thread was faster
+                break
+            waiter.lock.release()
+            if waiter.wakes_next:
+                return
+        if self._inbox.calls:
+            self._inbox.schedule_drain()
+
+    def skip_interrupted_call(self) -> bool:
+        """Let the chain go on without a call of this thread that a finalizer has interrupted. Return whether it has."""
+        interrupted = self.waiters_by_thread.get(threading.get_ident())
+        if interrupted is None:
+            return False
+        interrupted.wakes_next = False
+        self.wake_next_caller()
+        return True

@@ -24,7 +24,6 @@ import math
 import os
 import socket
 import ssl
-import struct
 import sys
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -41,8 +40,10 @@ from h2.settings import SettingCodes
 from kvproto.error_details import ErrorDetails
 from kvproto.peer_port import PEER_PORT_SETTING, decode_client_port
 
+from kvclient._connection import frames
 from kvclient._connection.credentials import Credentials, explain_tls_error
 from kvclient._connection.endpoints import DEFAULT_PORT, UNIX_SCHEME, split_endpoint
+from kvclient._connection.frames import FRAME_BYTES_MAX, STREAM_ID_MAX, FrameReader
 from kvclient._connection.process import closed_in_forked_children, start_task
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, to_error_code
 from kvclient.errors import Code
@@ -51,7 +52,6 @@ Metadata: TypeAlias = Sequence[tuple[str, str]]
 
 STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
 CONNECTION_WINDOW_BYTES: Final = 1 << 30
-FRAME_BYTES_MAX: Final = 120 << 10
 UPLOAD_PIECE_BYTES: Final = 128 << 10  # the distance between marks, and the limit on unsent data in the kernel
 SMALL_MESSAGE_BYTES: Final = 16 << 10  # such a message overtakes the uploads that wait for the socket
 STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
@@ -66,27 +66,11 @@ DEAD_AFTER_S: Final = 10.0  # the other calls fail this long after the probe tim
 SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe's timeout allows for uploading earlier data at this rate
 
 _TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform)  # conda-forge's Python has no name for it
-_FRAME_HEADER: Final = struct.Struct(">BHBBL")  # length (high byte, low bytes), type, flags, stream id
-_FRAME_HEADER_BYTES: Final = _FRAME_HEADER.size
-_TYPE_OFFSET: Final = 3  # within the frame header
 _MESSAGE_HEADER_BYTES: Final = 5  # compression flag, length (4 bytes)
-# Frame types.
-_DATA = 0
-_SETTINGS = 4
-_GOAWAY = 7
-_WINDOW_UPDATE = 8
-# Flags of a DATA frame.
-_END_STREAM = 1
-_PADDED = 8
-# The flag of a SETTINGS frame.
-_ACK = 1
-
 _GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last stream id and the error code
 _PREFACE_MARKS: Final = 2  # the SETTINGS frames of the preface count as marks
-_READ_BUFFER_BYTES_MAX: Final = 2 * (_FRAME_HEADER_BYTES + FRAME_BYTES_MAX)
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
-_STREAM_ID_MAX: Final = 2**31 - 1
 # The error code for a response that has an HTTP status but no gRPC status.
 _HTTP_STATUSES: Final = {
     b"401": Code.UNAUTHENTICATED,
@@ -356,8 +340,7 @@ class Connection(asyncio.BufferedProtocol):
         self._closed: asyncio.Future[None] = self.loop.create_future()
         # These two fields are set only once connected. Creating them here would be most of the cost of a refused dial.
         self._h2: H2Connection
-        self._read_buffer: memoryview
-        self._unparsed_bytes = 0  # an incomplete frame at the start of the buffer
+        self._frame_reader: FrameReader
 
         self._streams: dict[int, Stream] = {}
         self._streams_max = 0  # stays 0 until the handshake is done
@@ -406,7 +389,7 @@ class Connection(asyncio.BufferedProtocol):
         self._h2.send_headers(stream_id, [*headers, *metadata])
         stream = Stream(self, stream_id, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
         self._streams[stream_id] = stream
-        if stream_id == _STREAM_ID_MAX:
+        if stream_id == STREAM_ID_MAX:
             self.drain()
         return stream
 
@@ -527,7 +510,7 @@ class Connection(asyncio.BufferedProtocol):
     def _send_mark(self) -> None:
         # This is an empty SETTINGS frame, because etcd would disconnect a client that sent PINGs so often.
         # Marks and their acknowledgements bypass h2, as they are most of the traffic of an idle watch.
-        self._write(self._h2.data_to_send() + _FRAME_HEADER.pack(0, 0, _SETTINGS, 0, 0))
+        self._write(self._h2.data_to_send() + frames.encode(frames.SETTINGS, 0, b""))
         self._marks_sent += 1
         self._bytes_since_mark = 0
 
@@ -535,7 +518,7 @@ class Connection(asyncio.BufferedProtocol):
         """Send the HTTP/2 preface."""
         self._transport = cast("asyncio.Transport", transport)
         self._h2 = _new_http2()
-        self._read_buffer = memoryview(bytearray(SMALL_MESSAGE_BYTES))  # grows when a read first fills it
+        self._frame_reader = FrameReader()
         self._flush()
         if self.failure is not None:
             self._transport.abort()
@@ -614,8 +597,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def send_window_update(self, stream_id: int, size_bytes: int) -> None:
         """Let the server send more data on a stream, or on the connection if `stream_id` is 0."""
-        payload = size_bytes.to_bytes(4)
-        self._write(_FRAME_HEADER.pack(0, len(payload), _WINDOW_UPDATE, 0, stream_id) + payload)
+        self._write(frames.encode(frames.WINDOW_UPDATE, stream_id, size_bytes.to_bytes(4)))
 
     def remove(self, stream: Stream, *, reset: bool) -> None:
         """Forget a stream that has ended. With `reset`, send RST_STREAM if the stream is still open."""
@@ -640,67 +622,53 @@ class Connection(asyncio.BufferedProtocol):
     # Receiving
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
-        return self._read_buffer[self._unparsed_bytes :]
+        return self._frame_reader.free_space()
 
     def buffer_updated(self, nbytes: int) -> None:
         self._silent_s = 0.0
         self._probe_timeout_at_s = None
         self._bytes_sent_since_receive = 0
-        received = self._read_buffer[: self._unparsed_bytes + nbytes]
 
-        is_first_frame = not self.handshake.done() and len(received) > _TYPE_OFFSET
-        if is_first_frame and received[_TYPE_OFFSET] != _SETTINGS:
-            reason, cause = _explain_bad_preface(bytes(received), uses_tls=self._tls is not None)
-            self.close(reason, cause)
+        if not self.handshake.done():
+            self._check_preface(self._frame_reader.peek(nbytes))
         if self.failure is None:
             try:
-                self._receive_frames(received)
+                self._receive_frames(nbytes)
             except H2Error as error:
                 self.close(f"HTTP/2 protocol error: {error}")
 
-    def _receive_frames(self, received: memoryview) -> None:
-        """Handle the complete frames, and move the rest to the start of the buffer."""
-        start = 0
-        while self.failure is None:
-            body_start = start + _FRAME_HEADER_BYTES
-            if body_start > len(received):
-                break
-            size_high, size_low, kind, flags, stream_id = _FRAME_HEADER.unpack_from(received, start)
-            size = size_high << 16 | size_low
-            if size > FRAME_BYTES_MAX:
-                raise ProtocolError(f"frame of {size} bytes")
-            end = body_start + size
-            if end > len(received):
-                if kind == _DATA and stream_id in self._streams:
-                    self._streams[stream_id].advanced_at = self.loop.time()
-                break
+    def _check_preface(self, received: bytes) -> None:
+        """Close the connection if the server's first frame is not SETTINGS."""
+        if len(received) > frames.TYPE_OFFSET and received[frames.TYPE_OFFSET] != frames.SETTINGS:
+            reason, cause = _explain_bad_preface(received, uses_tls=self._tls is not None)
+            self.close(reason, cause)
 
-            if kind == _DATA:
-                self._on_data(stream_id & _STREAM_ID_MAX, flags, received[body_start:end])
-            elif kind == _SETTINGS and flags & _ACK and self._marks_acknowledged >= _PREFACE_MARKS:
+    def _receive_frames(self, new_bytes: int) -> None:
+        """Handle the complete frames. Part of a DATA frame counts as progress of its stream."""
+        for kind, flags, stream_id, frame in self._frame_reader.read(new_bytes):
+            payload = frame[frames.HEADER_BYTES :]
+            if kind == frames.DATA:
+                self._on_data(stream_id, flags, payload)
+            elif kind == frames.SETTINGS and flags & frames.ACK and self._marks_acknowledged >= _PREFACE_MARKS:
                 self._on_mark_acknowledged()
-            elif kind == _GOAWAY and size >= _GOAWAY_DEBUG_DATA.start:
-                self._on_goaway(bytes(received[body_start:end]))
+            elif kind == frames.GOAWAY and len(payload) >= _GOAWAY_DEBUG_DATA.start:
+                self._on_goaway(bytes(payload))
             else:
-                for event in self._h2.receive_data(bytes(received[start:end])):
+                for event in self._h2.receive_data(bytes(frame)):
                     self._on_event(event)
                 self._flush()
-            start = end
+            if self.failure is not None:
+                return
 
-        self._unparsed_bytes = len(received) - start
-        was_buffer_full = len(received) == len(self._read_buffer)
-        if was_buffer_full and len(self._read_buffer) < _READ_BUFFER_BYTES_MAX:
-            self._read_buffer = memoryview(bytearray(_READ_BUFFER_BYTES_MAX))
-        self._read_buffer[: self._unparsed_bytes] = received[start:]
+        if self._frame_reader.receiving_stream_id in self._streams:
+            self._streams[self._frame_reader.receiving_stream_id].advanced_at = self.loop.time()
 
     def _on_data(self, stream_id: int, flags: int, payload: memoryview) -> None:
         size = len(payload)
         if not stream_id:
             raise ProtocolError("DATA frame without a stream")
-        if flags & _PADDED:  # the first byte is the length of the padding
-            if not size or payload[0] >= size:
-                raise ProtocolError("the padding is longer than its frame")
-            payload = payload[1 : size - payload[0]]
+        if flags & frames.PADDED:
+            payload = frames.remove_padding(payload)
 
         self._window_used_bytes += size
         if self._window_used_bytes >= CONNECTION_WINDOW_BYTES // 16:
@@ -710,12 +678,12 @@ class Connection(asyncio.BufferedProtocol):
         stream = self._streams.get(stream_id)
         if stream is not None:
             stream.on_data(payload, size)
-            if flags & _END_STREAM:
+            if flags & frames.END_STREAM:
                 stream.fail(Code.UNKNOWN, "the response has no gRPC status")
 
     def _on_goaway(self, payload: bytes) -> None:
         """Drain the connection. The server ignores the streams above `last_stream_id` (RFC 9113, section 8.7)."""
-        last_stream_id = int.from_bytes(payload[:4]) & _STREAM_ID_MAX
+        last_stream_id = int.from_bytes(payload[:4]) & STREAM_ID_MAX
         detail = payload[_GOAWAY_DEBUG_DATA].decode(errors="replace")
         reason = "the server is closing the connection"
         if detail:
@@ -827,8 +795,8 @@ def _to_one_line(text: str) -> str:
 
 def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> tuple[str, Cause]:
     """Return the likely reason that a server's first bytes are not a SETTINGS frame."""
-    if uses_tls and reply[_TYPE_OFFSET] == _GOAWAY:  # kvstore explains in this frame why it refuses a certificate
-        payload = reply[_FRAME_HEADER_BYTES:]
+    if uses_tls and reply[frames.TYPE_OFFSET] == frames.GOAWAY:  # kvstore says there why it refuses a certificate
+        payload = reply[frames.HEADER_BYTES :]
         return payload[_GOAWAY_DEBUG_DATA].decode(errors="replace"), Cause.TLS_HANDSHAKE
     if reply.startswith(_TLS_ALERT) or b"TLS" in reply or b"HTTPS" in reply:
         return "the server requires TLS; use https:// and its CA certificate", Cause.TLS_HANDSHAKE

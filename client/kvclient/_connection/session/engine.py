@@ -50,6 +50,8 @@ _SENT = State.SENT
 _DONE = State.DONE
 _QUEUED = State.QUEUED
 _RETRY = State.RETRY
+_PUT = Kind.PUT
+_GET = Kind.GET
 
 
 class DisconnectReason(enum.Enum):
@@ -333,59 +335,57 @@ class SessionEngine:
     # Sending
 
     def _fill(self, batch: BatchBuilder, source: deque[PendingCall]) -> None:
-        """Move calls from the front of `source` into `batch` until one does not fit."""
-        # This loop runs once for every call, so it keeps the counters in local variables.
+        """Move calls from the front of `source` into `batch`, until one must wait. No call overtakes that one."""
         window = self._window
         writes = self._writes
         reads = self._reads
-        by_sequence = writes.by_sequence
-        next_sequence = writes.next_sequence
-        requests = window.requests_in_flight
-        size_bytes = window.bytes_in_flight
-        requests_max = window.requests_max
-        bytes_max = min(window.bytes_max, size_bytes + BATCH_BYTES_MAX)
+        message_bytes_limit = window.bytes_in_flight + BATCH_BYTES_MAX
+        bytes_limit = min(window.bytes_max, message_bytes_limit)
         # The server caches responses only for recent sequence numbers, so stay close to the oldest unanswered write.
-        sequence_limit = writes.first_unacknowledged() + requests_max
+        sequence_limit = writes.first_unacknowledged() + window.requests_max
 
-        while source and requests < requests_max:
+        # This loop runs once for every call, so its steps are not methods of their own.
+        while source:
+            waits_for_response = window.requests_in_flight >= window.requests_max
+            if waits_for_response:
+                break
             call = source[0]
             if call.state is _DONE:
                 source.popleft()
                 continue
-            if size_bytes + call.size_bytes > bytes_max:
-                if requests or call.size_bytes <= bytes_max:
-                    break
+            can_never_fit = call.size_bytes > bytes_limit and not window.requests_in_flight
+            if can_never_fit:
                 self._fail(call, pending.too_large_error(call, endpoint=self.endpoint, bytes_max=window.bytes_max))
                 continue
+
+            is_new_write = not call.is_read and not call.sequence  # a retry keeps its sequence number
+            waits_for_space = window.bytes_in_flight + call.size_bytes > bytes_limit
+            waits_for_oldest_write = is_new_write and writes.next_sequence >= sequence_limit
+            if waits_for_space or waits_for_oldest_write:
+                break
 
             if call.is_read:
                 call.sequence = reads.next_sequence
                 reads.next_sequence += 1
                 reads.by_sequence[call.sequence] = call
-                if call.kind is Kind.GET:
-                    batch.add_get(call)
-                else:
-                    batch.add_read(call)
+            elif is_new_write:
+                call.sequence = writes.next_sequence
+                writes.next_sequence += 1
+                writes.by_sequence[call.sequence] = call
+
+            if call.kind is _PUT:
+                batch.add_put(call)
+            elif call.kind is _GET:
+                batch.add_get(call)
+            elif call.is_read:
+                batch.add_read(call)
             else:
-                if not call.sequence:  # 0 means that the write has no sequence number yet
-                    if next_sequence >= sequence_limit:
-                        break
-                    call.sequence = next_sequence
-                    by_sequence[next_sequence] = call
-                    next_sequence += 1
-                if call.kind is Kind.PUT:
-                    batch.add_put(call)
-                else:
-                    batch.add_write(call)
+                batch.add_write(call)
 
             source.popleft()
             call.state = _SENT
-            requests += 1
-            size_bytes += call.size_bytes
-
-        writes.next_sequence = next_sequence
-        window.requests_in_flight = requests
-        window.bytes_in_flight = size_bytes
+            window.requests_in_flight += 1
+            window.bytes_in_flight += call.size_bytes
 
     def _replace_session_if_idle(self, now: float) -> None:
         """Avoid sending a write in a session that the server may be about to expire."""

@@ -7,7 +7,7 @@ import json
 import select
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -23,16 +23,9 @@ _NODE = """
 import runpy, sys
 from kvstore.server.embedding import row_publisher
 row_publisher.VALID_S = 1e6
-if descriptions := {descriptions!r}:
-    from tests.mutants.local_reads import MUTANTS
-    for activation in (activations := [m.activate() for m in MUTANTS if m.description in descriptions]):
-        activation.__enter__()
 runpy.run_module(sys.argv.pop(1), run_name="__main__")
 """
-
-
-def node_command(mutants: Sequence[str]) -> tuple[str, ...]:
-    return sys.executable, "-P", "-c", _NODE.format(descriptions=list(mutants)), "kvstore.cli.server"
+NODE_COMMAND = (sys.executable, "-P", "-c", _NODE, "kvstore.cli.server")
 
 
 class Call(NamedTuple):
@@ -81,9 +74,9 @@ def check(calls: list[Call]) -> None:
         assert newest is None or call.revisions[0] >= newest.revisions[0], f"{call} is older than {newest}"
 
 
-def main(directory: str, role: str, *mutants: str) -> None:
+def main(directory: str, role: str) -> None:
     """Make calls until the standard input ends, and then print them."""
-    embedded_node.KV_SERVER = node_command(mutants)
+    embedded_node.KV_SERVER = NODE_COMMAND
     calls: list[Call] = []
     with kvstore.open(directory, timeout=0.5) as kv:
         user = User(kv, calls)

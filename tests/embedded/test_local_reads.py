@@ -32,7 +32,7 @@ from tests.embedded import histories
 from tests.embedded.histories import Call, User
 from tests.embedded.test_open import ask, data, kill_node, nodes_of, start_user  # noqa: F401  # fixtures
 from tests.kernel import require_peer_credentials
-from tests.mutants.mutant import ACTIVE, ROOT
+from tests.mutants.mutant import ROOT
 from tests.waiting import WAIT_S, block_until
 
 # ruff: noqa: F811  # the imported fixtures
@@ -44,7 +44,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 def kv(data, monkeypatch) -> Iterator[Client]:
     """A store whose row table does not expire."""
     require_peer_credentials()  # which is how a client finds the table
-    monkeypatch.setattr(embedded_node, "KV_SERVER", histories.node_command([m.description for m in ACTIVE]))
+    monkeypatch.setattr(embedded_node, "KV_SERVER", histories.NODE_COMMAND)
     with kvstore.open(data, timeout=WAIT_S) as kv:
         yield kv
 
@@ -175,7 +175,7 @@ def test_histories_are_linearizable(kv, data, disturb):
     with ExitStack() as cleanup:
         others = []
         for role in ("writer", "reader"):
-            command = [sys.executable, "-m", histories.__name__, data, role, *(m.description for m in ACTIVE)]
+            command = [sys.executable, "-m", histories.__name__, data, role]
             other = subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             others.append(cleanup.enter_context(other))
             cleanup.callback(other.kill)

@@ -19,6 +19,7 @@ from kvstore.replica.storage.quota import Quota
 from kvstore.state.apply import Executor
 from kvstore.state.auth.access_control import Auth
 from kvstore.state.auth.permissions import KeySet, Permissions, flatten_txn
+from kvstore.state.store import Store
 from tests.mutants.mutant import Edit, Mutant
 
 _PARTITION_TEST: Final = "tests/sim/test_auth.py::test_partitioned_node_cannot_write_for_a_revoked_user"
@@ -167,5 +168,10 @@ MUTANTS: Final = (
         "authorizes a membership change on stale roles",
         Edit(ClusterService._carry_out, "await self._waits.wait_for_read_index(context)", "pass"),
         test=f"{_API_TESTS}::test_lagging_node_honours_grants_and_revocations_of_root",
+    ),
+    Mutant(
+        "shows the author of a key that the caller may not read",
+        Edit(Store.stamps_in_steps, "self.auth.check_get(principal, key)", "pass"),
+        test="tests/state/mvcc/test_stamps.py::test_stamps_need_permission_to_read_the_key",
     ),
 )

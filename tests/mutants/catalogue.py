@@ -6,26 +6,20 @@ from typing import Final
 
 from tests.mutants import (
     auth,
-    compaction,
     consensus,
     corruption,
     durability,
     flow_control,
     holders,
     leases_and_locks,
-    local_reads,
     membership,
     one_cluster,
     replication,
     restore,
     round_trips,
     snapshots,
-    stamps,
     state,
-    step_aside,
     upgrades,
-    vanished_host,
-    watches,
 )
 from tests.mutants.mutant import Mutant
 
@@ -33,24 +27,18 @@ _MODULES = (
     auth,
     consensus,
     durability,
-    compaction,
     flow_control,
     corruption,
     replication,
-    watches,
     holders,
     leases_and_locks,
-    local_reads,
     membership,
     one_cluster,
     restore,
     round_trips,
     snapshots,
-    step_aside,
     upgrades,
-    stamps,
     state,
-    vanished_host,
 )
 MUTANTS: Final[tuple[Mutant, ...]] = tuple(mutant for module in _MODULES for mutant in module.MUTANTS)
 

@@ -12,6 +12,8 @@ from typing import Final
 from kvstore.paxos.acceptor import Acceptor
 from kvstore.paxos.catch_up import CatchUpScheduler
 from kvstore.paxos.configurations import ConfigurationSchedule
+from kvstore.paxos.core import Paxos
+from kvstore.paxos.election import Election
 from kvstore.paxos.follower import Follower
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.learner import Learner
@@ -296,5 +298,28 @@ MUTANTS: Final = (
         # With a constant key, the voters are no longer ranked by their replies.
         Edit(_FastestMajority.on_reply, "key=self._answered.__getitem__", "key=lambda _voter: 0"),
         test="tests/sim/test_thrifty_leader.py::test_stalled_voter_delays_one_read_briefly",
+    ),
+    # Elections
+    Mutant(
+        "believes in a silent leader unless it can campaign",
+        Edit(Paxos._on_election_timeout, "self._election.set_leader(None, self._election.ballot)", "pass"),
+        test="tests/sim/test_stalled_state.py::test_voter_whose_promise_waits_for_its_disk_gives_up_on_a_silent_leader",
+    ),
+    Mutant(
+        "waits for a silent leader by the adapted timeout",
+        Edit(Election.follow, "Delay.LEADER_HEARD", "Delay.CAMPAIGN"),
+        test="tests/sim/test_slow_links.py::test_slow_link_does_not_delay_a_later_election",
+    ),
+    Mutant(
+        "bears a quorum's silence for the adapted timeout",
+        Edit(
+            Proposer.on_heartbeat_reply, "self._detector.heard_from(sender, now)", "self._expect_replies([sender], now)"
+        ),
+        test="tests/sim/test_slow_links.py::test_slow_link_does_not_keep_a_deaf_leader_in_place",
+    ),
+    Mutant(
+        "leaves a pre-vote rejected after losing the leader too",
+        Edit(Follower.on_leader_disconnected, "self.on_pre_vote(sender, PreVote(pre_vote_id), now)", "pass"),
+        test="tests/paxos/test_election.py::test_first_follower_to_lose_the_leader_wins_once_the_second_does",
     ),
 )

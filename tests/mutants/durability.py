@@ -20,8 +20,6 @@ from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.recovery import replica as recovery
-from kvstore.replica.leadership.handover import Handover
-from kvstore.replica.leadership.health import Health
 from kvstore.replica.requests.applier import Applier
 from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue
@@ -186,21 +184,6 @@ MUTANTS: Final = (
         test="tests/sim/test_slow_disks.py::test_log_outlasts_a_checkpoint_that_has_not_ended",
     ),
     # Slow disks
-    Mutant(
-        "hands over although the other disks have stalled too",
-        Edit(Health._is_stuck, " and judge_report(reports[m]).votes", ""),
-        test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
-    ),
-    Mutant(
-        "hands over before the followers can report their own stall",
-        Edit(Handover._due_candidates, ">= timeout_s / 2", ">= 0"),
-        test="tests/sim/test_slow_disks.py::test_stall_of_all_disks_causes_no_election",
-    ),
-    Mutant(
-        "hands over although the working voters are no quorum",
-        Edit(Handover._has_working_quorum, " if verdict.votes", ""),
-        test="tests/sim/test_slow_disks.py::test_stall_of_a_majority_causes_no_election",
-    ),
     Mutant(
         "campaigns again while its promise waits for the disk",
         Edit(Paxos._on_election_timeout, "self._acceptor.promised > self._barrier.durable_promise", "False"),

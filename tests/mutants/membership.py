@@ -20,7 +20,7 @@ from kvstore.peers.transport.handshake import verify_handshake
 from kvstore.peers.transport.link import PeerLink
 from kvstore.recovery.replica import recover_replica
 from kvstore.replica.membership.changes import _add, _drop, _join, _replace_member, reason_node_must_exit
-from kvstore.replica.membership.reconfiguration import Coordinator, Membership, _check_health
+from kvstore.replica.membership.reconfiguration import Coordinator, Membership, _check_health, _check_impairments
 from kvstore.replica.replica import Replica
 from kvstore.replica.storage.maintainer import Maintainer
 from tests.mutants.mutant import Edit, Mutant
@@ -148,5 +148,19 @@ MUTANTS: Final = (
         "refuses a change that an earlier leader may have proposed",
         Edit(Coordinator._serve, "request.message.is_inherited", "False"),
         test=f"{_CHANGES}::test_refused_change_is_not_recovered_from_an_earlier_leader",
+    ),
+    Mutant(
+        "removes a voter that an impaired one cannot replace",
+        Edit(_check_impairments, "if is_quorum(target, working):", "if True:"),
+        test="tests/replica/membership/test_changes.py::test_change_that_relies_on_an_impaired_voter_is_refused",
+    ),
+    Mutant(
+        "fills the free slots with no-ops ahead of the writes",
+        Edit(
+            Coordinator._serve,
+            "self._find_end_of_earlier_proposals()",
+            "self._find_end_of_earlier_proposals(); self.displace_earlier_proposals(now)",
+        ),
+        test="tests/outages/test_findings.py::test_writes_overtake_the_noops_that_precede_the_refusal_of_an_inherited_change",
     ),
 )

@@ -93,13 +93,7 @@ class Mutant:
         with ExitStack() as stack:
             for function, edits in by_function.items():
                 stack.enter_context(_patch(function, edits))
-            ACTIVE.append(self)
-            stack.callback(ACTIVE.remove, self)
             yield
-
-
-ACTIVE: list[Mutant] = []
-"""The mutants that are active in this process, for a test that activates them in the processes that it starts."""
 
 
 def _walk(code: CodeType) -> Iterator[CodeType]:

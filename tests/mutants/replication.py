@@ -1,4 +1,4 @@
-"""Deliberate bugs in the replica and the state machine: applying, sessions, writes, reads and MVCC.
+"""Deliberate bugs in the replica and the state machine: applying, sessions, writes and reads.
 
 Each `Edit(function, old, new)` patches source text. The named test, or else a random simulation, must then fail.
 
@@ -21,12 +21,9 @@ from kvstore.state.apply import Executor
 from kvstore.state.database.connection import Database
 from kvstore.state.limits.cost_budget import CostBudget
 from kvstore.state.mvcc.history_table import check_row_count
-from kvstore.state.mvcc.key_index import KeyIndex
-from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.slots.state_hash import StateHash
 from kvstore.state.store import Store
-from kvstore.state.transactions import txn
 from tests.mutants.mutant import Edit, Mutant
 
 _ORDER_CHECK: Final = "slot == self.applied_end"
@@ -311,18 +308,6 @@ MUTANTS: Final = (
     ),
     # MVCC
     Mutant(
-        "counts the current keys at an older revision",
-        # `added` is the net number of keys created since the revision that is read.
-        Edit(KeyIndex.count_live_before_row, "count - added", "count"),
-        test="tests/state/mvcc/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
-    ),
-    Mutant(
-        "omits keys deleted since an older revision",
-        # Each change to a key appends a row. The rows from `row_id_end` on are newer than the revision that is read.
-        Edit(Keyspace.page, "self.index.last_tombstone_row >= row_id_end", "False"),
-        test="tests/state/mvcc/test_key_index.py::test_cost_of_a_limited_read_does_not_grow_with_the_keys_that_it_counts",
-    ),
-    Mutant(
         "keeps writing after a failed read made SQLite roll back",
         Edit(Database.on_error, "if not isinstance(failure, StateCorrupt):", "if False:"),
         test="tests/state/mvcc/test_key_index.py::test_nothing_is_committed_after_a_read_finds_the_disk_full",
@@ -339,22 +324,6 @@ MUTANTS: Final = (
         # because each replica removes them at a different time.
         Edit(CostBudget._charge_index, "version or revision >= compacted", "True"),
         test="tests/state/limits/test_cost_budget.py::test_compacted_tombstones_are_neither_charged_nor_rescanned",
-    ),
-    Mutant(
-        "gives a delete and the next write the same revision",
-        Edit(Executor._delete_range, "self._keyspace.end_write_txn()", "pass"),
-    ),
-    Mutant(
-        "increments the revision for a write that changes nothing",
-        Edit(Keyspace.end_write_txn, "self.rows.next_row_id > self._first_unfinished_row", "True"),
-    ),
-    Mutant(
-        "gives an overwritten key a new create revision",
-        Edit(Keyspace.put, "create_revision or revision", "revision"),
-    ),
-    Mutant(
-        "fails every comparison with a missing key",
-        Edit(txn._compare_holds, "target != _VALUE and bool(holds(0, expected))", "False"),
     ),
     # Peer connections
     Mutant(

@@ -1,4 +1,4 @@
-"""Deliberate bugs that make a replica's results depend on its past, or that exempt an operation from the quota.
+"""Deliberate bugs that make a replica's results depend on its past, or that exempt an operation from permissions.
 
 The differential test must find each without knowing its input, so these measure its generator.
 """
@@ -63,7 +63,6 @@ MUTANTS = tuple(
 _WRONG_RULES: Final = {
     "lets a reader increment": Edit(IncrementRules.access, "writes=True", "writes=False"),
     "lets a writer see a counter": Edit(IncrementRules.access, "reads=True", "reads=False"),
-    "charges nothing for an increment": Edit(IncrementRules.new_rows, "[NewRow(request.key, 0)]", "[]"),
 }
 
 MUTANTS += tuple(

@@ -26,6 +26,10 @@ LIVENESS_MUTANTS: Final = frozenset(
         "does not pad the log after a change",
         "delays an announcement that a follower's clients wait for",
         "relies on a shared vote although the follower lacks an earlier decision",
+        "believes in a silent leader unless it can campaign",
+        "waits for a silent leader by the adapted timeout",
+        "bears a quorum's silence for the adapted timeout",
+        "leaves a pre-vote rejected after losing the leader too",
     }
 )
 """The mutants of the core in those modules that can only delay or prevent progress."""

@@ -855,38 +855,19 @@ class WatchHub:
                 del self._progress_requests[stream]
 
     def _match_inbox(self) -> None:
-        """Add events to the matching feeds, and wake their watches if the step ends between two revisions."""
+        """Match a step's worth of changes, and publish them if the step ends between two revisions."""
         inbox = self._inbox
-        containing = self._feeds.containing
-        store = self.store
-        feeds_to_wake = self._feeds_to_wake
         matches_max = self.limits.step_matches_max
         matches = 0
         revision = self._matched_revision
         is_mid_revision = revision != self.revision
 
         while inbox and matches < 2 * matches_max:  # a step may overrun its limit to finish a revision
-            change = inbox[0]
-            if change.revision != revision:
+            if inbox[0].revision != revision:
                 if is_mid_revision or matches >= matches_max:
                     break
-                revision = change.revision
-            inbox.popleft()
-            matches += 1
-            encodings = [b"", b""]  # without and with the previous value, shared by all feeds
-            for feeds in containing(change.key):
-                for selection, feed in feeds.items():
-                    passes_filters = selection.puts if change.version else selection.deletes
-                    if passes_filters and revision >= feed.start_revision:
-                        encoded = encodings[selection.prev_kv]
-                        if not encoded:
-                            previous = store.changes.encoded_prev_kv(change) if selection.prev_kv else b""
-                            encoded = encode_event(change, previous)
-                            encodings[selection.prev_kv] = encoded
-                        feed.add(revision, encoded, self.limits.revision_bytes_max)
-                        feeds_to_wake.setdefault(feed, revision)
-                        matches += 1 + len(encoded) // BYTES_PER_WORK_UNIT  # a large event counts as several matches
-                        self._recent_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES
+                revision = inbox[0].revision
+            matches += self._match(inbox.popleft())
 
         self._matched_revision = revision
         if not inbox:
@@ -894,6 +875,27 @@ class WatchHub:
         next_change_revision = inbox[0].revision if inbox else self._next_revision_to_copy
         if next_change_revision != revision:
             self._publish(revision)
+
+    def _match(self, change: Change) -> int:
+        """Add a change's event to the feeds that select it. Return how many matches that work counts as."""
+        revision = change.revision
+        matches = 1
+        encodings = [b"", b""]  # without and with the previous value, shared by all feeds
+        for feeds in self._feeds.containing(change.key):
+            for selection, feed in feeds.items():
+                passes_filters = selection.puts if change.version else selection.deletes
+                if not passes_filters or revision < feed.start_revision:
+                    continue
+                encoded = encodings[selection.prev_kv]
+                if not encoded:
+                    previous = self.store.changes.encoded_prev_kv(change) if selection.prev_kv else b""
+                    encoded = encode_event(change, previous)
+                    encodings[selection.prev_kv] = encoded
+                feed.add(revision, encoded, self.limits.revision_bytes_max)
+                self._feeds_to_wake.setdefault(feed, revision)
+                self._recent_bytes += len(encoded) + _EVENT_OVERHEAD_BYTES
+                matches += 1 + len(encoded) // BYTES_PER_WORK_UNIT  # a large event counts as several matches
+        return matches
 
     def _publish(self, revision: int) -> None:
         """Make the feeds' events visible up to `revision`, which is completely matched, and wake their watches."""

@@ -458,11 +458,6 @@ class Archive:
                 raise UnusableBackup(f"{self._location.describe(base.name)} is not from the archived cluster's history")
             return
 
-    def _check_state_hash(self, store: Store, segment: LogReadResponse, *, base: File, file: File) -> None:
-        if store.state_hash != segment.state_hash:
-            names = f"{file.name} on {self._location.describe(base.name)}"
-            raise UnusableBackup(f"replaying up to {names} does not give the cluster's state hash")
-
     def _build(
         self,
         files: Sequence[File],
@@ -474,56 +469,15 @@ class Archive:
         """Restore the base `files[0]` and replay the other files on it. `_UnusableFile` names the file at fault."""
         base = files[0]
         location = self._location
-        revision, time_ms = (None, _unix_ms(to)) if isinstance(to, datetime) else (to, inf)
-        # The slots below `earlier_end` were decided by `time_ms`, even if a wrong clock gave them later stamps.
-        earlier_end = max((file.end for file in files if file.time_ms <= time_ms), default=0)
-        suspect = base  # the file to blame for an error
+        replay = _Replay(location, files, to, progress)
 
-        def apply_segment(store: Store, file: File, segment: LogReadResponse, epoch: int) -> int:
-            """Apply a segment's slots up to `to`. Return the epoch of the newest configuration."""
-            for encoded in segment.values[store.applied_end - file.first :]:
-                is_later = store.applied_end >= earlier_end and batch_time_ms(encoded) > time_ms
-                if is_later or store.revision == revision:
-                    break
-                try:
-                    epoch = _apply(store, encoded, epoch, revision)
-                except UnknownCommand as error:
-                    raise _Unreplayable(
-                        f"{location.describe(file.name)} is intact, but {error.problem}; restore with "
-                        f"--to {store.revision}, from a later base, or with the release that wrote it"
-                    ) from error
-                _collect_garbage(store)
-            return epoch
-
-        def replay(store: Store) -> None:
-            nonlocal suspect
+        def check_base_and_replay(store: Store) -> None:
             check_base_name(
                 location, base, end=store.applied_end, revision=store.revision, time_ms=store.stamps.time_ms
             )
             self._check_history(base, store)
-
-            epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
-            is_base_confirmed = False
             read = partial(read_segment, location, cluster_id=self._manifest.cluster_id)
-            segments = map_ahead(read, files[1:], lambda file: self._versions[file].size_bytes)
-            for done, file in enumerate(files[1:], 1):
-                suspect = file
-                segment = next(segments)
-                # Until a state hash has matched, a mismatch may be the fault of the base.
-                suspect = file if is_base_confirmed else base
-                epoch = apply_segment(store, file, segment, epoch)
-                store.commit_to_sqlite(NOTHING_UNLOGGED)
-
-                if store.applied_end == segment.applied_end and store.revision != revision:
-                    self._check_state_hash(store, segment, base=base, file=file)
-                    is_base_confirmed = True
-                progress(done, len(files) - 1)
-                if store.applied_end < file.end:
-                    break
-
-            if revision not in (None, store.revision):
-                raise AdminError(f"revision {revision} is inside an indivisible command; use revision {store.revision}")
-            store.checkpoint()
+            replay.run(store, map_ahead(read, files[1:], lambda file: self._versions[file].size_bytes))
 
         try:
             with ExitStack() as cleanup:
@@ -532,11 +486,77 @@ class Archive:
                 except StorageRefused as error:
                     raise _RefusedBase(str(error)) from None
                 progress(0, len(files) - 1)
-                return restore(backup, data_dir, replay=replay, **options)
+                return restore(backup, data_dir, replay=check_base_and_replay, **options)
         except UnusableBackup as error:
-            raise _UnusableFile(suspect, error) from error
+            raise _UnusableFile(replay.suspect, error) from error
         except PrereleaseData:
             raise PrereleaseData(location.describe(base.name)) from None  # instead of the path of a downloaded copy
+
+
+class _Replay:
+    """Applies the segments `files[1:]` to the state of the base `files[0]`, up to the moment `to`.
+
+    Attributes:
+        suspect: The file to blame if the restore raises `UnusableBackup` now.
+    """
+
+    def __init__(
+        self, location: Location, files: Sequence[File], to: int | datetime | None, progress: Callable[[int, int], None]
+    ) -> None:
+        self._location = location
+        self._base, *self._segment_files = files
+        self._progress = progress
+        self._revision = None if isinstance(to, datetime) else to
+        self._time_ms = _unix_ms(to) if isinstance(to, datetime) else inf
+        # The slots below `_earlier_end` were decided by `_time_ms`, even if a wrong clock gave them later stamps.
+        self._earlier_end = max((file.end for file in files if file.time_ms <= self._time_ms), default=0)
+        self.suspect = self._base
+
+    def run(self, store: Store, segments: Iterator[LogReadResponse]) -> None:
+        """Replay on `store`, which holds the base. `segments` reads the contents of the other files, in order."""
+        epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
+        is_base_confirmed = False
+        for done, file in enumerate(self._segment_files, 1):
+            self.suspect = file
+            segment = next(segments)
+            if not is_base_confirmed:  # until a state hash has matched, a mismatch may be the fault of the base
+                self.suspect = self._base
+            epoch = self._apply_segment(store, file, segment, epoch)
+            store.commit_to_sqlite(NOTHING_UNLOGGED)
+
+            if store.applied_end == segment.applied_end and store.revision != self._revision:
+                self._check_state_hash(store, file, segment)
+                is_base_confirmed = True
+            self._progress(done, len(self._segment_files))
+            if store.applied_end < file.end:
+                break
+
+        if self._revision not in (None, store.revision):
+            raise AdminError(
+                f"revision {self._revision} is inside an indivisible command; use revision {store.revision}"
+            )
+        store.checkpoint()
+
+    def _apply_segment(self, store: Store, file: File, segment: LogReadResponse, epoch: int) -> int:
+        """Apply a segment's slots up to the moment to restore. Return the epoch of the newest configuration."""
+        for encoded in segment.values[store.applied_end - file.first :]:
+            is_later = store.applied_end >= self._earlier_end and batch_time_ms(encoded) > self._time_ms
+            if is_later or store.revision == self._revision:
+                break
+            try:
+                epoch = _apply(store, encoded, epoch, self._revision)
+            except UnknownCommand as error:
+                raise _Unreplayable(
+                    f"{self._location.describe(file.name)} is intact, but {error.problem}; restore with "
+                    f"--to {store.revision}, from a later base, or with the release that wrote it"
+                ) from error
+            _collect_garbage(store)
+        return epoch
+
+    def _check_state_hash(self, store: Store, file: File, segment: LogReadResponse) -> None:
+        if store.state_hash != segment.state_hash:
+            names = f"{file.name} on {self._location.describe(self._base.name)}"
+            raise UnusableBackup(f"replaying up to {names} does not give the cluster's state hash")
 
 
 def _collect_garbage(store: Store) -> None:

@@ -247,36 +247,41 @@ class CostBudget:
         revision = request.revision if is_historical else keyspace.revision
         with keyspace.pin(revision):  # writes and compaction continue while a read-only transaction is measured
             row_id_end = keyspace.first_row_id_after(revision)
-            return (yield from self._charge_rows(request, row_id_end, matches_max, is_historical=is_historical))
+            keys = interval(request.key, request.range_end)
+            entries, changed = yield from self._charge_index(keys, row_id_end if is_historical else None)
+            if request.revision > 0:
+                self._charge(entries * _HISTORY_POINTS)  # even counting has to look up each key's row
+            if changed:
+                self._charge_newer_rows(request, row_id_end, changed_keys=changed)
+            if request.count_only or not entries:
+                return []
+            return (yield from self._charge_pairs(request, keys, row_id_end, matches_max=matches_max))
 
-    def _charge_rows(
-        self, request: RangeRequest, row_id_end: int, matches_max: int, *, is_historical: bool
+    def _charge_newer_rows(self, request: RangeRequest, row_id_end: int, *, changed_keys: int) -> None:
+        """Charge for going back from the newest rows of the changed keys to their rows below `row_id_end`."""
+        newer_rows = self._keyspace.rows.next_row_id - row_id_end
+        header = None if request.range_end else self._keyspace.live_header(request.key)
+        if header is not None and header.create_revision <= request.revision:
+            newer_rows = min(newer_rows, header.version)  # the key's version counts every change since its creation
+        # A key's rows form a skip list with a long link every 64 changes, so going back over n changes reads at most
+        # min(n, 64 + n / 64) rows.
+        self._charge(min(newer_rows, 64 * changed_keys + newer_rows // 64) * _HISTORY_POINTS)
+
+    def _charge_pairs(
+        self, request: RangeRequest, keys: Interval, row_id_end: int, *, matches_max: int
     ) -> Resumable[list[int]]:
-        """Do the work of `_charge_scan`, on the state that consists of the rows with ids below `row_id_end`."""
-        keyspace = self._keyspace
-        keys = interval(request.key, request.range_end)
-        entries, changed = yield from self._charge_index(keys, row_id_end if is_historical else None)
-        if request.revision > 0:
-            self._charge(entries * _HISTORY_POINTS)  # even counting has to look up each key's row
-        if changed:
-            # A key's rows form a skip list with a long link every 64 changes, so going back over n changes reads at
-            # most min(n, 64 + n / 64) rows.
-            newer_rows = keyspace.rows.next_row_id - row_id_end
-            header = None if request.range_end else keyspace.live_header(request.key)
-            if header is not None and header.create_revision <= request.revision:
-                newer_rows = min(newer_rows, header.version)  # the key's version counts every change since its creation
-            self._charge(min(newer_rows, 64 * changed + newer_rows // 64) * _HISTORY_POINTS)
+        """Charge for reading each of `keys` as it was below `row_id_end`, and return the sizes of those that match.
 
+        This cannot share the walk of `RangeScan`, which drops the keys that fail the filters: they are charged too.
+        """
         sizes: list[int] = []
-        if request.count_only or not entries:
-            return sizes
         reads_values = _reads_values(request)
         keys_only = request.keys_only
         descending = request.sort_order == RangeRequest.DESCEND
         rest: Interval | None = keys
         page_size = 4  # pages start small because a range with a limit needs only its first keys
         while rest is not None:
-            page = yield from keyspace.page(rest, row_id_end, page_size, descending=descending)
+            page = yield from self._keyspace.page(rest, row_id_end, page_size, descending=descending)
             rest = page.rest
             page_size = min(8 * page_size, _PAGE_KEYS)
             for key, packed, matches in zip(page.keys, page.headers, match_filters(request, page.headers), strict=True):

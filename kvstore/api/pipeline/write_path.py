@@ -323,31 +323,38 @@ class WritePath:
             size_bytes += write.request.size_bytes
             read_units += write.read_units
         request_units = write_units(count, size_bytes)
+        units = request_units + read_units
 
         window = account.scheduler.writes
-        units = request_units + read_units
         ticket = window.try_enter(account, units)
         may_lack_memory = read_units or account.scheduler.is_under_pressure
         if ticket is not None and not may_lack_memory:
             return ticket
 
         while True:
+            # Wait for a place.
             if ticket is None:
                 ticket = await window.wait(account, units)
-            # The values may have grown while the writes were waiting.
-            value_bytes = sum(self._value_bytes(write.read_keys) for write in writes if write.read_keys)
-            response_bytes = max(read_units * BYTES_PER_WORK_UNIT, value_bytes)
-            if response_bytes <= request_units * BYTES_PER_WORK_UNIT:  # the responses fit into the requests' memory
-                return ticket
 
+            response_bytes = self._response_bytes(writes, read_units)  # values may have grown during a wait
+            fits_in_request_memory = response_bytes <= request_units * BYTES_PER_WORK_UNIT
+            if fits_in_request_memory:
+                return ticket
             is_large = response_bytes > SMALL_COMMAND_BYTES
-            can_respond = account.can_build_large_response if is_large else account.can_build_response
-            if can_respond():
+            has_memory = account.can_build_large_response if is_large else account.can_build_response
+            if has_memory():
                 ticket.reserve(min(response_bytes, RESPONSE_BYTES_MAX))
                 return ticket
-            window.leave(ticket, is_applied=False)  # otherwise the caller's other connections would wait too
-            await account.wait_until(can_respond)
+
+            # Wait for memory. Keeping the place meanwhile would make the caller's other connections wait too.
+            window.leave(ticket, is_applied=False)
+            await account.wait_until(has_memory)
             ticket = window.try_enter(account, units)
+
+    def _response_bytes(self, writes: Sequence[MeasuredWrite[RequestT]], read_units: int) -> int:
+        """Estimate the size of the responses: what the writes read when measured, or would read now if that is more."""
+        value_bytes = sum(self._value_bytes(write.read_keys) for write in writes if write.read_keys)
+        return max(read_units * BYTES_PER_WORK_UNIT, value_bytes)
 
     def _value_bytes(self, keys: Sequence[bytes]) -> int:
         """Return the total size of the keys' current values."""

@@ -4,8 +4,16 @@ A task, a deadline and a wake-up per call would cost more than a small request, 
 of the calls with equal headers that arrive before the group's task starts; often that is a single call. The task
 decodes the requests, runs the handler and encodes the answers.
 
-A call that would hold up the others moves to a group of its own. A cancelled call may still be executed, unless its
-whole group is cancelled.
+A call that would hold up the others moves to a group of its own, in `CallGroup.separate`:
+
+- While decoding: if its method has no group handler, if the group's requests grow too large, or if it must wait for
+  memory in a group of several connections.
+- In `kvstore.api.pipeline`: before a slow step, such as a scan, a dry run or the full check of permissions.
+
+This cannot be decided on arrival. A request may be parsed only after admission, and whether a step is slow depends on
+the values, permissions and free memory at that step. Until then, the call shares the group's login and read index.
+
+A cancelled call may still be executed, unless its whole group is cancelled.
 """
 
 import asyncio
@@ -104,6 +112,7 @@ class CallGroup:
         self.is_full = False
         self.has_single_call = False  # known once the task has started
         self._is_shared = False  # whether it has calls of several connections
+        self._is_admitted = False  # whether its calls were authenticated before the task started
         self._has_started = False
         self._remaining_steps: RemainingSteps | None = None  # for a call that left its group midway
 
@@ -153,6 +162,7 @@ class CallGroup:
         context.account = shared
         context.can_build_response = shared.can_build_response
         self._is_shared = True
+        self._is_admitted = True
         return True
 
     def cancel_one(self) -> "asyncio.Task[None] | None":
@@ -175,15 +185,12 @@ class CallGroup:
         self._has_started = True
         self.has_single_call = len(arrived) == 1
 
-        # `open_to` has authenticated a shared group. A group that already has a measurement was made by `separate`, for
-        # a call that was admitted in its first group.
-        is_admitted = self._is_shared or self._measurement is not None
-        if self._measurement is None:
+        if self._measurement is None:  # a call that has left another group brings its own
             self._measurement = dispatcher.metrics.measure(method.path, context, len(arrived))
         measurement = self._measurement
 
         try:
-            if self._awaited_count and not is_admitted:
+            if self._awaited_count and not self._is_admitted:
                 await dispatcher.admit(method, context)
             while arrived:
                 calls = await self._decode(arrived)
@@ -288,6 +295,7 @@ class CallGroup:
         new_group.context.user = self.context.user
         new_group.context.policy = self.context.policy
         new_group.context.audit = self.context.audit
+        new_group._is_admitted = True
         new_group._remaining_steps = steps
         new_group._measurement = self._measurement.take_one(new_group.context)
         new_group.add(call)

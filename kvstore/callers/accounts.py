@@ -1,6 +1,8 @@
-"""The accounts that record each connection's time and memory, and the scheduler that shares both fairly.
+"""The accounts that record each connection's time and memory, and the two classes that share those fairly.
 
-A node has one `Scheduler`. Each connection opens an `Account`, through which it runs its work and declares its memory.
+A node has one `Scheduler`, which shares the time, and one `MemoryLimit`, which shares the memory. Each connection opens
+an `Account`, through which it runs its work and declares its memory.
+
 Accounts are the leaves of a tree. Its inner nodes are `Group`s, such as all the connections of one user. A *branch* is
 either an account or a group. Until a connection logs in, it belongs to its port's *anonymous pool*, a group with a
 memory limit of its own.
@@ -169,6 +171,7 @@ class Account(_Branch):
     def __init__(self, scheduler: "Scheduler", host: str, on_cut_off: Callable[[str], None]) -> None:
         super().__init__(None)
         self.scheduler = scheduler
+        self._memory = scheduler.memory
         self.host = host
         self.caller = scheduler.root
         self.pool: Group | None = None
@@ -194,7 +197,7 @@ class Account(_Branch):
         """Return to the anonymous pool."""
         if self.pool is not None:
             self.move_to(self.scheduler.group(self.pool, "host", self.host))
-            self.scheduler.trim_pool(self.pool)
+            self._memory.trim_pool(self.pool)
 
     def exempt(self) -> None:
         """Stop charging and delaying this connection."""
@@ -208,7 +211,7 @@ class Account(_Branch):
         """Release all memory. Tasks that are still running keep taking turns."""
         if not self.is_closed:
             self._leave()
-            self.scheduler.awaited_since.pop(self, None)
+            self._memory.awaited_since.pop(self, None)
             self.is_closed = True
             self.held_bytes = 0
             self.on_cut_off = lambda _reason: None  # a reference cycle would keep the connection alive
@@ -335,9 +338,9 @@ class Account(_Branch):
         for group in self._path:
             group.held_bytes += size
         if size > 0 and self.is_anonymous:
-            self.scheduler.trim_pool(self.caller)
-        if self.scheduler.root.held_bytes > self.scheduler.measure_above_bytes:
-            self.scheduler.measure_memory()
+            self._memory.trim_pool(self.caller)
+        if self.scheduler.root.held_bytes > self._memory.measure_above_bytes:
+            self._memory.measure()
 
     def note_transfers(self, *, unsent_bytes: int, reserved_bytes: int) -> None:
         """Record how many bytes the client has yet to read, and reserve memory for the bytes that it has yet to send.
@@ -345,9 +348,9 @@ class Account(_Branch):
         A decrease in either number counts as progress of the client.
         """
         if unsent_bytes < self.unsent_bytes or reserved_bytes < self.reserved_bytes:
-            self.scheduler.awaited_since.pop(self, None)
+            self._memory.awaited_since.pop(self, None)
         if (unsent_bytes or reserved_bytes) and not self.is_closed:
-            self.scheduler.awaited_since.setdefault(self, time.monotonic())
+            self._memory.awaited_since.setdefault(self, time.monotonic())
         self.hold(reserved_bytes - self.reserved_bytes)
         self.unsent_bytes = unsent_bytes
         self.reserved_bytes = reserved_bytes
@@ -367,15 +370,15 @@ class Account(_Branch):
 
     def can_build_large_response(self) -> bool:
         """Return whether to build a response or an event of more than 64 KiB."""
-        if self.scheduler.responses_may_exceed_limit:
+        if self._memory.responses_may_exceed_limit:
             has_memory = self._is_below(RESPONSES)
         else:
-            has_memory = self._is_below(FULL, self.scheduler.overcommit_bytes)
+            has_memory = self._is_below(FULL, self._memory.overcommit_bytes)
         return has_memory and self.can_build_response()
 
     def can_create_watch(self) -> bool:
         """Return whether to create a watch. A watch keeps its memory, so it may not use overcommitted memory."""
-        return self._is_below(FULL, self.scheduler.overcommit_bytes) or self.is_within_share()
+        return self._is_below(FULL, self._memory.overcommit_bytes) or self.is_within_share()
 
     def can_reserve_upload(self, size: int) -> bool:
         """Return whether to reserve `size` more bytes for the rest of a large request."""
@@ -394,14 +397,14 @@ class Account(_Branch):
 
     def is_within_share(self, size: int = 0) -> bool:
         """Return whether `size` more bytes fit the connection's share. A caller's connections have equal shares."""
-        return (self.held_bytes + size) * self.caller.connections <= self.scheduler.share_bytes
+        return (self.held_bytes + size) * self.caller.connections <= self._memory.share_bytes
 
     def _is_below(self, threshold: float, size: int = 0) -> bool:
         """Return whether the node would hold at most `threshold` times its limit with `size` more bytes."""
         root = self.scheduler.root
-        is_caller_within_share = self.caller.held_bytes + size <= self.scheduler.share_bytes
+        is_caller_within_share = self.caller.held_bytes + size <= self._memory.share_bytes
         if is_caller_within_share:  # so that a flood leaves others some room
-            threshold = max(threshold, FULL + RESERVE / self.scheduler.caller_count)
+            threshold = max(threshold, FULL + RESERVE / self._memory.caller_count)
         return root.held_bytes + size <= root.memory_max * threshold
 
     def _for_requests(self, threshold: float) -> float:
@@ -411,7 +414,7 @@ class Account(_Branch):
     async def wait_until(self, condition: Callable[[], bool], *, blocks_input: bool = False) -> None:
         """Wait for a condition on memory. Take the memory before the next `await`, or another connection will."""
         while not condition():
-            await self.scheduler.wait_for_memory(_Wait(self, condition, blocks_input))
+            await self._memory.wait(_Wait(self, condition, blocks_input))
 
 
 class _Wait(NamedTuple):
@@ -550,7 +553,7 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
 
 
 class Scheduler:
-    """Shares one node's event loop and memory between its callers.
+    """Keeps the tree of one node's accounts, and shares the event loop between them.
 
     Args:
         memory_max: Limit in bytes on the memory that the node holds for all callers together.
@@ -563,13 +566,8 @@ class Scheduler:
     Attributes:
         is_contended: Whether callers have used up a turn, and have had slices waiting ever since.
         left_s: The time that is left for slices in this turn or pause.
-        is_under_pressure: Whether half of the memory was in use when it was last measured. Until then nothing waits.
-        caller_count: The number of callers that hold memory, or 1 if the node is not under pressure.
-        share_bytes: Each caller's fair share of the memory.
-        responses_may_exceed_limit: Whether large responses are built although the node is full. They are if the memory
-            is held by something other than responses, such as watches or the requests that wait to be answered.
-        overcommit_bytes: The amount by which the limit is raised because no work in progress would free memory.
-        awaited_since: For each connection whose client has something to read or to send, the time of its last progress.
+        memory: Shares the memory.
+        writes: Shares the room for writes in the log.
     """
 
     def __init__(
@@ -584,18 +582,13 @@ class Scheduler:
         self.memory_max = memory_max
         self.clock = clock
         self.writes = WriteWindow(clock, latency_s=TURN_S)
-        self.gauge = MemoryGauge(memory_max, process, clock)
         self.root = Group(None, "node", "")
         self.is_contended = False
         self.left_s = TURN_S
-        self.slice_started_at = self._slice_ended_at = self._measured_at = clock()
-        self.awaited_since: dict[Account, float] = {}
-        self._waits: dict[asyncio.Future[None], _Wait] = {}
-        self._input_progress_at = 0.0  # when the connections that wait to be read last had a chance to go on
+        self.slice_started_at = self._slice_ended_at = clock()
         self._order = itertools.count()  # arrival numbers, which break ties between equal tags
         self._idle: dict[Group, None] = {}  # an ordered set of the groups without connections, oldest first
-        self.overcommit_bytes = 0
-        self.measure_memory()
+        self.memory = MemoryLimit(self.root, memory_max, process, self.writes, clock)
 
     @property
     def held_bytes(self) -> int:
@@ -660,8 +653,6 @@ class Scheduler:
                 assert oldest.parent is not None
                 del oldest.parent.children[oldest.kind, oldest.name]
 
-    # Time
-
     def run_slice(self, account: Account, work: Callable[..., T], *arguments: object) -> T:
         """Call `work` now, charge `account` for it, and start a pause if the turn is used up."""
         self.slice_started_at = started_at = self.clock()
@@ -678,8 +669,8 @@ class Scheduler:
                 self._slice_ended_at = now
                 if self.left_s <= 0 and not self.is_contended:
                     self._start_pause()
-                if now > self._measured_at + SLICE_S:
-                    self.measure_memory()
+                if now > self.memory.measured_at + SLICE_S:
+                    self.memory.measure()
 
     def enqueue(self, branch: Account | Group) -> None:
         """Enter `branch` and its ancestors in their parents' queues."""
@@ -725,18 +716,52 @@ class Scheduler:
                 self.is_contended = False
                 self._slice_ended_at = self.clock()
 
-    # Memory
 
-    def measure_memory(self) -> None:
+class MemoryLimit:
+    """Sets the limit and the shares that the predicates of `Account` test, and ends the waits for memory.
+
+    The limit in force is `root.memory_max`. It is `configured_bytes`, less the gauge's headroom and the memory that no
+    account has declared, plus `overcommit_bytes`.
+
+    Attributes:
+        is_under_pressure: Whether half of the memory was in use when it was last measured. Until then nothing waits.
+        caller_count: The number of callers that hold memory, or 1 if the node is not under pressure.
+        share_bytes: Each caller's fair share of the memory.
+        responses_may_exceed_limit: Whether large responses are built although the node is full. They are if the memory
+            is held by something other than responses, such as watches or the requests that wait to be answered.
+        overcommit_bytes: The amount by which the limit is raised because no work in progress would free memory.
+        awaited_since: For each connection whose client has something to read or to send, the time of its last progress.
+    """
+
+    def __init__(
+        self,
+        root: Group,
+        configured_bytes: int,
+        process: ProcessMemory | None,
+        writes: WriteWindow,
+        clock: Callable[[], float],
+    ) -> None:
+        self._root = root
+        self._configured_bytes = configured_bytes
+        self._writes = writes
+        self._clock = clock
+        self.gauge = MemoryGauge(configured_bytes, process, clock)
+        self.overcommit_bytes = 0
+        self.awaited_since: dict[Account, float] = {}
+        self._waits: dict[asyncio.Future[None], _Wait] = {}
+        self._input_progress_at = 0.0  # when the connections that wait to be read last had a chance to go on
+        self.measure()
+
+    def measure(self) -> None:
         """Measure the process, and update the memory limit of the accounts and each caller's share."""
-        root = self.root
+        root = self._root
         gauge = self.gauge
-        self._measured_at = self.clock()
+        self.measured_at = self._clock()
         self.measure_above_bytes = root.held_bytes + gauge.precision_bytes  # `Account.hold` then measures again
         gauge.measure(root.held_bytes)
 
         left_bytes = gauge.usable_bytes - gauge.missed_bytes  # memory that no account has declared lowers the limit
-        floor_bytes = int(self.memory_max * FLOOR)
+        floor_bytes = int(self._configured_bytes * FLOOR)
         limit = max(left_bytes, floor_bytes)
         root.memory_max = limit + self.overcommit_bytes
         if root.held_bytes <= limit:
@@ -751,7 +776,7 @@ class Scheduler:
                 self.overcommit_bytes = 0
         self.share_bytes = root.memory_max * FAIR_SHARES / self.caller_count
 
-    def wait_for_memory(self, wait: _Wait) -> "asyncio.Future[None]":
+    def wait(self, wait: _Wait) -> "asyncio.Future[None]":
         """Return a future that completes once a poll finds the wait over. The waiter must check its condition again."""
         loop = asyncio.get_running_loop()
         if not self._waits:
@@ -767,9 +792,9 @@ class Scheduler:
         Polling is necessary because no event reports that the process has shrunk. There are two remedies for a wait
         that does not end: raising the limit, and closing a stalled connection.
         """
-        started_at = self.clock()
+        started_at = self._clock()
         self.responses_may_exceed_limit = not self._is_filled_by_responses()
-        self.measure_memory()  # this clears `responses_may_exceed_limit` while the node is within its limit
+        self.measure()  # this clears `responses_may_exceed_limit` while the node is within its limit
         has_woken = self._end_waits()
         for wait in self._waits.values():
             wait.account.caller.slowed_at = started_at
@@ -778,7 +803,7 @@ class Scheduler:
         if not has_woken:  # lowering the limit now could take the room that the woken tasks need
             self._adjust_overcommit(blocked)
         if self._waits:
-            self._schedule_poll(last_poll_s=self.clock() - started_at)
+            self._schedule_poll(last_poll_s=self._clock() - started_at)
             self._close_stalled(blocked)
 
     def _schedule_poll(self, *, last_poll_s: float) -> None:
@@ -789,10 +814,10 @@ class Scheduler:
     def _is_filled_by_responses(self) -> bool:
         """Return whether the connections with unread responses hold a significant part of the memory."""
         unread_bytes = sum(account.held_bytes for account in self.awaited_since if account.unsent_bytes)
-        return unread_bytes >= self.root.memory_max * IN_TRANSIT
+        return unread_bytes >= self._root.memory_max * IN_TRANSIT
 
     def _is_full(self) -> bool:
-        return self.root.held_bytes > self.root.memory_max
+        return self._root.held_bytes > self._root.memory_max
 
     def _needs_memory(self, blocked: set[Account]) -> bool:
         """Return whether the node is full, or some connections are `blocked`: their input waits for memory."""
@@ -823,7 +848,7 @@ class Scheduler:
     def _will_free_memory(self, blocked: set[Account]) -> bool:
         """Return whether work is under way that frees memory without needing more: transfers, or queued writes."""
         in_transit_bytes = sum(account.held_bytes for account in self.awaited_since.keys() - blocked)
-        return in_transit_bytes > self.root.memory_max * IN_TRANSIT or self.writes.has_waiting
+        return in_transit_bytes > self._root.memory_max * IN_TRANSIT or self._writes.has_waiting
 
     def _adjust_overcommit(self, blocked: set[Account]) -> None:
         """Raise the limit by one step during a deadlock, and otherwise lower it again.
@@ -835,7 +860,7 @@ class Scheduler:
         is_deadlocked = self._needs_memory(blocked) and not self._will_free_memory(blocked)
         if not is_deadlocked:
             self.overcommit_bytes = max(0, self.overcommit_bytes - step_bytes)
-        elif self.root.memory_max < self.gauge.usable_bytes * OVERCOMMIT:
+        elif self._root.memory_max < self.gauge.usable_bytes * OVERCOMMIT:
             self.overcommit_bytes += step_bytes
 
     def _close_stalled(self, blocked: set[Account]) -> None:
@@ -847,18 +872,18 @@ class Scheduler:
         if not self._needs_memory(blocked):
             return
         now = time.monotonic()
-        used_fraction = self.root.held_bytes / self.memory_max
+        used_fraction = self._root.held_bytes / self._configured_bytes
         grace_s = _RECENT_S * min(1, CLOSE_AT_ONCE - used_fraction)
         stalled = {account for account, since in self.awaited_since.items() if now - since > grace_s} - blocked
         blocked_bytes = sum(account.held_bytes for account in blocked)
         is_input_stuck = now - self._input_progress_at > 2 * grace_s
-        if is_input_stuck and blocked_bytes > self.root.memory_max * PRESSURE:
+        if is_input_stuck and blocked_bytes > self._root.memory_max * PRESSURE:
             stalled |= blocked
 
         victims = [account for account in stalled if not account.is_within_share() and not account.waiting]
         if victims:
             largest = max(victims, key=lambda account: account.held_bytes)
-            self._cut_off(largest, self.root)
+            self._cut_off(largest, self._root)
 
     def trim_pool(self, pool: Group) -> None:
         """Close the largest connections of an anonymous pool that is over its limit."""

@@ -1,4 +1,4 @@
-"""Measures the process to find memory that no account has declared. `Scheduler` lowers its limit by that amount.
+"""Measures the process to find memory that no account has declared. `MemoryLimit` lowers its limit by that amount.
 
 The accounts say who holds memory, but they are estimates. They miss copies, shared buffers, and free memory that the
 allocator has not returned to the kernel.

@@ -61,7 +61,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._is_paused = False  # whether the layer above has called `pause_reading`
         self._memory_wait: asyncio.Task[None] | None = None
         # The most memory to wait for. A larger amount may never be free at once.
-        self._awaitable_bytes = account.scheduler.gauge.usable_bytes // 2
+        self._awaitable_bytes = account.scheduler.memory.gauge.usable_bytes // 2
 
     def defer(self, step: Callable[[], object]) -> None:
         """Call `step` in a later slice, before any further input. A parser uses this when its slice is over."""
@@ -175,7 +175,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         account = self.account
         if account.is_anonymous:  # TLS decrypts a whole read without pausing, and tiny records are slow
             return _read_buffer.view[:_READ_BYTES_MIN]
-        if account.scheduler.is_under_pressure and not account.is_exempt:
+        if account.scheduler.memory.is_under_pressure and not account.is_exempt:
             root = account.scheduler.root
             free_bytes = int(root.memory_max - root.held_bytes) // (root.connections + 1)
             expected_bytes = account.reserved_bytes // _UPLOAD_COPIES
@@ -197,7 +197,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
                 account.run(self._run_step)
         elif account.is_exempt:
             self._protocol.data_received(data)
-        elif scheduler.is_under_pressure:
+        elif scheduler.memory.is_under_pressure:
             scheduler.run_slice(account, self._take_input, partial(self._deliver, data))
         else:
             scheduler.run_slice(account, self._protocol.data_received, data)

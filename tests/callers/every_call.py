@@ -151,7 +151,7 @@ class Node:
         self._user = self._role = None  # as they were set up
         self._run_slice, self.scheduler.run_slice = self.scheduler.run_slice, self._count_and_run_slice
         self._skipped_s = self.clock_step_s = 0.0
-        self.scheduler.clock = self._clock
+        self.scheduler.clock = self.scheduler.memory._clock = self._clock
         # The window of writes widens with their latency, which in real time depends on the machine's load.
         self.scheduler.writes._clock = asyncio.get_running_loop().time
 

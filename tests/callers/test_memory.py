@@ -157,7 +157,7 @@ def test_growth_of_the_node_itself_leaves_callers_a_quarter_and_is_soon_forgotte
     process = Process()
     process.own += 2000 * MB
     assert process.fill() - process.own == 187 * MB
-    process.node.scheduler.measure_memory()
+    process.node.scheduler.memory.measure()
     process.node.now += 1000
     assert process.fill() - process.own == 700 * MB
 

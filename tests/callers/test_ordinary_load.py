@@ -178,11 +178,14 @@ LARGE = bytes(MB)
 
 
 class PeakScheduler(Scheduler):
-    peak_bytes = 0
+    def __init__(self, **options) -> None:
+        super().__init__(**options)
+        self.peak_bytes = 0
+        self._measure, self.memory.measure = self.memory.measure, self._note_peak_and_measure
 
-    def measure_memory(self) -> None:
+    def _note_peak_and_measure(self) -> None:
         self.peak_bytes = max(self.peak_bytes, self.held_bytes)
-        super().measure_memory()
+        self._measure()
 
 
 async def read_late(socket: asyncio.Transport, response: "asyncio.Future[bytes]") -> None:

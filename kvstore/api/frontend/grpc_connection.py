@@ -133,7 +133,7 @@ class _StreamCall(StreamWriter):
         assert self.method is not None, f"{self.headers.path} has no handler"
         account = self._account
         encoding = self.headers.encoding
-        is_under_pressure = account.scheduler.is_under_pressure
+        is_under_pressure = account.scheduler.memory.is_under_pressure
         if is_under_pressure and must_wait_to_parse(self.method, self._messages[0], encoding, account):
             self._release_request()
             await account.wait_until(account.can_parse_large_request, blocks_input=True)
@@ -363,7 +363,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             return None
 
         is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX  # and not compressed
-        has_room = not account.scheduler.is_under_pressure or account.can_build_large_response()
+        has_room = not account.scheduler.memory.is_under_pressure or account.can_build_large_response()
         may_span_connections = method.group_handler is not None and is_alone and is_small and has_room
         owner = account.caller if may_span_connections else self
         key = (owner, headers, caller.common_name, caller.has_server_certificate)

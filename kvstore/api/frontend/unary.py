@@ -231,7 +231,7 @@ class CallGroup:
                 self.finish(call, None)
                 continue
 
-            if account.scheduler.is_under_pressure and self._must_wait(call):
+            if account.scheduler.memory.is_under_pressure and self._must_wait(call):
                 if self._is_shared and call.holds_up_others:
                     self.separate(call)
                     continue

@@ -125,7 +125,7 @@ class ReadPath:
         """Answer a range or a read-only transaction from the local state as it is now."""
         account = context.account
         is_single_key = type(read.query) is rpc.RangeRequest and not read.query.range_end
-        may_wait = not is_single_key or account.scheduler.is_under_pressure
+        may_wait = not is_single_key or account.scheduler.memory.is_under_pressure
         if may_wait and read.request.holds_up_others:
             read.request.continue_alone(partial(self._execute_read, read))
             return
@@ -135,7 +135,7 @@ class ReadPath:
             while True:
                 if account.is_slice_over():
                     await asyncio.sleep(0)
-                if is_single_key and not account.scheduler.is_under_pressure:
+                if is_single_key and not account.scheduler.memory.is_under_pressure:
                     response = finish(start())
                 else:
                     response = await self._pacer.run(start, account)  # which may abandon the read and start it again
@@ -172,7 +172,7 @@ class ReadPath:
             keys = gets.keys[:_GETS_PER_STEP]
             if context.wait_for_buffer:
                 await context.wait_for_buffer()
-            if account.scheduler.is_under_pressure and not account.can_build_large_response():
+            if account.scheduler.memory.is_under_pressure and not account.can_build_large_response():
                 keys = keys[:1]
                 is_permitted = store.auth.may_get(context.principal, keys)
                 is_large = is_permitted and store.key_index.value_length(keys[0]) > SMALL_COMMAND_BYTES

@@ -327,7 +327,7 @@ class WritePath:
 
         window = account.scheduler.writes
         ticket = window.try_enter(account, units)
-        may_lack_memory = read_units or account.scheduler.is_under_pressure
+        may_lack_memory = read_units or account.scheduler.memory.is_under_pressure
         if ticket is not None and not may_lack_memory:
             return ticket
 

@@ -403,7 +403,7 @@ async def test_large_range_waits_for_room_and_then_has_all_its_keys(node):
 
 
 async def test_checks_of_gets_and_writes_let_others_run(node):
-    account = Mock(is_slice_over=lambda: True, scheduler=Mock(is_under_pressure=False))
+    account = Mock(is_slice_over=lambda: True, scheduler=Mock(memory=Mock(is_under_pressure=False)))
     context = Context(principal=node.store.auth.users["alice"].id, account=account)
     gets = Mock(keys=[b"a/1", b"a/2"], answer_first=lambda _values: gets.keys.pop())
     denied = Mock(command=put(b"b/k"), request=Mock(holds_up_others=True))

@@ -26,6 +26,7 @@ from benchmarks.isolation import inputs
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.frontend.admission import identify_caller
 from kvstore.callers import Account, Scheduler
+from kvstore.callers.accounts import MemoryLimit
 from kvstore.state.auth.access_control import AccessDenied
 from tests.api.auth.denied_calls import DENIED_CASES, KEYS, REWRITE_ALL, STRANGERS, RawClient, is_denial, write_as_node
 from tests.api.auth.helpers import secured_node
@@ -148,15 +149,15 @@ async def observations_of_strangers(secrets: list) -> dict[tuple[str, str], obje
 @pytest.mark.long
 @pytest.mark.parametrize("is_memory_short", [False, True], ids=["ample memory", "short memory"])
 async def test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data(monkeypatch, is_memory_short):
-    def measure_and_find_pressure(scheduler: Scheduler, measure=Scheduler.measure_memory) -> None:
-        measure(scheduler)
-        scheduler.is_under_pressure = True
+    def measure_and_find_pressure(memory: MemoryLimit, measure=MemoryLimit.measure) -> None:
+        measure(memory)
+        memory.is_under_pressure = True
 
     # All work takes no time, so that no slice ends early and parsing is charged the same.
     monkeypatch.setattr("time.thread_time", float)
     monkeypatch.setattr("kvstore.api.frontend.listener.Scheduler", partial(Scheduler, clock=float))
     if is_memory_short:
-        monkeypatch.setattr(Scheduler, "measure_memory", measure_and_find_pressure)
+        monkeypatch.setattr(MemoryLimit, "measure", measure_and_find_pressure)
         monkeypatch.setattr(Account, "can_build_large_response", lambda _: False)
     little = [put(KEYS[1], b"guess", lease=1)]
     much = [put(key, bytes(100_000), lease=1) for key in KEYS] + [put(b"q/%d" % n, lease=1) for n in range(1000)]

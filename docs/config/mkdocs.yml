@@ -118,5 +118,6 @@ nav:
       - internals/decisions.md
       - internals/dependencies.md
       - internals/testing.md
+      - internals/coverage.md
   - Learn Paxos: learn-paxos.md
   - Playground: playground/index.html

@@ -98,7 +98,9 @@ nav:
           - kv-sim: reference/commands/kv-sim.md
           - kvstore-etcd: reference/commands/kvstore-etcd.md
       - Applications:
+          - reference/client.md
           - reference/configuration.md
+          - reference/undo.md
           - reference/coordination.md
           - reference/locked-commands.md
       - Server:
@@ -107,6 +109,8 @@ nav:
           - Glossary: reference/glossary.md
           - reference/metrics.md
           - reference/deployment.md
+          - reference/security.md
+          - reference/backups.md
           - reference/archive.md
           - reference/etcd-compatibility.md
           - performance.md

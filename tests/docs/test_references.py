@@ -74,7 +74,8 @@ def test_commands_parse(page, tmp_path, monkeypatch):
         if language == "console":
             lines += [command for command, _output in parse_console(block)]
         elif language == "sh":
-            lines += re.sub(r"'\n(  .*\n)+'", "SCRIPT", block).splitlines()  # a quoted script is one argument
+            joined = block.replace("\\\n", "")
+            lines += re.sub(r"'\n(  .*\n)+'", "SCRIPT", joined).splitlines()  # a quoted script is one argument
     for command in (part for line in lines for part in line.split(" | ")):
         match shlex.split(re.sub(r" > \S+ &$", "", command), comments=True):
             case ["make", *arguments]:
@@ -87,7 +88,7 @@ def test_commands_parse(page, tmp_path, monkeypatch):
 
 def test_flags_and_environment_variables_exist():
     # These exist, but are not among the commands' declared parameters.
-    known = {"--help", failpoints.FAILPOINTS_ENV_VAR, "KV_FENCING_TOKEN", "KV_PASSWORD"}
+    known = {"--help", failpoints.FAILPOINTS_ENV_VAR, "KV_CONTEXT", "KV_FENCING_TOKEN", "KV_PASSWORD"}
     known.update(f"KV_{parameter.name}".upper() for parameter in server.command.params)
     for parameter in all_parameters(PROGRAMS.values()):
         known.update([*parameter.opts, parameter.envvar])

@@ -1,7 +1,8 @@
 """Runs the `console` and `python` blocks of the README, the tutorial and the guides against real clusters.
 
 Examples run as written, except on free ports. Each must succeed and print the output that the page shows, if any,
-apart from the times in it. A block that begins with a comment such as `# app.yaml` is saved under that name.
+apart from times and the numbers of a log.
+A block that begins with a comment such as `# app.yaml` is saved under that name.
 A compaction must use the revision in the table that the previous command printed.
 A command that ends with `&` runs in the background. From then on, `curl` and `tail` are repeated until they match.
 """
@@ -89,6 +90,8 @@ class Shell:
             )
             # A printed command names the cluster, which for etcd is not at the ports of the pages.
             expected = re.sub(r"(?<=--endpoints )\S+", self._env["KV_ENDPOINTS"], expected)
+            if command.startswith("kv-admin dump-log"):  # the numbers depend on the election and the other sessions
+                output, expected = (re.sub(r" *\d+", "", text) for text in (output, expected))
             assert not expected or _TIME.sub("", output) == _TIME.sub("", expected), command
         if removal := re.fullmatch(r"kv-client member remove (\d+)", command):
             (removed,) = (server for server in self.servers if server.args[1:3] == ["--id", removal[1]])

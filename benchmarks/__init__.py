@@ -1,7 +1,7 @@
 """Benchmarks of kvstore, alone and against other stores. Run `python -m benchmarks --help`.
 
 `suites` defines the benchmarks on top of `harness`. They start servers with `clusters` and send requests with `load`.
-`report` saves the raw results and generates the tables and charts of docs/performance.md, which describes the method.
+`report` saves the raw results and generates the tables and charts. docs/performance.md describes the method.
 Linux only.
 """
 

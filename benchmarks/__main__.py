@@ -24,14 +24,14 @@ from kvstore.testing.devcluster.base import ClusterError
 @click.group(invoke_without_command=True)
 @click.pass_context
 def main(context: click.Context) -> None:
-    """Benchmark kvstore. A run without --quick updates benchmarks/results/ and docs/performance.md."""
+    """Benchmark kvstore. A run without --quick saves its results, and updates the tables and charts."""
     if context.invoked_subcommand is None:
         click.echo(context.get_help())
 
 
 @main.command()
 def render() -> None:
-    """Regenerate docs/performance.md and its charts from the saved results."""
+    """Regenerate the tables and charts from the saved results."""
     report.update_docs()
 
 
@@ -67,7 +67,7 @@ def _run(
     result = report.describe_run(settings, benchmark.requires)
     with Harness(settings, scratch, shared, show_progress=show_progress) as harness:
         result["data"] = benchmark.measure(harness)
-    has_run_baseline = benchmark.alternates_with_baseline or "etcd" in benchmark.requires  # there as a third store
+    has_run_baseline = "etcd" in benchmark.requires  # there as a third store
     if settings.baseline and not has_run_baseline:
         with Harness(settings, scratch, shared, show_progress=show_progress, is_baseline=True) as harness:
             result["baseline_data"] = benchmark.measure(harness)

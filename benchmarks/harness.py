@@ -22,7 +22,7 @@ from benchmarks.load.loops import ClientWorkload
 from benchmarks.settings import Settings
 
 MB: Final = 1e6
-_PROGRAMS: Final = ("etcd", "kube-apiserver", "redis-server", "strace", "weed")
+_PROGRAMS: Final = ("etcd", "kube-apiserver", "redis-server", "strace")
 
 Rounds = dict[str, list[Json]]
 """One result per round for each of the variants being compared."""
@@ -113,18 +113,13 @@ class Harness(ExitStack):
         self.callback(generator.close)
         return generator
 
-    def write_keys(self, cluster: Cluster, keys: int, *, value_bytes: int | None = None, times: int = 1) -> None:
-        """Fill the cluster with the given number of keys, and write each of them `times` times."""
+    def write_keys(self, cluster: Cluster, keys: int, *, value_bytes: int | None = None) -> None:
+        """Fill the cluster with the given number of keys."""
         self.show_progress(f"writing {keys:,} keys")
         data = replace(
             workloads.default_dataset(self.settings, keys), value_bytes=value_bytes or self.settings.value_bytes
         )
-
-        async def write(runner: workloads.Runner) -> None:
-            for _ in range(times):
-                await runner.write(data)
-
-        workloads.run(write, cluster, self.settings)
+        workloads.run(lambda runner: runner.write(data), cluster, self.settings)
 
     def run_alternating(self, variants: Mapping[str, Callable[[], Json]], *, rounds: int | None = None) -> Rounds:
         """Run each variant once per round. The order rotates, so that no variant always runs first."""
@@ -145,12 +140,10 @@ class Harness(ExitStack):
             {name: partial(workloads.run, workload, cluster, self.settings) for name, cluster in clusters.items()}
         )
 
-    def run_on_each_generator(
-        self, generators: Mapping[str, LoadGenerator], workload: ClientWorkload, *, rounds: int | None = None
-    ) -> Rounds:
+    def run_on_each_generator(self, generators: Mapping[str, LoadGenerator], workload: ClientWorkload) -> Rounds:
         """Run the same workload on each generator in alternating rounds."""
         variants = {name: partial(generator.run, workload) for name, generator in generators.items()}
-        return self.run_alternating(variants, rounds=rounds)
+        return self.run_alternating(variants)
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,14 +170,12 @@ class Benchmark:
         summarize: Converts the raw data to table rows.
         requires: Programs and Python packages that must be installed.
         takes_baseline: False if it imports the code that it measures, so that another build's programs cannot stand in.
-        alternates_with_baseline: Whether `measure` runs the baseline itself, in the same rounds.
     """
 
     measure: Callable[[Harness], Json]
     summarize: Callable[[Json], Iterable[Row]]
     requires: tuple[str, ...] = ()
     takes_baseline: bool = True
-    alternates_with_baseline: bool = False
 
     def missing_requirements(self, settings: Settings) -> list[str]:
         """Return the requirements that are not installed."""
@@ -206,8 +197,7 @@ def find_version(name: str, settings: Settings) -> str | None:
         program = settings.etcd if name == "etcd" else name
         if shutil.which(program) is None:
             return None
-        command = [program, "version" if name == "weed" else "--version"]
-        output = subprocess.check_output(command, stderr=subprocess.DEVNULL, text=True, timeout=60)
+        output = subprocess.check_output([program, "--version"], stderr=subprocess.DEVNULL, text=True, timeout=60)
         version = re.search(r"\d+(\.\d+)+", output)
         return version[0] if version else "unknown"
     try:
@@ -246,9 +236,3 @@ def compare_rounds(label: str, rounds: list[Json], baseline: list[Json], field: 
         return row
     cpu_us = (median(result["server_cpu_us"] for result in results) for results in (rounds, baseline))
     return replace(row, cpu=_format_pair(cpu_us, "") + " µs")
-
-
-def compare_put_p99(activity: str, data: Json) -> Row:
-    """Return a row that compares put latency during and before a background activity."""
-    label = f"Put p99 during vs before {activity}"
-    return compare_samples(label, [data["during_p99_ms"]], [data["before_p99_ms"]], " ms")

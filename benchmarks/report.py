@@ -1,4 +1,4 @@
-"""Result files, and the tables and charts of docs/performance.md and the README that are generated from them.
+"""Result files, and the tables and charts that are generated from them.
 
 Each benchmark has one JSON file with its raw data and the machine, versions and settings of that run, so one benchmark
 can be repeated without affecting the others.
@@ -16,7 +16,7 @@ from dataclasses import asdict
 from functools import partial
 from itertools import product
 from pathlib import Path
-from statistics import geometric_mean, median
+from statistics import median
 from typing import Any, Final
 
 import psutil
@@ -24,9 +24,10 @@ import psutil
 from benchmarks import ROOT, BenchmarkError, Json
 from benchmarks.harness import Benchmark, Row, Suite, find_version
 from benchmarks.settings import Settings
-from benchmarks.suites import SUITES, compare, connections, keys
+from benchmarks.suites import SUITES, compare, connections, keys, size, zones
 
 RESULTS_DIR: Final = ROOT / "benchmarks" / "results"
+TABLES: Final = RESULTS_DIR / "README.md"
 PAGE: Final = ROOT / "docs" / "performance.md"
 README: Final = ROOT / "README.md"
 _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of its rows
@@ -37,7 +38,6 @@ _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of it
     "Write outage, leader's process killed": ("killed-leader", 0),
     "Write outage, leader hangs (within noise)": ("frozen-leader", 0),
 }
-_PLANNED_CONNECTIONS: Final = (1, 12, 384)
 _PLANNED_EVENTS: Final = (("killed-leader", 0), ("frozen-leader", 0), ("footprint", 0), ("footprint", 2))
 _REASONS_FOR_ETCD: Final = {  # each is listed only if etcd has the better result in that row
     "A single writer, on fast disks": ("puts-1", 0),
@@ -46,8 +46,7 @@ _REASONS_FOR_ETCD: Final = {  # each is listed only if etcd has the better resul
     "Loading many keys": ("bulk-load", 0),
     "Deleting many keys": ("range-delete", 0),
     "Kubernetes with many changes": ("apiserver", 2),
-    "Replacing a large node quickly": ("replacement", 0),
-    "Thousands of services that reconnect at once": ("fleet-secure-2000", 5),
+    "Replacing a large node quickly": ("large-store", 5),
 }
 _BENCHMARKS: Final = {name: benchmark for suite in SUITES for name, benchmark in suite.benchmarks.items()}
 _PROGRAM_PATHS: Final = ("etcd", "baseline")  # settings that mean nothing on another machine
@@ -108,6 +107,7 @@ def update_docs() -> None:
     """Regenerate the tables and charts."""
     results = load_results()
     PAGE.write_text(render_page(PAGE.read_text(encoding="utf-8"), results), encoding="utf-8")
+    TABLES.write_text(render_tables(TABLES.read_text(encoding="utf-8"), results), encoding="utf-8")
     README.write_text(render_readme(README.read_text(encoding="utf-8"), results), encoding="utf-8")
     draw_charts(results, PAGE.parent / "charts")
 
@@ -117,7 +117,11 @@ def render_page(page: str, results: Mapping[str, Json]) -> str:
     page = _replace_generated(page, "rates", _format_planned_rates(results))
     page = _replace_generated(page, "events", _format_planned_events(results))
     page = _replace_generated(page, "reasons for etcd", _format_reasons_for_etcd(results))
-    page = _replace_generated(page, "cost of delays", _describe_cost_of_delays(results))
+    return _replace_generated(page, "size", format_table(size.SUITE, results, is_detailed=False))
+
+
+def render_tables(page: str, results: Mapping[str, Json]) -> str:
+    """Return `page` with the table of each suite replaced."""
     for suite in SUITES:
         page = _replace_generated(page, suite.name, format_table(suite, results, is_detailed=False))
     return page
@@ -135,10 +139,10 @@ def _format_planned_rates(results: Mapping[str, Json]) -> str:
         return [f"{rate}/s", f"{p50_ms} ms; {p99_ms} ms"]
 
     table, names = [["", "Rate", "Median latency; p99", "Rate between zones", "Median latency; p99"]], []
-    for kind, count in product(connections.WORKLOADS, _PLANNED_CONNECTIONS):
-        loopback, zones = f"{kind}-{count}", f"zones-{kind}-{count}"
-        table.append([connections.describe_load(kind, count), *format_cells(loopback), *format_cells(zones)])
-        names += [loopback, zones]
+    for kind, count in product(connections.WORKLOADS, zones.COUNTS):
+        loopback, distant = f"{kind}-{count}", f"zones-{kind}-{count}"
+        table.append([connections.describe_load(kind, count), *format_cells(loopback), *format_cells(distant)])
+        names += [loopback, distant]
     return _format_with_circumstances(table, names, results)
 
 
@@ -184,23 +188,6 @@ def _format_both_stores(name: str, index: int, results: Mapping[str, Json]) -> l
     if ours == theirs:
         return [ours, theirs]
     return [f"**{ours}**", theirs] if row.times_better > 1 else [ours, f"**{theirs}**"]
-
-
-def _describe_cost_of_delays(results: Mapping[str, Json]) -> str:
-    """Say how much of its rate on loopback each store loses, as a geometric mean over the sweep."""
-    names = [name for name in connections.SUITE.benchmarks if {name, f"zones-{name}", f"control-{name}"} <= {*results}]
-    if not names:
-        return "The cost of the delays was not measured."
-
-    def loss(sweep: str, store: str) -> str:
-        shares = (_median(results[f"{sweep}-{name}"], store) / _median(results[name], store) for name in names)
-        return f"{1 - geometric_mean(shares):.0%}"
-
-    return (
-        f"On average, the delays cost kvstore {loss('zones', 'kvstore')} of its rate and etcd {loss('zones', 'etcd')}. "
-        f"With both at zero, the proxy and `strace` alone cost {loss('control', 'kvstore')} and "
-        f"{loss('control', 'etcd')}."
-    )
 
 
 def _median(result: Json, store: str = "kvstore", *, field: str = "per_second") -> float:
@@ -284,12 +271,11 @@ def draw_charts(results: Mapping[str, Json], directory: Path) -> None:
 
     style: Any = {"svg.hashsalt": "kvstore", "font.size": 9, "axes.spines.top": False, "axes.spines.right": False}
     with mpl.rc_context(style):
-        for name, draw, size, panels in (
+        for name, draw, inches, panels in (
             ("workloads", _draw_workloads, (8.5, 7), 1),
             ("connections", _draw_connections, (8.5, 3), len(connections.WORKLOADS)),
-            ("keys", _draw_keys, (6, 3), 1),
         ):
-            figure = Figure(figsize=size, layout="constrained")
+            figure = Figure(figsize=inches, layout="constrained")
             draw(figure.subplots(ncols=panels, sharey=True), results)
             path = directory / f"{name}.svg"
             figure.savefig(path, metadata={"Date": None})
@@ -333,21 +319,3 @@ def _draw_connections(panels: Any, results: Mapping[str, Json]) -> None:
     panels[0].set(ylabel="Requests per second", ylim=(0, None))
     panels[0].yaxis.set_major_formatter("{x:,.0f}")
     panels[0].legend(frameon=False)
-
-
-def _draw_keys(axes: Any, results: Mapping[str, Json]) -> None:
-    """Draw put throughput by key count, relative to a baseline run of kvstore with few keys.
-
-    `small_keys` is the baseline's key count. Here, `times_better` compares with the baseline instead of with etcd.
-    """
-    points: dict[int, float] = {}
-    for name, benchmark in keys.SUITE.benchmarks.items():
-        if name in results and name.startswith("keys-"):
-            data = results[name]["data"]
-            (row,) = benchmark.summarize(data)
-            points |= {data["small_keys"]: 1.0, data["keys"]: row.times_better}
-    axes.plot(list(points), list(points.values()), marker="o", color=_BETTER_COLOR)
-    axes.set(title="Put throughput as the key space grows", xlabel="Keys", xscale="log")
-    axes.set_ylim(0, 1.1 * max(points.values(), default=1))
-    axes.set_xticks(list(points), [f"{count:,}" for count in points])
-    axes.yaxis.set_major_formatter("{x:.0%}")

@@ -25,8 +25,6 @@ class Settings:
         large_key_count: Number of keys in the large key space.
         store_gigabytes: Total size of the values in the suite `size`.
         value_bytes: Size of each value.
-        overload_in_flight: Concurrency levels tried in search of the saturation point.
-        overload_factor: The overload benchmark runs at this multiple of the concurrency that saturates the cluster.
         fleet_divisor: Each fleet is this many times smaller than its name says.
         fleet_ttl_s: The TTL of a fleet's leases, from which the lengths of its faults follow.
     """
@@ -45,21 +43,17 @@ class Settings:
     large_key_count: int = 1_000_000
     store_gigabytes: float = 2.0
     value_bytes: int = 256
-    overload_in_flight: tuple[int, ...] = (64, 128, 256, 512, 1024, 2048)
-    overload_factor: int = 10
     fleet_divisor: int = 1
     fleet_ttl_s: int = 10
 
-    def client_library_workload(
-        self, operation: Literal["put", "get"], *, in_flight: int = 256, keys: int | None = None
-    ) -> ClientWorkload:
-        """Return one round's workload for a client library, by default over the default key space."""
+    def client_library_workload(self, operation: Literal["put", "get"], *, in_flight: int = 256) -> ClientWorkload:
+        """Return one round's workload for a client library."""
         return ClientWorkload(
             operation=operation,
             in_flight=in_flight,
             seconds=self.seconds,
             warmup_s=self.warmup_s,
-            keys=keys or self.keys,
+            keys=self.keys,
             value_bytes=self.value_bytes,
         )
 
@@ -74,7 +68,6 @@ QUICK: Final = Settings(
     flood_s=6.0,
     large_key_count=20_000,
     store_gigabytes=0.1,
-    overload_in_flight=(64, 256, 1024),
     fleet_divisor=20,
     fleet_ttl_s=5,
 )

@@ -1,13 +1,12 @@
 """Runs load generators in worker subprocesses, one per client library, so that they do not compete for a GIL."""
 
 import json
-import math
 import select
 import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,24 +45,11 @@ class LoadGenerator:
 
     def run(self, workload: ClientWorkload) -> Json:
         """Run a workload and return its throughput, latencies and errors."""
-        timeout_s = workload.warmup_s + workload.seconds + _RESPONSE_TIMEOUT_S
-        return dict(self._call("run", timeout_s=timeout_s, **asdict(workload)))
-
-    def start(self, workload: ClientWorkload) -> None:
-        """Run a workload in the background until `stop`, without a warm-up. The client must use asyncio."""
-        self._call("start", **asdict(replace(workload, seconds=math.inf, warmup_s=0.0)))
-
-    def stop(self) -> Json:
-        """End the background workload and return its result."""
-        return dict(self._call("stop"))
-
-    def _call(self, method: str, *, timeout_s: float = _RESPONSE_TIMEOUT_S, **arguments: object) -> Any:
-        """Call a method of the worker and return its result."""
         try:
-            print(json.dumps([method, arguments]), file=self._requests, flush=True)
+            print(json.dumps(asdict(workload)), file=self._requests, flush=True)
         except BrokenPipeError:
             raise self._make_error("exited") from None
-        return self._receive(timeout_s)
+        return dict(self._receive(workload.warmup_s + workload.seconds + _RESPONSE_TIMEOUT_S))
 
     def _receive(self, timeout_s: float = _RESPONSE_TIMEOUT_S) -> Any:
         """Wait for the result of the pending call."""

@@ -17,11 +17,10 @@ _ERROR_BACKOFF_S: Final = 0.01
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClientWorkload:
-    """A closed-loop load with `in_flight` concurrent requests per client, on uniformly random keys."""
+    """A closed-loop load with `in_flight` concurrent requests, on uniformly random keys."""
 
     operation: Literal["put", "get"]
     in_flight: int
-    clients: int = 1
     seconds: float
     warmup_s: float
     keys: int
@@ -58,14 +57,10 @@ class ClosedLoop:
         self._errors: Counter[str] = Counter()
         self._error_examples: dict[str, str] = {}
 
-    async def run_tasks(self, clients: Sequence[Any]) -> Json:
+    async def run_tasks(self, client: Any) -> Json:
         """Run the workload with one task per request in flight."""
-        workers = [self._run_task(client) for client in clients for _ in range(self._workload.in_flight)]
+        workers = [self._run_task(client) for _ in range(self._workload.in_flight)]
         return self._summarize(sum(await asyncio.gather(*workers)))
-
-    def stop(self) -> None:
-        """End the run early."""
-        self._deadline = time.perf_counter()
 
     async def _run_task(self, client: Any) -> int:
         keys, is_put = self._workload.keys, self._workload.operation == "put"

@@ -197,14 +197,10 @@ async def through_follower(workload: Callable[[Runner], Awaitable[T]], runner: R
 
 async def over_all_nodes(workload: Callable[[Runner], Awaitable[T]], runner: Runner, *, connections: int) -> T:
     """Run a workload with that many `channels`, spread evenly over the nodes. Every node gets at least one."""
-    runner.channels = await _connect_to_all_nodes(runner, connections)
-    return await workload(runner)
-
-
-async def _connect_to_all_nodes(runner: Runner, connections: int) -> list[Channel]:
     node_ids = runner.cluster.node_ids
     targets = itertools.islice(itertools.cycle(node_ids), max(connections, len(node_ids)))
-    return [await runner.connect(node_id) for node_id in targets]
+    runner.channels = [await runner.connect(node_id) for node_id in targets]
+    return await workload(runner)
 
 
 # Writes
@@ -242,9 +238,9 @@ async def _prepare_updates(runner: Runner, data: Dataset) -> Callable[[Channel],
     return update
 
 
-async def puts(runner: Runner, *, in_flight: int = 256, keys: int | None = None) -> Json:
+async def puts(runner: Runner, *, in_flight: int = 256) -> Json:
     """Overwrite random keys."""
-    data = await runner.write_missing_keys(default_dataset(runner.settings, keys))
+    data = await runner.write_missing_keys(default_dataset(runner.settings))
     return await runner.repeat(lambda channel: _put(channel, data), in_flight=in_flight)
 
 
@@ -335,31 +331,6 @@ async def gets(runner: Runner, *, in_flight: int = 256) -> Json:
     """Read random keys linearizably."""
     data = await runner.write_missing_keys(default_dataset(runner.settings))
     return await runner.repeat(lambda channel: _get(channel, data), in_flight=in_flight)
-
-
-async def gets_beside_puts(runner: Runner, *, readers: int, writers: int) -> Json:
-    """Read random keys while others overwrite them. Each has its own connection, and `puts` has the writers' rate."""
-    data = await runner.write_missing_keys(default_dataset(runner.settings))
-    runner.channels = await _connect_to_all_nodes(runner, readers)
-    put_count, is_over = 0, False
-
-    async def write(channel: Channel) -> None:
-        nonlocal put_count
-        while not is_over:
-            await _put(channel, data)
-            put_count += 1
-
-    async def read() -> Json:
-        nonlocal is_over
-        try:
-            return await runner.repeat(lambda channel: _get(channel, data), in_flight=readers)
-        finally:
-            is_over = True
-
-    channels, start = await _connect_to_all_nodes(runner, writers), time.perf_counter()
-    result, _ = await asyncio.gather(read(), asyncio.gather(*map(write, channels)))
-    del result["server_cpu_us"], result["client_cpu_us"]  # they include the puts
-    return result | {"puts": {"per_second": put_count / (time.perf_counter() - start)}}
 
 
 async def pages(runner: Runner, *, older: bool = False) -> Json:

@@ -1,10 +1,8 @@
-"""The benchmark suites. Each is a subcommand of `python -m benchmarks` and a table in docs/performance.md."""
+"""The benchmark suites. Each is a subcommand of `python -m benchmarks` and a table in benchmarks/results/README.md."""
 
 from typing import Final
 
 from benchmarks.suites import (
-    api,
-    archive,
     compare,
     connections,
     embedded,
@@ -12,11 +10,9 @@ from benchmarks.suites import (
     isolation,
     keys,
     kubernetes,
-    membership,
     scaling,
     security,
     size,
-    storage,
     zones,
 )
 
@@ -28,14 +24,9 @@ SUITES: Final = (
     embedded.SUITE,
     keys.SUITE,
     size.SUITE,
-    compare.NETWORK_SUITE,
     compare.FAILOVER_SUITE,
     security.SUITE,
     isolation.SUITE,
     kubernetes.SUITE,
     scaling.SUITE,
-    api.SUITE,
-    archive.SUITE,
-    storage.SUITE,
-    membership.SUITE,
 )

@@ -6,7 +6,6 @@ A *lone* request is the only one in flight.
 import signal
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from statistics import median
 from typing import Final, Literal
 
 from benchmarks import BenchmarkError, Json
@@ -17,12 +16,6 @@ from benchmarks.load.generator import LoadGenerator
 from benchmarks.packet_loss import private_loopback
 
 _STORES: Final = ("kvstore", "etcd")
-# Maps each label to a workload and the field of its result to compare.
-_NETWORK_WORKLOADS: Final = {
-    "Latency of a lone put": (partial(workloads.puts, in_flight=1), "p50_ms"),
-    "Latency of a lone get": (partial(workloads.gets, in_flight=1), "p50_ms"),
-    "Puts, 256 in flight": (partial(workloads.puts), "per_second"),
-}
 _LONE_AT_FOLLOWER: Final = {
     name: partial(workloads.through_follower, partial(workload, in_flight=1))
     for name, workload in (("put", workloads.puts), ("get", workloads.gets))
@@ -84,32 +77,6 @@ def _compare_failover(label: str, fault: signal.Signals, *, drops_packets: bool 
     return Benchmark(measure, summarize, requires=("etcd",))
 
 
-def _compare_with_delay(round_trip_ms: int) -> Benchmark:
-    def measure(harness: Harness) -> Json:
-        stores = harness.start_stores(round_trip_ms=round_trip_ms)
-        return {label: harness.compare_clusters(stores, load) for label, (load, _) in _NETWORK_WORKLOADS.items()}
-
-    def summarize(data: Json) -> Iterator[Row]:
-        for label, (_, field) in _NETWORK_WORKLOADS.items():
-            yield _compare_pair(f"{label}, {round_trip_ms} ms between nodes", data[label], field)
-
-    return Benchmark(measure, summarize, requires=("etcd",))
-
-
-def _compare_round_trips(round_trip_ms: int) -> Benchmark:
-    def measure(harness: Harness) -> Json:
-        stores = harness.start_stores(round_trip_ms=round_trip_ms)
-        return {name: harness.compare_clusters(stores, load) for name, load in _LONE_AT_FOLLOWER.items()}
-
-    def summarize(data: Json) -> Iterator[Row]:
-        for name, rounds in data.items():
-            ours, theirs = (median(r["p50_ms"] for r in rounds[store]) / round_trip_ms for store in _STORES)
-            label = f"Round trips of a lone {name} at a follower, {round_trip_ms} ms between nodes"
-            yield Row(label, f"{ours:.2f} vs {theirs:.2f}")
-
-    return Benchmark(measure, summarize, requires=("etcd",))
-
-
 SUITE: Final = Suite(
     "compare",
     "Compare throughput and latency with etcd.",
@@ -139,15 +106,6 @@ SUITE: Final = Suite(
         "range-delete": compare_workload("Range delete, keys", workloads.range_delete),
         "lease-grant": compare_workload("Lease grants", workloads.lease_grants),
         "large-put": compare_workload("Puts of 100 kB", workloads.large_puts),
-    },
-)
-NETWORK_SUITE: Final = Suite(
-    "network",
-    "Compare with etcd over a slower network.",
-    {
-        "delay-2ms": _compare_with_delay(round_trip_ms=2),
-        "delay-20ms": _compare_with_delay(round_trip_ms=20),
-        "follower-40ms": _compare_round_trips(round_trip_ms=40),
     },
 )
 FAILOVER_SUITE: Final = Suite(

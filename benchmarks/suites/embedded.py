@@ -1,12 +1,9 @@
 """An embedded store against a local Redis that syncs every write. One thread makes one call at a time."""
 
-import json
 import multiprocessing
 import random
-import shutil
 import sqlite3
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -15,11 +12,11 @@ from functools import partial
 from itertools import count
 from multiprocessing.synchronize import Event
 from pathlib import Path
-from statistics import fmean, harmonic_mean, median
+from statistics import median
 from typing import Any, Final
 
 import kvstore
-from benchmarks import ROOT, BenchmarkError, Json
+from benchmarks import BenchmarkError, Json
 from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
 from benchmarks.settings import Settings
 
@@ -161,86 +158,6 @@ def _summarize_gets(data: Json) -> Iterator[Row]:
         yield Row("The same in sqlite3; in diskcache", "; ".join(f"{median(times):.1f} µs" for times in others))
 
 
-# What writes and starts pay for local reads
-
-_TURNS_PER_ROUND: Final = 8
-_STARTS_PER_ROUND: Final = 3
-_COST_TASKS: Final = {  # of `embedded_user`: the label, and the field that is compared
-    "put": ("Lone puts", "per_second"),
-    "put_concurrently": ("Puts, 256 in flight", "per_second"),
-    "load": ("Keys loaded in bulk", "per_second"),
-    "start": ("Open and get, with those keys", "start_ms"),
-}
-
-
-def _take_turn(user: "subprocess.Popen[str]") -> Json:
-    assert user.stdin is not None
-    assert user.stdout is not None
-    print(file=user.stdin, flush=True)
-    result: Json = json.loads(user.stdout.readline())
-    return result
-
-
-def _average(turns: list[Json]) -> Json:
-    """Average the turns. A median would leave out those in which the node checkpoints or enlarges its row table."""
-    return {
-        "per_second": harmonic_mean(turn["per_second"] for turn in turns),
-        "server_cpu_us": fmean(turn["server_cpu_us"] for turn in turns),
-    }
-
-
-def _measure_cost(harness: Harness) -> Json:
-    settings, pythons = harness.settings, {"kvstore": sys.executable}
-    if settings.baseline:
-        pythons["baseline"] = str(Path(settings.baseline).with_name("python"))
-    directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
-    turn_count = _TURNS_PER_ROUND * settings.rounds
-
-    def command(build: str, task: str, store: str, amount: float) -> list[str]:
-        arguments = [ROOT / "benchmarks" / "embedded_user.py", task, directory / build / store, amount]
-        return [pythons[build], "-P", *map(str, arguments)]
-
-    def compare_writes(task: str, store: str, amount: float) -> Json:
-        """Take short turns, because within a minute the machine's speed changes by more than the cost."""
-        with ExitStack() as stack:
-            turns = {}
-            for build in pythons:
-                arguments = command(build, task, store, amount)
-                user = subprocess.Popen(arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-                turns[build] = partial(_take_turn, stack.enter_context(user))
-                stack.callback(user.communicate)
-            by_build = harness.run_alternating(turns, rounds=turn_count)
-        return {build: [_average(results)] for build, results in by_build.items()}
-
-    def start(build: str) -> Json:
-        result: Json = json.loads(subprocess.check_output(command(build, "start", "large", 0)))
-        return result
-
-    def compare_starts() -> Json:
-        """Start from equal files, so that the builds do not differ in how much log they happen to have kept."""
-        if settings.baseline:
-            shutil.rmtree(directory / "kvstore" / "large")
-            shutil.copytree(directory / "baseline" / "large", directory / "kvstore" / "large")
-        starts = {build: partial(start, build) for build in pythons}
-        return harness.run_alternating(starts, rounds=_STARTS_PER_ROUND * settings.rounds)
-
-    return {
-        "put": compare_writes("put", "small", settings.seconds / 2),
-        "put_concurrently": compare_writes("put_concurrently", "busy", settings.seconds / 2),
-        "load": compare_writes("load", "large", max(100, settings.large_key_count // turn_count)),
-        "start": compare_starts(),
-    }
-
-
-def _summarize_cost(data: Json) -> Iterator[Row]:
-    for task, (label, field) in _COST_TASKS.items():
-        ours, is_rate = data[task]["kvstore"], field == "per_second"
-        if baseline := data[task].get("baseline"):
-            yield compare_rounds(f"{label}, against the baseline", ours, baseline, field)
-        else:
-            yield Row(label, f"{median(result[field] for result in ours):,.0f}{'/s' if is_rate else ' ms'}")
-
-
 SUITE: Final = Suite(
     "embedded",
     "Compare the calls of an embedded store with those of a local Redis.",
@@ -248,7 +165,6 @@ SUITE: Final = Suite(
         "embedded-gets": Benchmark(
             _measure_gets, _summarize_gets, requires=("redis-server", "redis", "diskcache"), takes_baseline=False
         ),
-        "embedded-cost": Benchmark(_measure_cost, _summarize_cost, alternates_with_baseline=True),
         "embedded-put": _compare(
             "Put",
             ours=lambda store: store.put(_KEY, _VALUE),

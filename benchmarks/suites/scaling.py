@@ -1,19 +1,13 @@
-"""Benchmarks of kvstore's resource usage, and of its throughput with more nodes and clients."""
+"""Benchmarks of kvstore's resource usage, and of its throughput with more nodes."""
 
 import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
-from dataclasses import replace
+from collections.abc import Iterator
 from typing import Final
 
 import uvloop
 
 from benchmarks import Json, message_cost
-from benchmarks.clusters import Cluster
-from benchmarks.harness import MB, Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
-from benchmarks.settings import Settings
-
-_OVERLOAD_IN_FLIGHT_PER_CLIENT: Final = 32
+from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
 
 
 def _measure_nodes(harness: Harness) -> Json:
@@ -23,46 +17,6 @@ def _measure_nodes(harness: Harness) -> Json:
 
 def _summarize_nodes(data: Json) -> Iterator[Row]:
     yield compare_rounds("Puts, 5 vs 3 nodes", data["5"], data["3"])
-
-
-def _measure_overload(harness: Harness) -> Json:
-    """Measure goodput and peak memory at the concurrency that saturates the cluster, and at a multiple of that."""
-    settings, cluster = harness.settings, harness.start_cluster()
-    generator = harness.start_load_generator(cluster)
-    workload = settings.client_library_workload("put", in_flight=_OVERLOAD_IN_FLIGHT_PER_CLIENT)
-
-    def run(in_flight: int) -> Json:
-        harness.show_progress(f"{in_flight} puts in flight")
-        return generator.run(replace(workload, clients=max(1, in_flight // workload.in_flight)))
-
-    # Measure the throughput at each of the configured, increasing numbers of puts in flight.
-    ramp = [{"in_flight": level, "per_second": run(level)["per_second"]} for level in settings.overload_in_flight]
-    saturation = find_saturation(ramp)
-    data: Json = {"ramp": ramp, "in_flight": saturation, "factor": settings.overload_factor}
-    # Under overload a put waits for most of a second, so an ordinary round would measure only how the queues fill.
-    workload = replace(workload, warmup_s=10 * workload.warmup_s, seconds=3 * workload.seconds)
-    for phase, in_flight in (("saturated", saturation), ("overloaded", saturation * settings.overload_factor)):
-        peak = cluster.rss_bytes()
-        with ThreadPoolExecutor(max_workers=1) as pool:
-            rounds = [pool.submit(run, in_flight) for _ in range(settings.rounds)]
-            while wait(rounds, timeout=0.1).not_done:
-                peak = {node: max(peak[node], rss) for node, rss in cluster.rss_bytes().items()}
-        data[phase] = [future.result() for future in rounds]
-        data[f"peak_rss_bytes_{phase}"] = peak
-    return data
-
-
-def find_saturation(ramp: Sequence[Json]) -> int:
-    """Return the lowest concurrency that reaches 95% of the highest throughput."""
-    threshold = 0.95 * max(step["per_second"] for step in ramp)
-    return min(int(step["in_flight"]) for step in ramp if step["per_second"] >= threshold)
-
-
-def _summarize_overload(data: Json) -> Iterator[Row]:
-    levels = f"{data['factor'] * data['in_flight']:,} vs {data['in_flight']:,} in flight"
-    yield compare_rounds(f"Successful puts, {levels}", data["overloaded"], data["saturated"])
-    peak, baseline = (max(data[f"peak_rss_bytes_{phase}"].values()) / MB for phase in ("overloaded", "saturated"))
-    yield compare_samples(f"Peak memory, {levels}", [peak], [baseline], " MB")
 
 
 def _measure_commits(harness: Harness) -> Json:
@@ -81,18 +35,15 @@ def _summarize_commits(data: Json) -> Iterator[Row]:
     yield Row(f"Log commits per put, {data['in_flight']} in flight", f"{per_put:.4f}")
 
 
-def sample_idle_cpu(cluster: Cluster, settings: Settings) -> dict[str, float]:
-    """Return each node's CPU usage without client requests, in percent of one core."""
+def _measure_idle(harness: Harness) -> Json:
+    """Measure each node's CPU usage without client requests, in percent of one core."""
+    settings, cluster = harness.settings, harness.start_cluster()
     time.sleep(2 * settings.settle_s)  # let the cluster become idle
     before, start = cluster.cpu_seconds(), time.monotonic()
     time.sleep(settings.idle_s)
     elapsed_s = time.monotonic() - start
-    return {node: (after - before[node]) / elapsed_s * 100 for node, after in cluster.cpu_seconds().items()}
-
-
-def _measure_idle(harness: Harness) -> Json:
-    cluster = harness.start_cluster()
-    return {"leader": cluster.leader(), "percent": sample_idle_cpu(cluster, harness.settings)}
+    percent = {node: (after - before[node]) / elapsed_s * 100 for node, after in cluster.cpu_seconds().items()}
+    return {"leader": cluster.leader(), "percent": percent}
 
 
 def _summarize_idle(data: Json) -> Iterator[Row]:
@@ -116,10 +67,9 @@ def _summarize_messages(data: Json) -> Iterator[Row]:
 
 SUITE: Final = Suite(
     "scaling",
-    "Measure CPU cost and scaling with nodes and load.",
+    "Measure CPU cost and scaling with nodes.",
     {
         "nodes": Benchmark(_measure_nodes, _summarize_nodes),
-        "overload": Benchmark(_measure_overload, _summarize_overload),
         "commits": Benchmark(_measure_commits, _summarize_commits),
         "idle": Benchmark(_measure_idle, _summarize_idle),
         "messages": Benchmark(_measure_messages, _summarize_messages, takes_baseline=False),

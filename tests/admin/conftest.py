@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.object_store import ObjectStore
+from tests.admin.object_store import ObjectStore
 
 
 @pytest.fixture(scope="module")

@@ -2,6 +2,7 @@
 
 import asyncio
 import math
+import time
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -40,30 +41,30 @@ def test_percentile_uses_nearest_rank() -> None:
 
 
 async def test_closed_loop_limits_concurrency_and_excludes_warmup() -> None:
-    clients = [FakeClient(), FakeClient()]
-    result = await ClosedLoop(WORKLOAD).run_tasks(clients)
-    assert [client.max_in_flight for client in clients] == [4, 4]
-    assert result["completed"] == sum(len(client.keys) for client in clients)
+    client = FakeClient()
+    result = await ClosedLoop(WORKLOAD).run_tasks(client)
+    assert client.max_in_flight == 4
+    assert result["completed"] == len(client.keys)
     assert 0 < result["per_second"] * WORKLOAD.seconds < result["completed"]
     assert 0 <= result["p50_ms"] <= result["p99_ms"] <= result["max_ms"]
-    assert set(clients[0].keys) <= {b"key-%09d" % index for index in range(WORKLOAD.keys)}
+    assert set(client.keys) <= {b"key-%09d" % index for index in range(WORKLOAD.keys)}
 
 
 async def test_errors_do_not_count_as_completed() -> None:
     client = FakeClient(failures=3)
-    result = await ClosedLoop(WORKLOAD).run_tasks([client])
+    result = await ClosedLoop(WORKLOAD).run_tasks(client)
     assert result["completed"] == len(client.keys)
     assert result["errors"] == {"ConnectionError": 3}
     assert result["error_examples"] == {"ConnectionError": "refused"}
 
 
 async def test_request_that_outlasts_the_run_still_gives_a_latency() -> None:
-    loop = ClosedLoop(replace(WORKLOAD, in_flight=1, warmup_s=0, seconds=math.inf))
+    loop = ClosedLoop(replace(WORKLOAD, in_flight=1, warmup_s=0, seconds=0.2))
 
     async def put(key: bytes, value: bytes) -> None:
-        loop.stop()
+        time.sleep(0.25)  # noqa: ASYNC251 - the loop reads the real clock
 
-    result = await loop.run_tasks([SimpleNamespace(put=put)])
+    result = await loop.run_tasks(SimpleNamespace(put=put))
     assert result["p50_ms"] > 0
 
 

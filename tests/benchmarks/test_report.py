@@ -34,18 +34,16 @@ def test_higher_rates_and_lower_times_are_better() -> None:
     assert [compare_samples("", [20], [10], unit).times_better for unit in ("/s", " ms", " MB")] == [2, 0.5, 0.5]
 
 
-def test_page_matches_the_saved_results() -> None:
-    page = report.PAGE.read_text(encoding="utf-8")
-    empty_page = report.render_page(page, results={})
-    assert empty_page != page
-    assert report.render_page(empty_page, report.load_results()) == page, "run `make bench ARGS=render`"
-
-
-def test_readme_matches_the_saved_results() -> None:
-    readme = report.README.read_text(encoding="utf-8")
-    empty_readme = report.render_readme(readme, results={})
-    assert empty_readme != readme
-    assert report.render_readme(empty_readme, report.load_results()) == readme, "run `make bench ARGS=render`"
+@pytest.mark.parametrize(
+    ("path", "render"),
+    [(report.PAGE, report.render_page), (report.TABLES, report.render_tables), (report.README, report.render_readme)],
+    ids=["page", "tables", "readme"],
+)
+def test_document_matches_the_saved_results(path: Path, render) -> None:
+    text = path.read_text(encoding="utf-8")
+    empty = render(text, results={})
+    assert empty != text
+    assert render(empty, report.load_results()) == text, "run `make bench ARGS=render`"
 
 
 def test_figures_to_plan_with_are_rounded_medians() -> None:
@@ -88,8 +86,8 @@ def test_page_without_markers_is_rejected() -> None:
 
 def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(report, "RESULTS_DIR", tmp_path)
-    monkeypatch.setattr(report, "PAGE", Path(shutil.copy(report.PAGE, tmp_path)))
-    monkeypatch.setattr(report, "README", Path(shutil.copy(report.README, tmp_path)))
+    for name in ("PAGE", "TABLES", "README"):
+        monkeypatch.setattr(report, name, Path(shutil.copy(getattr(report, name), tmp_path / name)))
     monkeypatch.setattr(report, "draw_charts", lambda *_: None)
     fake = Benchmark(
         measure=lambda harness: {"n": harness.settings.rounds},
@@ -100,7 +98,7 @@ def test_only_full_runs_are_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     assert CliRunner().invoke(main, "scaling --only=idle --quick").exit_code == 0
     assert report.load_results() == {}
     assert CliRunner().invoke(main, "scaling --only=idle --rounds=7").exit_code == 0
-    assert "| Fake | 7 |" in report.PAGE.read_text(encoding="utf-8")
+    assert "| Fake | 7 |" in report.TABLES.read_text(encoding="utf-8")
 
 
 def test_patterns_select_benchmarks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -178,7 +176,7 @@ def test_charts_are_deterministic(tmp_path: Path) -> None:
         return {path.name: path.read_bytes() for path in tmp_path.iterdir()}
 
     charts = draw()
-    assert set(charts) == {"workloads.svg", "connections.svg", "keys.svg"}
+    assert set(charts) == {"workloads.svg", "connections.svg"}
     assert draw() == charts
 
 
@@ -189,16 +187,3 @@ def test_readme_marks_the_better_figure_of_each_row() -> None:
 
     assert "| Puts from 1 connection | 100/s | **200/s** |" in lines
     assert "| Gets from 384 connections | **300/s** | 200/s |" in lines
-
-
-def test_page_says_what_the_delays_cost_each_store() -> None:
-    results = {
-        "puts-1": result([100], [200]),
-        "control-puts-1": result([90], [160]),
-        "zones-puts-1": result([60], [50]),
-    }
-
-    page = report.render_page(report.PAGE.read_text(encoding="utf-8"), results)
-
-    assert "cost kvstore 40% of its rate and etcd 75%" in page
-    assert "alone cost 10% and 20%" in page

@@ -1,4 +1,4 @@
-"""Smoke runs of every benchmark at tiny sizes, and the calculations behind their results."""
+"""Smoke runs of every benchmark at tiny sizes, and the checks in their workloads."""
 
 import json
 import re
@@ -17,7 +17,6 @@ from benchmarks.harness import Harness, SharedClusters
 from benchmarks.load import workloads
 from benchmarks.settings import Settings
 from benchmarks.suites import SUITES
-from benchmarks.suites.scaling import find_saturation
 
 TINY = Settings(
     rounds=1,
@@ -31,8 +30,6 @@ TINY = Settings(
     bulk_keys=150,  # keys per bulk load or range delete
     large_key_count=1_000,  # size of the large key space
     store_gigabytes=0.003,
-    overload_in_flight=(32, 64),  # concurrency levels tried in search of the one that saturates the cluster
-    overload_factor=2,  # the overload benchmark runs at this multiple of that level
     fleet_divisor=100,
     fleet_ttl_s=3,
 )
@@ -88,12 +85,3 @@ def test_each_build_gets_its_own_shared_cluster(tmp_path: Path) -> None:
             with Harness(settings, tmp_path, shared, show_progress=print, is_baseline=is_baseline) as harness:
                 server = psutil.Process(harness.shared_cluster(KvStoreCluster).pid(1))
                 assert (settings.baseline in server.cmdline()) == is_baseline
-
-
-def test_saturation_is_the_lowest_concurrency_near_the_peak() -> None:
-    """A rate is near the peak if it is at least 95% of the highest rate."""
-    rate_by_concurrency = {64: 50, 128: 96, 256: 80, 512: 100}
-    assert (
-        find_saturation([{"in_flight": level, "per_second": rate} for level, rate in rate_by_concurrency.items()])
-        == 128
-    )

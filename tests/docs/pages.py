@@ -31,4 +31,6 @@ def parse_console(block: str) -> Iterator[tuple[str, str]]:
         yield command, output
 
 
-PAGES = [Page(path) for path in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])]
+PAGES = [
+    Page(path) for path in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")])
+]

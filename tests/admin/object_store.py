@@ -1,11 +1,10 @@
-"""A real S3 server on loopback, for benchmarks and tests."""
+"""A real S3 server on loopback."""
 
 import subprocess
 import sys
 from pathlib import Path
 from typing import Final
 
-from benchmarks import BenchmarkError
 from kvstore.net.ports import HOST, PORTS_PER_NODE, free_base_port
 from kvstore.system import processes
 
@@ -50,7 +49,7 @@ class ObjectStore:
         probe = ["env", *map("=".join, self.environment.items()), sys.executable, "-c", _PROBE]
         while subprocess.run(probe, capture_output=True, check=False).returncode:
             if not processes.is_alive(server):
-                raise BenchmarkError(f"weed exited; its log ends:\n{processes.output_tail(server)}")
+                raise RuntimeError(f"weed exited; its log ends:\n{processes.output_tail(server)}")
 
     def kill(self) -> None:
         """Kill the server with SIGKILL."""

@@ -23,9 +23,9 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, PrereleaseData
+from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, OutdatedData
 from kvstore.system import platform
-from kvstore.system.prerelease import is_prerelease_directory
+from kvstore.system.outdated import is_outdated_directory
 from kvstore.system.safe_paths import check_leftovers, resolve_directory
 
 logger = logging.getLogger(__name__)
@@ -83,7 +83,7 @@ class DataDirectory:
     Raises:
         DirectoryUnusable: If it cannot be created, is not a directory, or is open to any user (see `safe_paths`).
             Also if the data of `kvstore-etcd` or etcd is in a subdirectory instead of in `path` itself.
-        PrereleaseData: If it is from a pre-release build.
+        OutdatedData: If it is from before the first supported cluster version.
     """
 
     def __init__(self, path: Path) -> None:
@@ -107,7 +107,7 @@ class DataDirectory:
                 sync_directory(directory.parent)
             own_files = [name for name in os.listdir(path) if name.startswith(_OWN_PREFIXES)]
             check_leftovers(path, own_files)
-        refuse_prerelease_data(path)
+        refuse_outdated_data(path)
 
     def lock(self, *, must_write: bool = True) -> None:
         """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process.
@@ -216,10 +216,10 @@ def _refuse_data_in_subdirectory(path: Path) -> None:
         raise DirectoryUnusable(path, reason=reason)
 
 
-def refuse_prerelease_data(directory: Path) -> None:
-    """Raise `PrereleaseData`, without changing any file, if `directory` is from a pre-release build."""
-    if is_prerelease_directory(directory):
-        raise PrereleaseData(directory)
+def refuse_outdated_data(directory: Path) -> None:
+    """Raise `OutdatedData`, without changing any file, if the cluster version of `directory` is too low."""
+    if is_outdated_directory(directory):
+        raise OutdatedData(directory)
 
 
 def sync_directory(path: Path) -> None:

@@ -6,7 +6,7 @@ with an empty one, after which the node joins the cluster again.
 
 from pathlib import Path
 
-from kvstore.system import prerelease
+from kvstore.system import outdated
 
 _CANNOT_VOTE = "this node must not vote with this log"
 
@@ -73,11 +73,11 @@ class UnknownFormat(StorageError):
         )
 
 
-class PrereleaseData(StorageError):
-    """A data directory, a backup or an archive is from a pre-release build."""
+class OutdatedData(StorageError):
+    """A data directory, a backup or an archive is from before the first supported cluster version."""
 
     def __init__(self, path: Path | str) -> None:
-        super().__init__(prerelease.describe_refusal(path))
+        super().__init__(outdated.describe_refusal(path))
 
 
 class PragmaRejected(StorageError):

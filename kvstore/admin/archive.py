@@ -33,7 +33,7 @@ from kvclient.api.history import format_time
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.log_pb2 import LogReadResponse
 
-from kvstore.acceptor_log.errors import PrereleaseData
+from kvstore.acceptor_log.errors import OutdatedData
 from kvstore.acceptor_log.records import decode_value
 from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
@@ -51,9 +51,8 @@ from kvstore.state.store import Store
 from kvstore.state.transactions.put_batch import split_entry
 
 MANIFEST: Final = "archive.json"
-# A file of its own, because earlier builds take a manifest with an unknown field for a damaged one.
 RETENTION: Final = "retention.json"
-CUT_OFF_SUFFIX: Final = "/cut-off"  # of the manifest's owner, for the same reason
+CUT_OFF_SUFFIX: Final = "/cut-off"  # of the manifest's owner
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
 _GARBAGE_ROWS: Final = 10_000  # compacted rows to delete in one step
@@ -427,7 +426,7 @@ class Archive:
                     self._build(files, None, data_dir, progress, {})
             except _UnusableFile as error:
                 self._ignore(error.file, str(error))
-            except PrereleaseData as error:
+            except OutdatedData as error:
                 base = files[0]
                 if self.planner().bases == [base]:  # no other base is left to verify
                     raise
@@ -535,8 +534,8 @@ class Archive:
                 return restore(backup, data_dir, replay=replay, **options)
         except UnusableBackup as error:
             raise _UnusableFile(suspect, error) from error
-        except PrereleaseData:
-            raise PrereleaseData(location.describe(base.name)) from None  # instead of the path of a downloaded copy
+        except OutdatedData:
+            raise OutdatedData(location.describe(base.name)) from None  # instead of the path of a downloaded copy
 
 
 def _collect_garbage(store: Store) -> None:

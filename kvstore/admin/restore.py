@@ -28,7 +28,7 @@ from kvstore.acceptor_log.directory import (
     open_state_read_only,
     sync_directory,
 )
-from kvstore.acceptor_log.errors import DirectoryLocked, PrereleaseData
+from kvstore.acceptor_log.errors import DirectoryLocked, OutdatedData
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.ownership import keeping_owner
 from kvstore.api.maintenance import BackupTrailer
@@ -55,7 +55,7 @@ from kvstore.state.slots.timeline import Run, last_run_below
 from kvstore.state.store import Store
 from kvstore.state.transactions.intervals import Interval
 from kvstore.system import platform
-from kvstore.system.prerelease import is_prerelease_state, lacks_application_id
+from kvstore.system.outdated import describe_refusal, is_outdated_state, lacks_application_id
 from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error, is_database
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
@@ -104,6 +104,8 @@ def verify_backup(backup: Path) -> BackupIdentity:
             for frame in _read_frames(source, hashlib.sha256(), lambda _bytes: None):
                 if frame.kind is FrameKind.TABLES:
                     with closing(open_frame(frame.payload)) as tables:
+                        if is_outdated_state(tables):  # so that an archiver takes a new base, and pruning skips it
+                            raise UnusableBackup(describe_refusal(backup))
                         runs = tuple(Run(slot, digest) for slot, _, digest in RUNS.read(tables, "ORDER BY first_slot"))
                         restored_from = describe_restored_backup(tables)
                         identity = BackupIdentity(read_progress(tables), runs, restored_from, cluster_id)
@@ -205,10 +207,10 @@ def restore(
 
     Raises:
         AdminError: If the backup is corrupt or too new, the directory is unusable or the bump is too large.
-        PrereleaseData: If the backup is from a pre-release build.
+        OutdatedData: If the backup is from before the first supported cluster version.
     """
     if lacks_application_id(backup):
-        raise PrereleaseData(backup)
+        raise OutdatedData(backup)
     directory = DataDirectory(data_dir)
     scratch = data_dir / f"{RESTORE_SCRATCH_PREFIX}{secrets.token_hex(8)}"
     new_state_db = scratch / "state.db"
@@ -296,9 +298,9 @@ def _refuse_acceptor_log(connection: sqlite3.Connection, backup: Path) -> None:
         )
 
 
-def _refuse_prerelease_state(connection: sqlite3.Connection, backup: Path) -> None:
-    if is_prerelease_state(connection):
-        raise PrereleaseData(backup)
+def _refuse_outdated_state(connection: sqlite3.Connection, backup: Path) -> None:
+    if is_outdated_state(connection):
+        raise OutdatedData(backup)
 
 
 def _check_cluster_version(store: Store) -> None:
@@ -374,7 +376,7 @@ def _extract_database(
                     if writer.next_row:
                         raise InvalidSnapshot("its tables follow its history")
                     with closing(open_frame(frame.payload)) as tables:
-                        _refuse_prerelease_state(tables, backup)
+                        _refuse_outdated_state(tables, backup)
                 writer.write(frame)
         index = writer.index
     else:
@@ -384,7 +386,7 @@ def _extract_database(
             _refuse_acceptor_log(connection, backup)
             refuse_additions(connection)
             _check_database(connection)
-            _refuse_prerelease_state(connection, backup)
+            _refuse_outdated_state(connection, backup)
         index = None
     return digest.hexdigest()[:16], index
 

@@ -10,7 +10,6 @@ so no two runs delete each other's.
 
 import re
 import secrets
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -26,9 +25,6 @@ from kvstore.system.sqlite import SNAPSHOT_MAGIC
 
 _NAME: Final = re.compile(r"kvstore-(?P<time>\d{8}T\d{6}Z)((-(?P<cluster>[0-9a-f]{16}))?-[0-9a-f]{8})?\.db")
 _TIME: Final = "%Y%m%dT%H%M%SZ"
-# Earlier builds do not lock their downloads, so only its age shows that such a file is abandoned.
-_UNLOCKED_DOWNLOADS: Final = f"kvstore-{'[0-9]' * 8}T{'[0-9]' * 6}Z.db.part"
-_ABANDONED_AFTER_S: Final = 3600
 
 
 def list_backups(directory: Path) -> list[Path]:
@@ -66,10 +62,6 @@ def _dated_backups(directory: Path) -> Iterator[tuple[str, int, Path]]:
 def prepare_backup_path(directory: Path) -> Path:
     """Delete the partial downloads of killed runs, and return the path for a new backup, whose cluster is not known."""
     remove_abandoned(directory, _NAME.pattern)
-    for download in directory.glob(_UNLOCKED_DOWNLOADS):
-        with suppress(FileNotFoundError):
-            if time.time() - download.stat().st_mtime > _ABANDONED_AFTER_S:
-                download.unlink()
     return directory / f"kvstore-{datetime.now(UTC):{_TIME}}-{secrets.token_hex(4)}.db"
 
 

@@ -38,7 +38,7 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
-from kvstore.acceptor_log.directory import refuse_prerelease_data
+from kvstore.acceptor_log.directory import refuse_outdated_data
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.acceptor_log.schema import format_sqlite_error
 from kvstore.admin import object_store
@@ -98,8 +98,8 @@ class _Cli(ReportingGroup):
 
 
 def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: Path) -> Path:
-    """Refuse a data directory that a pre-release build wrote (a click callback)."""
-    refuse_prerelease_data(directory)
+    """Refuse a data directory whose cluster version is too low (a click callback)."""
+    refuse_outdated_data(directory)
     return directory
 
 
@@ -198,7 +198,7 @@ def check(ctx: click.Context, *, source: str, output: str) -> None:
 
 
 def _check_directory(directory: Path) -> list[CheckResult]:
-    refuse_prerelease_data(directory)
+    refuse_outdated_data(directory)
     refuse_folder_of_backups(directory)
     with _progress() as progress:
         task = progress.add_task(f"verifying {escape(str(directory))}", total=None)

@@ -53,7 +53,7 @@ from kvstore.server.embedding.owners import (
     remove_unused_lock,
 )
 from kvstore.server.embedding.row_table import RowTableReader, open_table, table_name
-from kvstore.system import prerelease, processes
+from kvstore.system import outdated, processes
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
 from kvstore.system.platform import fsync, monotonic_clock, peer_process_id, peer_user_id
 from kvstore.system.processes import KV_SERVER, Process, wait_until
@@ -133,7 +133,7 @@ class EmbeddedNode:
         with ExitStack() as on_failure, self._reporting_os_errors():
             on_failure.push(self)
             self._check_directory()
-            self._refuse_prerelease_data()
+            self._refuse_outdated_data()
             self._had_lock_file = (self._directory / OWNERS_LOCK).exists()
             if not wait_until(self._try_to_create_and_own, timeout_s=_TIMEOUT_S):
                 raise OpenError(f"{self._directory} is locked by a node that has been stopping for {_TIMEOUT_S:g} s")
@@ -263,11 +263,11 @@ class EmbeddedNode:
                     f"as {name!r}; choose a new or empty directory"
                 )
 
-    def _refuse_prerelease_data(self) -> None:
-        """Refuse pre-release data early, so that a running node is not stopped for a new node that cannot start."""
+    def _refuse_outdated_data(self) -> None:
+        """Refuse outdated data early, so that a running node is not stopped for a new node that cannot start."""
         with _fork_lock:  # a forked child must not inherit an open SQLite connection
-            if prerelease.is_prerelease_directory(self._directory):
-                raise OpenError(prerelease.describe_refusal(self._directory))
+            if outdated.is_outdated_directory(self._directory):
+                raise OpenError(outdated.describe_refusal(self._directory))
 
     def _may_precede_store(self, path: Path) -> bool:
         """Return whether a directory without an acceptor log can hold this file, and still become a store."""

@@ -305,9 +305,7 @@ def open_store(
     marker = state_db.with_name(_CORRUPT_STATE_MARKER)
     first_slot, _ = log.slot_range
     has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
-    # Until its first start, an earlier build's `force-new-cluster` left a log that claims to have every slot.
-    lacks_slots = first_slot > 0 or any(log.directory.path.glob("old-cluster-*"))
-    is_only_copy = lacks_slots and not has_peers
+    is_only_copy = first_slot > 0 and not has_peers
     if is_only_copy and is_state_lost(log.directory.path):
         raise StateFailed(f"{state_db} is missing or empty; {_ONLY_COPY_ADVICE}")
     try:

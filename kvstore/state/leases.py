@@ -35,9 +35,8 @@ TICK_MS: Final = 400
 """While a lease is close to its deadline, the leader proposes a batch at least this often."""
 PAGE_LEASES: Final = 512
 """The number of leases that are listed in one step."""
-DELEGATION_VERSION: Final = 14
-"""The first cluster version in which leases are delegated, and batches fenced."""
 
+_FENCING_VERSION: Final = 14  # a log can begin with batches of a lower version, which must be replayed unfenced
 _DELEGATED: Final = 1 << 62  # stored as the deadline of a delegated lease; the clock never reaches it
 _DELEGATED_TTL_MAX_S: Final = 60  # bounds what an election adds to the lease of a dead holder
 _TICK_MAX_MS: Final = 20_000
@@ -65,7 +64,7 @@ class LeaseClock:
     Attributes:
         now_ms: The current time on this clock.
         round: The round of the ballot in which the latest batch was first proposed. Fenced batches do not count, so
-            from `DELEGATION_VERSION` on this is the highest such ballot.
+            this is the highest such ballot.
         acceptor_id: The acceptor id of that ballot.
         batches_end: The slot after the latest batch.
         other_ballots_end: The slot after the latest batch of any other ballot.
@@ -301,7 +300,7 @@ class LeaseTable(Leases):
         Phase 1 can revive a deposed leader's batch in a slot that its successor never reached. That leader knew nothing
         of the renewals in its successor's memory.
         """
-        self._is_fenced = batch.version >= DELEGATION_VERSION and ballot_of(batch) < self.clock.ballot
+        self._is_fenced = batch.version >= _FENCING_VERSION and ballot_of(batch) < self.clock.ballot
         if self._is_fenced:
             self.clock.skip(slot)
         else:

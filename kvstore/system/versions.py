@@ -10,5 +10,5 @@ reached it. A new rule for applying an existing command also needs a new version
 old and the new rule by `CommandBatch.version`.
 """
 
-FIRST_CLUSTER_VERSION: Final = 13
-"""The oldest version that this release supports. Data of a lower version is refused (`kvstore.system.prerelease`)."""
+FIRST_CLUSTER_VERSION: Final = 14
+"""The oldest version that this release supports. Data of a lower version is refused (`kvstore.system.outdated`)."""

@@ -19,7 +19,7 @@ from kvstore.acceptor_log.errors import (
     DirectoryLocked,
     DirectoryUnusable,
     LogWriteFailed,
-    PrereleaseData,
+    OutdatedData,
 )
 from kvstore.acceptor_log.opening import read_node_id
 from kvstore.paxos.types import Slot
@@ -171,9 +171,9 @@ def test_no_second_store_is_created_beside_data_in_a_subdirectory(tmp_path: Path
     DataDirectory(tmp_path)
 
 
-def test_directory_of_a_prerelease_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.acceptor_log.directory.is_prerelease_directory", lambda _path: True)
-    with pytest.raises(PrereleaseData):
+def test_outdated_directory_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.acceptor_log.directory.is_outdated_directory", lambda _path: True)
+    with pytest.raises(OutdatedData):
         DataDirectory(tmp_path)
 
 

@@ -517,24 +517,12 @@ def test_lock_file_that_a_restore_has_removed_locks_nothing(tmp_path: Path, monk
 
 @pytest.mark.parametrize("damage", DAMAGES)
 def test_restored_state_without_any_other_file(damage: str, backup: Path, tmp_path: Path) -> None:
-    """Earlier builds left only `state.db`, or only their scratch directory if they were killed."""
     scenario = Scenario("start after restore", 1, backup, tmp_path)
     for name in set(os.listdir(scenario.directory)) - {"state.db"}:
         (scenario.directory / name).unlink()
     DAMAGES[damage](scenario.directory / "state.db")
     if damage == "lost":
         (scenario.directory / "state.db.restoring-0123").mkdir()
-    assert scenario.start() == scenario.start() == {Outcome.REFUSES}
-
-
-@pytest.mark.parametrize("damage", DAMAGES)
-def test_new_cluster_whose_log_is_not_truncated(damage: str, backup: Path, tmp_path: Path, monkeypatch) -> None:
-    """Earlier builds left the truncation to the first start."""
-    scenario = Scenario("force-new-cluster", 1, backup, tmp_path)
-    with monkeypatch.context() as patch:
-        patch.setattr("kvstore.acceptor_log.SqliteAcceptorLog.truncate", lambda *_arguments, **_keywords: None)
-        assert scenario.run()
-    DAMAGES[damage](scenario.directory / "state.db")
     assert scenario.start() == scenario.start() == {Outcome.REFUSES}
 
 

@@ -171,10 +171,3 @@ def test_all_nodes_back_up_to_one_directory(kv_cluster, kv_client, directory, ca
     jobs[0]()
     assert len(list(directory.iterdir())) == 1
     assert "warning" not in capsys.readouterr().err
-
-
-@pytest.mark.slow
-def test_download_of_an_earlier_build_is_left_alone_while_it_may_be_running(kv_cluster, directory):
-    (download := directory / "kvstore-20010101T000000Z.db.part").touch()
-    back_up(kv_cluster.endpoint(1), directory, "--keep=1")()
-    assert download.exists()

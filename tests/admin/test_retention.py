@@ -1,6 +1,5 @@
 """Backups and restores that run unattended: `kv-admin backup --keep` and `kv-admin restore --skip-existing`."""
 
-import os
 import shutil
 from functools import partial
 from pathlib import Path
@@ -35,11 +34,9 @@ def prune(saved: Path, **options) -> list[Path]:
 
 @pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
-def test_only_old_and_partial_backups_are_deleted(kv_cluster, kv_client, tmp_path_factory) -> None:
+def test_only_old_backups_are_deleted(kv_cluster, kv_client, tmp_path_factory) -> None:
     directory = tmp_path_factory.mktemp("backups")
-    oldest, newer = create_backups(directory, 2001, 2002, client=kv_client)
-    (download := oldest.with_suffix(".db.part")).touch()
-    os.utime(download, (0, 0))
+    _, newer = create_backups(directory, 2001, 2002, client=kv_client)
     (directory / "kvstore-before-upgrade.db").touch()
     assert admin("backup", kv_cluster.endpoint(1), directory, "--keep=2").exit_code == 0
     kept, saved, unrelated = sorted(directory.iterdir())

@@ -245,11 +245,6 @@ MUTANTS: Final = (
         test=f"{_DELEGATION}::test_renewal_of_a_long_lease_is_logged",
     ),
     Mutant(
-        "delegates leases before the upgrade is finalized",
-        Edit(Delegation.complete, "version >= DELEGATION_VERSION", "True"),
-        test="tests/replica/membership/test_upgrades.py::test_leases_are_delegated_only_once_the_upgrade_is_finalized",
-    ),
-    Mutant(
         "gives a deadline to a lease that the leader still renews in memory",
         Edit(LeaseTable.renew, "lease.expires_at_ms == _DELEGATED or ", ""),
         test="tests/state/test_leases.py::test_delegated_lease_has_no_deadline_until_it_is_recalled_or_inherited",
@@ -341,7 +336,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "fences no batch",
-        Edit(LeaseTable.begin_batch, "batch.version >= DELEGATION_VERSION", "False"),
+        Edit(LeaseTable.begin_batch, "batch.version >= _FENCING_VERSION", "False"),
         test=f"{_DELEGATION}::test_recall_that_only_an_old_leader_accepted_is_ignored",
     ),
     Mutant(

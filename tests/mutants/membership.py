@@ -30,7 +30,7 @@ _COPIES: Final = "tests/sim/test_copies.py"
 
 MUTANTS: Final = (
     Mutant(
-        "sends the log to an older build",
+        "sends the log to an older release",
         Edit(PeerLink._run_stream, "reply.protocol_version", "handshake.version"),
         test="tests/peers/transport/test_link.py::test_nothing_is_sent_to_an_older_build_that_accepts_the_handshake",
     ),

@@ -43,9 +43,9 @@ MUTANTS: Final = (
         test=f"{_UPGRADES}::test_member_that_was_stopped_for_a_rollback_keeps_the_version_down",
     ),
     Mutant(
-        "joins a cluster whose log may hold the commands of a pre-release build",
-        Edit(Joiner.on_reply, "initial.version < FIRST_CLUSTER_VERSION", "False"),
-        test=f"{_UPGRADES}::test_no_node_joins_a_cluster_that_a_prerelease_build_founded",
+        "joins a cluster whose version is too low",
+        Edit(Joiner.on_reply, "configuration.version < FIRST_CLUSTER_VERSION", "False"),
+        test=f"{_UPGRADES}::test_no_node_joins_an_outdated_cluster",
     ),
     Mutant(
         "ignores the transaction limit in a log entry",

@@ -205,13 +205,9 @@ def test_only_copy_of_state_is_preserved(log: SqliteAcceptorLog) -> None:
     assert log.directory.state.read_bytes() == GARBAGE
 
 
-@pytest.mark.parametrize("was_forced", [False, True], ids=["truncated", "force-new-cluster"])
-def test_lost_only_copy_of_state_is_not_created_again(log: SqliteAcceptorLog, was_forced: bool) -> None:
+def test_lost_only_copy_of_state_is_not_created_again(log: SqliteAcceptorLog) -> None:
     store_initial_members(log, cluster_size=1)
-    if was_forced:
-        (log.directory.path / "old-cluster-1").mkdir()
-    else:
-        log.truncate(first_slot=Slot(1))
+    log.truncate(first_slot=Slot(1))
     with pytest.raises(StateFailed, match="is missing or empty"):
         open_store(log)
     assert not log.directory.state.exists()

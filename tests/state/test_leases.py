@@ -18,8 +18,9 @@ from kvproto.etcd.rpc_pb2 import (
 )
 
 from kvstore.state.auth.permissions import Permissions
-from kvstore.state.leases import DELEGATION_VERSION, Lease, restart_leases
+from kvstore.state.leases import Lease, restart_leases
 from kvstore.state.results import LeasesExpired, Rejection
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.helpers import (
     apply_batches,
     batch,
@@ -153,7 +154,7 @@ def test_compare_on_lease(store):
     assert run(store, request).succeeded
 
 
-def tick(store, elapsed_ms, *commands, ballot=(1, 1), decided_end=None, version=DELEGATION_VERSION):
+def tick(store, elapsed_ms, *commands, ballot=(1, 1), decided_end=None, version=LATEST_CLUSTER_VERSION):
     """Apply a batch whose interval began when the slots below `decided_end`, by default all, were decided."""
     origin = {"round": ballot[0], "acceptor_id": ballot[1], "elapsed_ms": elapsed_ms}
     origin["decided_end"] = store.applied_end if decided_end is None else decided_end
@@ -263,8 +264,8 @@ def test_fenced_batch_neither_starts_nor_ends_a_delegation(store, command, is_de
 
 
 def test_batch_of_an_older_cluster_version_is_not_fenced(store):
-    tick(store, 1, ballot=(2, 2), version=DELEGATION_VERSION - 1)
-    tick(store, 2, ballot=(1, 1), version=DELEGATION_VERSION - 1)
+    tick(store, 1, ballot=(2, 2), version=13)
+    tick(store, 2, ballot=(1, 1), version=13)
     assert (store.leases.clock.now_ms, store.leases.clock.ballot) == (3, (1, 1))
 
 

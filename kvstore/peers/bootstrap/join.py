@@ -31,7 +31,7 @@ from kvstore.peers.transport.codec import join_from_wire, join_to_wire, refusal_
 from kvstore.peers.transport.fields import configuration_from_wire, configuration_to_wire
 from kvstore.peers.transport.wire import MalformedMessage
 from kvstore.replica.membership.changes import ChangeOutcome, Join, Refusal, RefusalReason
-from kvstore.system import prerelease
+from kvstore.system import outdated
 from kvstore.system.failpoints import failpoint
 from kvstore.system.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
 
@@ -164,12 +164,9 @@ class Joiner:
         if reply.HasField("refusal"):
             self._on_refusal(refusal_from_wire(reply.refusal), configuration)
             return False
-        if initial.version < FIRST_CLUSTER_VERSION:
-            raise JoinFailed(
-                RefusalReason.VERSION,
-                f"a pre-release build founded the cluster at {self._current_seed}, so this release cannot be a member; "
-                f"remove this node from it, {prerelease.REMEDY}",
-            )
+        if configuration.version < FIRST_CLUSTER_VERSION:
+            refusal = outdated.describe_refusal(f"the cluster at {self._current_seed}")
+            raise JoinFailed(RefusalReason.VERSION, f"{refusal}, and remove this node from it")
         self._store_membership(reply, configuration=configuration, initial=initial)
         return True
 

@@ -19,13 +19,12 @@ from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import UpdateLeases
 
-from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
 from kvstore.replica.config import Overloaded, ReplicaConfig
 from kvstore.replica.messages import LeaseAge, LeaseAgeReply
 from kvstore.replica.requests.write_queue import ProposedBatch
 from kvstore.replica.steps import ClientResponse, LeaseAgeResult
-from kvstore.state.leases import DELEGATION_VERSION, recall_age_ms
+from kvstore.state.leases import recall_age_ms
 from kvstore.state.reader import StoreReader
 
 _DELEGATED_MAX: Final = 65_536  # while the leader has this many leases in memory, it takes no more
@@ -92,8 +91,7 @@ class Delegation:
     def complete(self, command: UpdateLeases, now: float) -> None:
         """Add this module's fields to a command that is about to be proposed, and then passed to `on_proposed`."""
         if command.renew and self._is_wanted and len(self._leases) < _DELEGATED_MAX:
-            version = ClusterConfiguration.of(self._paxos.proposal_configuration).version
-            command.delegates = version >= DELEGATION_VERSION
+            command.delegates = True
         if now >= self.due_at:
             command.inherit.extend(self._find_inherited() if self._may_inherit else ())
             command.recall.extend(self._take_recalled(now))
@@ -108,10 +106,8 @@ class Delegation:
             slot = self._unapplied[0].decided_in
             if slot is None or slot >= self._store.applied_end:
                 return
-            proposal = self._unapplied.popleft()
-            if proposal.batch.version >= DELEGATION_VERSION:  # an older batch has not fenced the other leaders
-                for lease_id in _command_of(proposal).renew:
-                    self.renew(lease_id, now)
+            for lease_id in _command_of(self._unapplied.popleft()).renew:
+                self.renew(lease_id, now)
 
     @property
     def _may_inherit(self) -> bool:

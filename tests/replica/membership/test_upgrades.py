@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 from kvproto.command_pb2 import Entry
-from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest
+from kvproto.etcd.rpc_pb2 import PutRequest
 
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.types import Payload
@@ -15,7 +15,7 @@ from kvstore.sim import World
 from kvstore.sim.engine.machine import Machine
 from kvstore.state.apply import decode_batch
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
-from tests.sim.helpers import call, wait
+from tests.sim.helpers import wait
 from tests.sim.membership import (
     add_node,
     power_off,
@@ -89,21 +89,6 @@ def test_up_back_and_up_again_under_writes(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_leases_are_delegated_only_once_the_upgrade_is_finalized(world: World) -> None:
-    def renew_and_list_delegated() -> list[int]:
-        leader = wait_for_leader(world)
-        assert call(world, leader.id, LeaseKeepAliveRequest(ID=7)).TTL == 30
-        return list(leader.store.leases.delegated_ids())
-
-    for node in NODES:
-        restart(world, node, NEW)
-    call(world, wait_for_leader(world).id, LeaseGrantRequest(ID=7, TTL=30))
-    assert renew_and_list_delegated() == []
-    assert request_change(world, RaiseVersion(NEW)).refusal is None
-    assert renew_and_list_delegated() == [7]
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("writes_before_crash", range(0, 16, 3))
 def test_rules_change_at_one_slot_whenever_the_leader_fails(world: World, writes_before_crash: int) -> None:
     for node in NODES:
@@ -164,7 +149,17 @@ def test_pending_upgrade_causes_no_work(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_no_node_joins_a_cluster_that_a_prerelease_build_founded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_node_joins_an_outdated_cluster(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.peers.bootstrap.join.FIRST_CLUSTER_VERSION", NEW)
     with pytest.raises(JoinFailed, match="import-etcd"):
         add_node(world, 4)
+
+
+@pytest.mark.slow
+def test_node_joins_a_cluster_that_is_no_longer_outdated(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.peers.bootstrap.join.FIRST_CLUSTER_VERSION", NEW)
+    for node in NODES:
+        restart(world, node, NEW)
+    assert request_change(world, RaiseVersion(NEW)).refusal is None
+    add_node(world, 4)
+    assert request_change(world, ListMembers()).configuration.acceptor_id_of(4) is not None

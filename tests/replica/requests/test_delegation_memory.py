@@ -5,10 +5,9 @@ from unittest.mock import Mock
 import pytest
 from kvproto.command_pb2 import CommandBatch, UpdateLeases
 
-from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.replica.requests.delegation import Delegation
 from kvstore.replica.requests.write_queue import ProposedBatch
-from kvstore.state.leases import DELEGATION_VERSION
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.helpers import entry, grant, new_store, revoke
 from tests.state.test_leases import tick
 
@@ -22,16 +21,15 @@ class Leader:
     def __init__(self, *, is_wanted: bool = True) -> None:
         self.store = new_store()
         tick(self.store, 0, grant(7, 9), grant(8, 9), ballot=OLD_BALLOT)
-        paxos = Mock(ballot=BALLOT, proposal_configuration=Mock(ClusterConfiguration, version=DELEGATION_VERSION))
-        self.delegation = Delegation(paxos, self.store, is_wanted=is_wanted)
+        self.delegation = Delegation(Mock(ballot=BALLOT), self.store, is_wanted=is_wanted)
 
     def complete(self, now: float = 0.0, *, renew: tuple[int, ...] = ()) -> UpdateLeases:
         command = UpdateLeases(renew=renew)
         self.delegation.complete(command, now)
         return command
 
-    def propose(self, command: UpdateLeases, *, version: int = DELEGATION_VERSION) -> ProposedBatch:
-        proposal = ProposedBatch(CommandBatch(entries=[entry(command)], version=version), local=[])
+    def propose(self, command: UpdateLeases) -> ProposedBatch:
+        proposal = ProposedBatch(CommandBatch(entries=[entry(command)]), local=[])
         self.delegation.on_proposed(proposal)
         return proposal
 
@@ -95,31 +93,10 @@ def test_leader_searches_for_leases_to_inherit_only_after_batches_of_others() ->
     assert leader.delegation.due_at > RECALL_AT
 
 
-def test_lease_is_inherited_if_an_older_cluster_version_has_let_its_delegation_pass_the_fence() -> None:
-    """A late promise can revive an old leader's slots on both sides of the change of version."""
-    leader = Leader()
-    tick(leader.store, 0, ballot=BALLOT, version=DELEGATION_VERSION - 1)
-    assert not leader.complete().inherit
-    tick(leader.store, 0, ballot=OLD_BALLOT, version=DELEGATION_VERSION - 1)
-    tick(leader.store, 0, UpdateLeases(renew=[7], delegates=True), ballot=OLD_BALLOT)
-    assert leader.complete().inherit == [7]
-
-
-def test_renewal_of_an_older_cluster_version_takes_over_no_lease() -> None:
-    leader = Leader()
-    proposal = leader.propose(UpdateLeases(renew=[7]), version=DELEGATION_VERSION - 1)
-    proposal.decided_in = leader.store.applied_end
-    tick(leader.store, 0, UpdateLeases(renew=[7]), ballot=BALLOT, version=DELEGATION_VERSION - 1)
-    tick(leader.store, 0, ballot=OLD_BALLOT, version=DELEGATION_VERSION - 1)
-    tick(leader.store, 0, UpdateLeases(renew=[7], delegates=True), ballot=OLD_BALLOT)
-    leader.delegation.on_applied(0.0)
-    assert leader.complete().inherit == [7]
-
-
 def test_lease_is_inherited_if_the_slot_that_delegates_it_was_partly_applied_during_a_search() -> None:
     leader = Leader()
     commands = [entry(UpdateLeases(renew=[8])), entry(UpdateLeases(renew=[7], delegates=True))]
-    batch = CommandBatch(entries=commands, origin={"round": 1, "acceptor_id": 1}, version=DELEGATION_VERSION)
+    batch = CommandBatch(entries=commands, origin={"round": 1, "acceptor_id": 1}, version=LATEST_CLUSTER_VERSION)
     steps = leader.store.apply_in_steps(leader.store.applied_end, batch)
     next(steps)
     assert not leader.complete().inherit

@@ -17,7 +17,7 @@ from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Noop, Payload, Value, make_acceptor_id
 from kvstore.state.auth.access_control import ANONYMOUS, INTERNAL_PRINCIPAL
 from kvstore.state.store import Store
-from kvstore.system.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
+from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.accounts import auth_entry, enable_auth
 
 LARGE_VALUE_BYTES = 20_000
@@ -209,7 +209,7 @@ class Generator:
             case "AuthRoleRevokePermissionRequest", name if rng.random() < 0.7:  # one that `enable_auth` grants
                 return {"role": "alice", "key": b"r/", "range_end": b"r0"}[name]
             case "CommandBatch", "version":
-                return rng.choice((FIRST_CLUSTER_VERSION, *[LATEST_CLUSTER_VERSION] * 9))
+                return rng.choice((LATEST_CLUSTER_VERSION - 1, *[LATEST_CLUSTER_VERSION] * 9))
             case "Origin", "round" | "acceptor_id":
                 return self._ballot[field.name == "acceptor_id"]
             case _, "key" | "keys":

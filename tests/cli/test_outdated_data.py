@@ -1,10 +1,12 @@
-"""Every command refuses the data of a pre-release build, and changes no byte of it.
+"""Every command refuses data from before the first cluster version, and changes no byte of it.
 
-`tests.releases.make_fixture` wrote `prerelease.tar.xz` under a build of cluster version 12.
+`outdated.tar.xz` is from `tests.releases.make_fixture`, at cluster version 13. `finalized.tar.xz` has the same store
+after its version was raised to 14, with one more base in its archive. That data is not refused.
 """
 
 import shutil
 import sqlite3
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -17,8 +19,12 @@ from kvstore.cli import admin, etcd, server
 from kvstore.embedded.settings import OpenError
 from kvstore.net.ports import free_base_port
 from kvstore.server.process import serve
-from kvstore.system.prerelease import is_prerelease_directory
+from kvstore.system.outdated import is_outdated_directory
+from tests.e2e.clusters import kv_admin
+from tests.e2e.nodes import Node, unstarted_nodes
 from tests.releases import make_fixture
+from tests.releases.test_fixtures import start_and_check
+from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
 
@@ -28,15 +34,28 @@ RELEASED = Path(make_fixture.__file__).with_name("1.0.tar.xz")
 
 @pytest.fixture
 def files(tmp_path: Path) -> Path:
-    return make_fixture.unpack(Path(__file__).with_name("prerelease.tar.xz"), tmp_path / "files")
+    return make_fixture.unpack(Path(__file__).with_name("outdated.tar.xz"), tmp_path / "files")
 
 
-@pytest.fixture(params=["data", "killed", "restored", "imported", "embedded", "lost log", "no application id"])
+@pytest.fixture
+def finalized(tmp_path: Path) -> Path:
+    return make_fixture.unpack(Path(__file__).with_name("finalized.tar.xz"), tmp_path / "finalized")
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    with unstarted_nodes(tmp_path, count=1) as nodes:
+        yield nodes[1]
+
+
+@pytest.fixture(params=["data", "killed", "restored", "embedded", "lost acceptor", "lost state", "no application id"])
 def old(request, files: Path) -> Path:
-    if request.param == "lost log":
-        for path in files.glob("killed/acceptor.db*"):
+    if request.param.startswith("lost "):
+        for path in files.glob(f"killed/{request.param.removeprefix('lost ')}.db*"):
             path.unlink()
         return files / "killed"
+    if request.param == "restored":  # a state that was never started records no version, but can lack a row
+        execute(files / "restored/state.db", "DELETE FROM meta WHERE name = 'revision_epoch_ms'")
     if request.param == "no application id":
         (files / "earliest").mkdir()
         execute(files / "earliest/state.db", "CREATE TABLE meta (name, value)")
@@ -85,7 +104,7 @@ def test_kv_admin_refuses_a_directory(files: Path, old: Path) -> None:
 
 @pytest.mark.parametrize("old", ["no application id"], indirect=True)
 def test_kv_admin_refuses_a_backup(files: Path, old: Path) -> None:
-    for backup in (files / "backup.db", files / "data/state.db", files / "restored/state.db", old / "state.db"):
+    for backup in (files / "backup.db", files / "data/state.db", old / "state.db"):
         check_refused(files, f"check {backup}", f"restore {backup} --data-dir {{new}}")
 
 
@@ -95,7 +114,7 @@ def test_kv_admin_refuses_an_archive(files: Path) -> None:
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-def test_files_after_a_prerelease_base_are_verified(files: Path, tmp_path: Path, is_damaged: bool) -> None:
+def test_files_after_an_outdated_base_are_verified(files: Path, tmp_path: Path, is_damaged: bool) -> None:
     archive = make_fixture.unpack(RELEASED, tmp_path / "released") / "archive"
     old_base = next(files.glob("archive/*.base")).rename(archive / f"{1:016}-{1:016}-1-1.base")
     segment = next(archive.glob("*.log"))
@@ -124,7 +143,7 @@ def test_servers_refuse_a_directory(old: Path, config_or_exit_status, monkeypatc
         assert contents(old) == before, flags
 
 
-@pytest.mark.parametrize("name", ["embedded", "killed", "restored"])
+@pytest.mark.parametrize("name", ["embedded", "killed"])
 def test_embedded_store_refuses_a_directory(files: Path, name: str) -> None:
     before = contents(files)
     with pytest.raises(OpenError, match=REMEDY):
@@ -135,13 +154,59 @@ def test_embedded_store_refuses_a_directory(files: Path, name: str) -> None:
 def test_copy_without_the_wal_indexes_is_recognized(files: Path) -> None:
     for path in files.glob("killed/*-shm"):
         path.unlink()
-    assert is_prerelease_directory(files / "killed")
+    assert is_outdated_directory(files / "killed")
 
 
-def test_flipped_bit_in_the_version_is_not_taken_for_a_prerelease(tmp_path: Path) -> None:
+def test_flipped_bit_in_the_version_does_not_make_data_outdated(tmp_path: Path) -> None:
     directory = make_fixture.unpack(RELEASED, tmp_path) / "data"
     for name in ("acceptor.db", "state.db"):
         content = (directory / name).read_bytes()
-        assert b'"version":13' in content
-        (directory / name).write_bytes(content.replace(b'"version":13', b'"version":12'))
-    assert not is_prerelease_directory(directory)
+        assert b'"version":14' in content
+        (directory / name).write_bytes(content.replace(b'"version":14', b'"version":10'))
+    assert not is_outdated_directory(directory)
+
+
+def test_directory_is_outdated_until_its_raised_version_takes_effect(finalized: Path) -> None:
+    execute(
+        finalized / "data/state.db", "UPDATE progress SET applied_end = (SELECT max(from_slot) FROM configurations)"
+    )
+    assert not is_outdated_directory(finalized / "data")
+    execute(finalized / "data/state.db", "UPDATE progress SET applied_end = applied_end - 1")
+    assert is_outdated_directory(finalized / "data")
+
+
+@pytest.mark.parametrize("name", ["data", "killed"])
+def test_finalized_directory_opens(finalized: Path, node: Node, name: str) -> None:
+    (finalized / name).rename(node.directory)
+    start_and_check(node, revision=9, has_odd_name=True)
+
+
+def test_finalized_directory_rebuilds_its_state_from_the_first_slot(finalized: Path, node: Node) -> None:
+    (finalized / "data").rename(node.directory)
+    (node.directory / "state.db").unlink()
+    start_and_check(node, revision=9, has_odd_name=True)
+
+
+def test_finalized_embedded_store_opens(finalized: Path) -> None:
+    with kvstore.open(finalized / "embedded", timeout=WAIT_S) as client:
+        assert client.get("app/color").value == b"blue"
+
+
+@pytest.mark.parametrize("name", ["backup.db", "archive"])
+def test_finalized_cluster_is_restored(finalized: Path, node: Node, name: str) -> None:
+    kv_admin("restore", finalized / name, "--data-dir", node.directory, "--bump-revision=0")
+    start_and_check(node, revision=9, has_odd_name=True)
+
+
+def test_moment_that_needs_an_outdated_base_is_refused(finalized: Path) -> None:
+    check_refused(finalized, f"restore {finalized}/archive --data-dir {{new}} --to 7")
+
+
+def test_archiver_does_not_rely_on_an_outdated_base(finalized: Path, node: Node) -> None:
+    archive = finalized / "archive"
+    max(archive.glob("*.base")).unlink()
+    (finalized / "data").rename(node.directory)
+    make_fixture.start(node)
+    login = f"--user=root:{make_fixture.PASSWORD}"
+    kv_admin("archive", node.client_address, archive, "--once", "--base-hours=1000000", login)
+    kv_admin("restore", archive, "--data-dir", finalized / "new")

@@ -9,9 +9,9 @@ from typing import Final
 
 # The names of a node's files. The client cannot import them from `kvstore.acceptor_log.directory`.
 _NODE_FILE: Final = re.compile(
-    r"(acceptor\.db|high-water|state\.db)([.-].*)?|state-(clean-shutdown|corrupt|from-backup)|diverged|log-rolled-back"
+    r"(acceptor\.db|high-water|state\.db)([.-].*)?|state-(clean-shutdown|corrupt|from-backup|was-restored)|diverged"
     r"|(owners\.)?lock|node\.(lock|sock)|(audit|node)\.log(\.\d+)?|(embedded|settings)\.toml|reserve"
-    r"|reset-root-password|new-cluster|old-cluster-\d+"
+    r"|log-rolled-back|reset-root-password|new-cluster|old-cluster-\d+"
 )
 
 

@@ -58,7 +58,10 @@ DATA_FILES = ("acceptor.db", "high-water", "state.db")
 """A directory without any of these holds no store."""
 
 RESTORE_MARKER = "state-from-backup"
-"""The first file that a restore creates. It stays, so that a lost `state.db` is not taken for that of a new store."""
+"""The first file that a restore creates. It stays until the node has a cluster, in case `state.db` is lost."""
+
+RESTORED_MARKER = "state-was-restored"
+"""The name of `RESTORE_MARKER` from then on. A node that loses its data may rejoin, but still founds no cluster."""
 
 RESTORE_SCRATCH_PREFIX = "state.db.restoring-"
 """Begins the name of the subdirectory in which a restore builds `state.db`."""

@@ -25,6 +25,7 @@ from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.directory import (
     RESTORE_MARKER,
     RESTORE_SCRATCH_PREFIX,
+    RESTORED_MARKER,
     DataDirectory,
     holds_log,
     is_state_lost,
@@ -162,7 +163,7 @@ def describe_missing_data(directory: Path) -> str | None:
             "kv-admin restore has not finished, or its state.db is lost; wait for the restore, or run it again. "
             "To join a running cluster or start a new store instead, use an empty directory"
         )
-    trace = restore_trace or find("state.db.damaged*", "old-cluster-*")
+    trace = restore_trace or find("state.db.damaged*", "old-cluster-*", RESTORED_MARKER)
     if not holds_log(directory):
         trace = trace or find("state.db*", "state-*", "acceptor.db*")
     if trace is None:

@@ -505,6 +505,20 @@ def test_auto_join_with_a_trace_of_data_joins_but_lets_nobody_found(has_cluster:
     assert nodes.try_to_start() == {Outcome.SERVES_THE_DATA if has_cluster else Outcome.WAITS}
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(("losers", "outcome"), [([3], Outcome.SERVES_THE_DATA), ([1, 2, 3], Outcome.WAITS)])
+def test_restored_node_that_later_loses_its_files_rejoins_but_founds_nothing(
+    losers: list[int], outcome: Outcome, backup: Path, tmp_path: Path
+) -> None:
+    nodes = Nodes(tmp_path, auto_join=True)
+    for node_id in nodes.node_ids:
+        assert admin("restore", backup, "--data-dir", nodes.node_dir(node_id)).exit_code == 0
+    nodes.fill()
+    for node_id, name in itertools.product(losers, ("acceptor.db", "high-water", "state.db")):
+        (nodes.node_dir(node_id) / name).unlink()
+    assert nodes.try_to_start() == {outcome}
+
+
 def test_lock_file_that_a_restore_has_removed_locks_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def remove_and_lock(fd: int, operation: int, flock: Callable[[int, int], None] = fcntl.flock) -> None:
         (tmp_path / "lock").unlink()

@@ -8,7 +8,7 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from random import Random
 from typing import Final, NamedTuple, TypeAlias
@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
+from kvstore.acceptor_log.directory import RESTORE_MARKER, RESTORED_MARKER, translate_os_errors
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.net.http2 import CallRejected
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
@@ -138,6 +139,8 @@ async def join_cluster(
         transport = await resources.enter_async_context(listening(bootstrap, bootstrap.handle_hello))
         if cluster is None:
             cluster = await startup.bootstrap(bootstrap, rng)  # the founders must be able to reach each other
+        with translate_os_errors(config.data_dir), suppress(FileNotFoundError):
+            (config.data_dir / RESTORE_MARKER).rename(config.data_dir / RESTORED_MARKER)
         yield JoinedCluster(cluster, is_new, transport, startup, start_id, clock)
 
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 
+from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.recovery.replica import mark_state_corrupt
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.node.node import Node
@@ -29,6 +30,10 @@ async def restart_when_quarantined(node: Node, serving: Serving, config: ServerC
     The acceptor log is intact, so the node keeps voting until its CORRUPT alarm is decided and another node leads.
     """
     corruption = await asyncio.shield(supervisor.corruption)
+    state_db = config.data_dir / "state.db"
+    if not state_db.exists():  # a marker would make the next start refuse a directory that was emptied
+        supervisor.fail(DirectoryUnusable(state_db, reason="it has been deleted or moved"))
+        return
     logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
     mark_state_corrupt(config.data_dir)
     was_corrupt_before = AlarmMember(memberID=config.node_id, alarm=CORRUPT) in node.store.alarms.all()

@@ -22,13 +22,14 @@ from kvproto import paxos_pb2 as pb
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.session_pb2 import ClientBatch
 
+from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.admin.errors import AdminError
 from kvstore.admin.quorum_loss import salvage
 from kvstore.api.errors import Quarantined
 from kvstore.net.ports import free_base_port
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.recovery import integrity
-from kvstore.recovery.replica import is_state_marked_corrupt, mark_state_corrupt
+from kvstore.recovery.replica import describe_missing_data, is_state_marked_corrupt, mark_state_corrupt
 from kvstore.server.background import tasks
 from kvstore.server.config.server_config import Address, ServerConfig
 from kvstore.server.server import Server
@@ -203,6 +204,23 @@ async def test_finding_of_the_scrub_quarantines(config: ServerConfig, monkeypatc
 
     monkeypatch.setattr(tasks, "scrub", scrub)
     await assert_quarantines(config, report)
+
+
+async def test_deleted_state_is_not_marked_corrupt(config: ServerConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_deleted = asyncio.Event()
+
+    async def scrub(state_db: Path, *_arguments: object) -> None:
+        await is_deleted.wait()
+        integrity.check_pages(state_db)
+
+    monkeypatch.setattr(tasks, "scrub", scrub)
+    async with unstarted_server(config) as (server, _):
+        await server.start()
+        for file in config.data_dir.iterdir():
+            file.unlink()
+        is_deleted.set()
+        assert isinstance(await asyncio.shield(server.failure), DirectoryUnusable)
+    assert describe_missing_data(config.data_dir) is None
 
 
 @pytest.mark.parametrize(

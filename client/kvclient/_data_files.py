@@ -29,9 +29,10 @@ def refuse_node_file(path: str | os.PathLike[str]) -> None:
 def _is_data_directory(directory: Path) -> bool:
     if any(os.path.exists(directory / name) for name in ("acceptor.db", "high-water")):
         return True
-    # A restored directory has only its state, but a backup may have that name too.
+    # A restored directory has only its state, but a backup or another program's database may have that name too.
     with suppress(OSError):
         if (directory / "state.db").is_file():
             with (directory / "state.db").open("rb") as file:
-                return file.read(16) == b"SQLite format 3\0"
+                header = file.read(72)
+            return header.startswith(b"SQLite format 3\0") and header[68:] == b"kvst"  # SQLite's application id
     return False

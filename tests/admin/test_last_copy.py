@@ -293,6 +293,16 @@ def test_backup_replaces_a_backup_but_no_database(sole_node: Path, tmp_path: Pat
         assert admin("backup", kv_cluster.endpoint(1), target).exit_code == 3
 
 
+def test_state_of_another_program_reserves_no_names(tmp_path: Path, kv_cluster) -> None:
+    with closing(sqlite3.connect(tmp_path / "state.db")) as connection:
+        connection.execute("CREATE TABLE notes (text)")
+    with Client(kv_cluster.endpoint(1), timeout=WAIT_S) as client:
+        client.put("app/color", "blue")
+    export = [sys.executable, "-m", "kvclient.cli", "--endpoints", kv_cluster.endpoint(1), "export", "--format=jsonl"]
+    subprocess.run([*export, "app/", tmp_path / "settings.toml"], check=True)
+    assert "color" in (tmp_path / "settings.toml").read_text()
+
+
 @pytest.mark.parametrize("name", ["restored/state.db", "young/state.db", "young/acceptor.db"])
 def test_every_command_reports_a_high_bit_in_the_schema(young_store: Path, tmp_path: Path, name: str) -> None:
     admin("restore", young_store / "state.db", "--data-dir", tmp_path / "restored")

@@ -240,6 +240,17 @@ def test_reload_is_skipped_unless_it_is_owed_and_reaches_only_this_nginx(kv_clie
     assert run("sh render.sh") == 0
 
 
+@pytest.mark.needs("nginx")
+def test_nginx_is_reloaded_without_proc(kv_client, start):
+    script = Path("render.sh")
+    script.write_text(script.read_text().replace("/proc", "/no-proc"))
+    start_nginx(start, kv_client)
+    port = free_base_port(nodes=1)
+    kv_client.put("site/listen", f"127.0.0.1:{port}")
+    assert run("sh render.sh") == 0
+    block_until(lambda: is_listening(port))
+
+
 # At any moment, the first and the last of these time zones have different dates.
 ZONES = ("WEST+12", "UTC", "EAST-14")
 # A job that records its process group, and waits until the test gives it an exit code.

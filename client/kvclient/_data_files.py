@@ -9,9 +9,9 @@ from typing import Final
 
 # The names of a node's files. The client cannot import them from `kvstore.acceptor_log.directory`.
 _NODE_FILE: Final = re.compile(
-    r"(acceptor\.db|high-water|state\.db)([.-].*)?|state-(clean-shutdown|corrupt|from-backup)|diverged|log-rolled-back"
+    r"(acceptor\.db|high-water|state\.db)([.-].*)?|state-(clean-shutdown|corrupt|from-backup|was-restored)|diverged"
     r"|(owners\.)?lock|node\.(lock|sock)|(audit|node)\.log(\.\d+)?|(embedded|settings)\.toml|reserve"
-    r"|reset-root-password|new-cluster|old-cluster-\d+"
+    r"|log-rolled-back|reset-root-password|new-cluster|old-cluster-\d+"
 )
 
 
@@ -29,9 +29,10 @@ def refuse_node_file(path: str | os.PathLike[str]) -> None:
 def _is_data_directory(directory: Path) -> bool:
     if any(os.path.exists(directory / name) for name in ("acceptor.db", "high-water")):
         return True
-    # A restored directory has only its state, but a backup may have that name too.
+    # A restored directory has only its state, but a backup or another program's database may have that name too.
     with suppress(OSError):
         if (directory / "state.db").is_file():
             with (directory / "state.db").open("rb") as file:
-                return file.read(16) == b"SQLite format 3\0"
+                header = file.read(72)
+            return header.startswith(b"SQLite format 3\0") and header[68:] == b"kvst"  # SQLite's application id
     return False

@@ -23,9 +23,9 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, PrereleaseData
+from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, OutdatedData
 from kvstore.system import platform
-from kvstore.system.prerelease import is_prerelease_directory
+from kvstore.system.outdated import is_outdated_directory
 from kvstore.system.safe_paths import check_leftovers, resolve_directory
 
 logger = logging.getLogger(__name__)
@@ -58,7 +58,10 @@ DATA_FILES = ("acceptor.db", "high-water", "state.db")
 """A directory without any of these holds no store."""
 
 RESTORE_MARKER = "state-from-backup"
-"""The first file that a restore creates. It stays, so that a lost `state.db` is not taken for that of a new store."""
+"""The first file that a restore creates. It stays until the node has a cluster, in case `state.db` is lost."""
+
+RESTORED_MARKER = "state-was-restored"
+"""The name of `RESTORE_MARKER` from then on. A node that loses its data may rejoin, but still founds no cluster."""
 
 RESTORE_SCRATCH_PREFIX = "state.db.restoring-"
 """Begins the name of the subdirectory in which a restore builds `state.db`."""
@@ -83,7 +86,7 @@ class DataDirectory:
     Raises:
         DirectoryUnusable: If it cannot be created, is not a directory, or is open to any user (see `safe_paths`).
             Also if the data of `kvstore-etcd` or etcd is in a subdirectory instead of in `path` itself.
-        PrereleaseData: If it is from a pre-release build.
+        OutdatedData: If it is from before the first supported cluster version.
     """
 
     def __init__(self, path: Path) -> None:
@@ -107,7 +110,7 @@ class DataDirectory:
                 sync_directory(directory.parent)
             own_files = [name for name in os.listdir(path) if name.startswith(_OWN_PREFIXES)]
             check_leftovers(path, own_files)
-        refuse_prerelease_data(path)
+        refuse_outdated_data(path)
 
     def lock(self, *, must_write: bool = True) -> None:
         """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process.
@@ -216,10 +219,10 @@ def _refuse_data_in_subdirectory(path: Path) -> None:
         raise DirectoryUnusable(path, reason=reason)
 
 
-def refuse_prerelease_data(directory: Path) -> None:
-    """Raise `PrereleaseData`, without changing any file, if `directory` is from a pre-release build."""
-    if is_prerelease_directory(directory):
-        raise PrereleaseData(directory)
+def refuse_outdated_data(directory: Path) -> None:
+    """Raise `OutdatedData`, without changing any file, if the cluster version of `directory` is too low."""
+    if is_outdated_directory(directory):
+        raise OutdatedData(directory)
 
 
 def sync_directory(path: Path) -> None:

@@ -25,6 +25,7 @@ from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.directory import (
     RESTORE_MARKER,
     RESTORE_SCRATCH_PREFIX,
+    RESTORED_MARKER,
     DataDirectory,
     holds_log,
     is_state_lost,
@@ -162,7 +163,7 @@ def describe_missing_data(directory: Path) -> str | None:
             "kv-admin restore has not finished, or its state.db is lost; wait for the restore, or run it again. "
             "To join a running cluster or start a new store instead, use an empty directory"
         )
-    trace = restore_trace or find("state.db.damaged*", "old-cluster-*")
+    trace = restore_trace or find("state.db.damaged*", "old-cluster-*", RESTORED_MARKER)
     if not holds_log(directory):
         trace = trace or find("state.db*", "state-*", "acceptor.db*")
     if trace is None:
@@ -305,9 +306,7 @@ def open_store(
     marker = state_db.with_name(_CORRUPT_STATE_MARKER)
     first_slot, _ = log.slot_range
     has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
-    # Until its first start, an earlier build's `force-new-cluster` left a log that claims to have every slot.
-    lacks_slots = first_slot > 0 or any(log.directory.path.glob("old-cluster-*"))
-    is_only_copy = lacks_slots and not has_peers
+    is_only_copy = first_slot > 0 and not has_peers
     if is_only_copy and is_state_lost(log.directory.path):
         raise StateFailed(f"{state_db} is missing or empty; {_ONLY_COPY_ADVICE}")
     try:

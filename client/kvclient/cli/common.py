@@ -9,7 +9,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, NoReturn, TextIO
@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn, TextIO
 import click
 
 from kvclient._connection.endpoints import absolute_urls
-from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
+from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT, choose_context
 from kvclient._secrets import cut_at_key_text
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.client import Client
@@ -126,16 +126,19 @@ class Settings:
         return shlex.join([*cluster, *self.credentials.public_arguments()])
 
     def child_variables(self) -> dict[str, str]:
-        """Return the variables with which a child reaches this cluster, whichever context is selected by then.
+        """Return the variables that give a child this command's context, or keep it from a selected one.
 
         A variable with an empty value must be unset.
         """
         if name := self.credentials.context_name:
             return dict.fromkeys(CLUSTER_VARIABLES, "") | {"KV_CONTEXT": name}
-        variables = {"KV_CONTEXT": DEFAULT_CONTEXT}
-        if "endpoints" in self.credentials.on_command_line:
-            variables |= {"KV_ENDPOINTS": absolute_urls(self.endpoints), **self.credentials.as_variables()}
-        return variables
+        names_cluster = "endpoints" in self.credentials.on_command_line or self.credentials.context_option is not None
+        if not names_cluster or "KV_CONTEXT" in os.environ:
+            return {}
+        with suppress(ValueError):  # the selection is unusable, and would fail the child
+            if choose_context() is None:
+                return {}
+        return {"KV_CONTEXT": DEFAULT_CONTEXT}
 
     def explain(self, error: KvError) -> str:
         """Return the error's text, with its cause and a remedy if they can be found. This may contact the server."""
@@ -292,6 +295,19 @@ class WarningPrinter(logging.Handler):
         print_warning(self.format(record))
 
 
+def refuse_other_user(ctx: click.Context, _parameter: click.Parameter, command: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    """Refuse a COMMAND that would regain the rights that `--user` or `--cert` gives up (a click callback)."""
+    if (
+        command
+        and (name := ctx.obj.credentials.context_name)
+        and ctx.obj.credentials.on_command_line & {"user", "cert"}
+    ):
+        raise click.UsageError(
+            f"COMMAND would get the context {name} without this --user or --cert; add a context for that user"
+        )
+    return command
+
+
 def checked_by(check: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], Any]:
     """Return a click callback that reports a ValueError from `check` as a usage error.
 
@@ -392,7 +408,9 @@ ALL_OPTION: Final = click.option("--all", "allows_all", is_flag=True, help="Allo
 KEEP_ORDER_OPTION: Final = click.option(
     "--keep-endpoint-order", is_flag=True, help="Try the endpoints in the given order, to prefer a near node."
 )
-COMMAND_ARGUMENT: Final = click.argument("command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]")
+COMMAND_ARGUMENT: Final = click.argument(
+    "command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]", callback=refuse_other_user
+)
 
 
 def _single_folder(_ctx: click.Context, _param: click.Parameter, folders: tuple[bytes, ...]) -> bytes | None:

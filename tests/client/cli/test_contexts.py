@@ -369,14 +369,13 @@ def test_test_cluster_outranks_the_developers_context(cluster, monkeypatch):
 @pytest.mark.parametrize(
     ("command", "source"),
     [
-        *itertools.product(["lock x", "exec --prefix app"], ["context", "endpoints", "selection"]),
+        *itertools.product(["lock x", "exec --prefix app"], ["context", "selection"]),
         *itertools.product(["elect x me", "group join x me", "watch app/k --rev 1", "watch k --coalesce"], ["context"]),
     ],
 )
 def test_child_reaches_the_same_cluster(cluster, command, source):
     words, variables = {
         "context": (["--context=prod"], {"KV_ENDPOINTS": "unix:///nowhere", "KV_USER": "other:secret"}),
-        "endpoints": (["--endpoints", cluster.endpoint(1)], {"KV_CONTEXT": "other"}),
         "selection": ([], {}),
     }[source]
     select("prod" if source == "selection" else "other")
@@ -398,9 +397,28 @@ def test_child_reaches_the_same_cluster(cluster, command, source):
 
 @pytest.mark.e2e
 @pytest.mark.slow
-def test_child_gets_the_credentials_that_came_with_the_endpoints_but_no_password(cli, cluster):
+@pytest.mark.parametrize(
+    ("selected", "variables", "added"),
+    [
+        ("default", {}, {}),
+        ("other", {}, {"KV_CONTEXT": "default"}),
+        ("other", {"KV_CONTEXT": "other"}, {}),
+        ("other", {"KV_ENDPOINTS": "other:1", "KV_USER": "other", "KV_PASSWORD": "secret"}, {}),
+    ],
+)
+def test_child_gets_neither_endpoints_nor_credentials_from_options(cli, cluster, selected, variables, added):
     cli.ok("--context=prod", "put", "app/k", "v")
-    cli.environment |= {"KV_ENDPOINTS": "other:1", "KV_USER": "other", "KV_PASSWORD": "secret"}
-    options = ["--endpoints", cluster.endpoint(1), "--user=ada:secret"]
-    output = cli.run_process(*options, "exec", "--prefix=app", "--", "env").out
-    assert (b"KV_USER=ada\n" in output, b"secret" in output) == (True, False)
+    select(selected)
+    cli.environment = variables | {"KV_TIMEOUT": str(WAIT_S)}
+    Path("password").write_text("secret")
+    options = ["--endpoints", cluster.endpoint(1), "--user=ada", "--password-file=password"]
+    lines = cli.run_process(*options, "exec", "--prefix=app", "--", "env").out.decode().splitlines()
+    assert dict(line.split("=", 1) for line in lines if line.startswith("KV_")) == cli.environment | added
+
+
+@pytest.mark.parametrize("option", ["--user=app:secret", "--cert=app.crt"])
+@pytest.mark.parametrize("command", ["lock x", "elect x me", "group join x me", "watch k", "exec --prefix app"])
+def test_child_does_not_regain_the_user_of_a_context(cli, command, option):
+    save("prod", "unix:///nowhere", user="root")
+    result = cli("--context=prod", option, *command.split(), "--", "true")
+    assert (result.code, "add a context" in result.err) == (ExitCode.USAGE, True)

@@ -10,7 +10,17 @@ import click
 
 from kvclient.blocking.client import Client
 from kvclient.cli import denials
-from kvclient.cli.common import BYTES, ExitCode, Settings, check_command, fail, preview, print_error, to_folder
+from kvclient.cli.common import (
+    BYTES,
+    ExitCode,
+    Settings,
+    check_command,
+    fail,
+    preview,
+    print_error,
+    refuse_other_user,
+    to_folder,
+)
 from kvclient.cli.processes.runner import replace_process
 from kvclient.model.results import KeyValue
 
@@ -27,7 +37,7 @@ _VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2  # of a name and its value; Linux's 
 @click.option("--separator", default="_", show_default=True, help='What replaces "/" in a name.')
 @click.option("--keep-names", is_flag=True, help="Keep the case and punctuation of names, as for a .env file.")
 @click.option("--allow-empty", is_flag=True, help="Only warn if any or every FOLDER has no usable key.")
-@click.argument("command", type=BYTES, nargs=-1, required=True, metavar="-- COMMAND...")
+@click.argument("command", type=BYTES, nargs=-1, required=True, metavar="-- COMMAND...", callback=refuse_other_user)
 @click.pass_obj
 def exec_(
     settings: Settings,

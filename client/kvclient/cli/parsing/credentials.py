@@ -11,7 +11,7 @@ import click
 from click.core import ParameterSource
 
 from kvclient._connection.credentials import read_password
-from kvclient._contexts import PATH_SETTINGS, TLS_VARIABLES, choose_context, variables_set
+from kvclient._contexts import TLS_VARIABLES, choose_context, variables_set
 from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text
 from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
@@ -69,15 +69,6 @@ class CredentialOptions:
         """Return the names of the variables from which certificates come."""
         overridden = {_variable_of(name) for name in self.options_given()}
         return [] if self.context_name else [name for name in variables_set(TLS_VARIABLES) if name not in overridden]
-
-    def as_variables(self) -> dict[str, str]:
-        """Return the options on the command line as variables, without a password. An empty value stands for unset."""
-        variables = {}
-        for name, value in self.options_given().items():
-            variables[_variable_of(name)] = os.path.abspath(value) if value and name in PATH_SETTINGS else value
-        if ":" in variables.get("KV_USER", ""):  # any other password is not this user's
-            variables |= {"KV_USER": variables["KV_USER"].partition(":")[0], "KV_PASSWORD": "", "KV_PASSWORD_FILE": ""}
-        return variables
 
     def connect(
         self, client_class: type[_AnyClient], endpoints: str | Sequence[str], **options: Unpack[ClientOptions]

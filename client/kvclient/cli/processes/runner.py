@@ -136,7 +136,7 @@ def _child_environment(environment: Mapping[str, bytes]) -> dict[str, str]:
 
 
 def _inherited_environment() -> dict[str, str]:
-    """Return this process's environment, changed so that a `kv-client` or `Client()` in it reaches the same cluster."""
+    """Return this process's environment, with the changes of `Settings.child_variables`."""
     ctx = click.get_current_context(silent=True)
     changes: dict[str, str] = {} if ctx is None else ctx.obj.child_variables()
     return {name: value for name, value in (os.environ | changes).items() if value or name not in changes}

@@ -10,6 +10,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from collections import defaultdict
 from contextlib import ExitStack
 from contextvars import ContextVar
@@ -19,6 +20,7 @@ from pathlib import Path
 import pytest
 from argon2 import PasswordHasher
 from kvclient import AsyncClient, KvError
+from kvclient._connection.background_log import background_log
 
 from kvstore.net.tls.authority import Authority
 from tests.client.cli.runner import COMMAND
@@ -243,11 +245,65 @@ async def test_only_a_loss_is_reported_and_with_its_name(virtual_cluster, said, 
         if ending == "revoked":
             await client.revoke_lease(holder.lease_id)
             await holder.wait_until_lost()
+            background_log.flush()
             assert f"my-{kind}" in said.lines["root"].pop()
         if ending != "closed":
             await holder.release()
     await client.close()
     assert not any(said.lines.values())
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+async def test_blocking_handler_does_not_stall_the_client(virtual_cluster, monkeypatch):
+    def block(record):
+        assert threading.get_ident() != loop_thread
+        may_return.wait(WAIT_S)
+        lines.append(record.getMessage())
+
+    loop_thread, may_return, lines = threading.get_ident(), threading.Event(), []
+    handler = logging.Handler()
+    monkeypatch.setattr(handler, "emit", block)
+    monkeypatch.setattr(logging.getLogger("kvclient"), "handlers", [handler])
+    client = virtual_cluster.client()
+    for name in ("first", "second"):
+        lock = client.lock(name, TTL_S)
+        await lock.acquire()
+        await client.revoke_lease(lock.lease_id)
+        await lock.wait_until_lost()
+        await lock.release()
+    assert not lines
+    may_return.set()
+    background_log.flush()
+    assert [re.search("first|second", line)[0] for line in lines] == ["first", "second"]
+
+
+SLOW_HANDLER = """
+import logging, os, time
+from kvclient._connection.background_log import background_log
+
+class Slow(logging.Handler):
+    def emit(self, record):
+        time.sleep(0.2)
+        os.write(1, f"{record.getMessage()} ".encode())
+
+logging.root.addHandler(Slow())
+for text in ("a", "b", "c"):
+    background_log.warn(logging.root, text)
+if os.fork():
+    os.wait()
+    background_log.warn(logging.root, "d")
+else:
+    background_log.warn(logging.root, "child")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.e2e
+def test_last_warnings_are_logged_once_despite_a_fork_and_the_exit():
+    words = subprocess.check_output([sys.executable, "-c", SLOW_HANDLER], text=True, timeout=WAIT_S).split()
+    words.remove("child")
+    assert words == ["a", "b", "c", "d"]
 
 
 # Commands

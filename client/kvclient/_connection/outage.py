@@ -9,6 +9,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from kvclient._connection.background_log import background_log
 from kvclient._connection.clock import monotonic
 
 logger = logging.getLogger(__name__)
@@ -17,7 +18,7 @@ QUIET_S: Final = 2.5  # most elections and failovers are over by then
 
 
 def _warn(text: str) -> None:
-    logger.warning("%s", text)
+    background_log.warn(logger, text)
 
 
 class Outage:

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
+from kvclient._connection.background_log import background_log
 from kvclient._connection.backoff import (
     BACKGROUND_PATIENCE_S,
     BACKOFF_INITIAL_S,
@@ -433,4 +434,4 @@ class KeepAlive:
             for scope in self._scopes:
                 scope.cancel()
             if self.subject and is_unintended:
-                logger.warning("no longer holding %s: %s", self.subject, self.lease_lost_error())
+                background_log.warn(logger, f"no longer holding {self.subject}: {self.lease_lost_error()}")

@@ -13,9 +13,11 @@ def main() -> None:
     """Run `kv-client` as this process's program."""
     # The objects that imports create live until exit, so searching them for garbage would only cost time.
     gc.disable()
+    from kvclient._connection.background_log import background_log  # noqa: PLC0415
     from kvclient.cli import common, program  # noqa: PLC0415
 
     gc.freeze()
     gc.enable()
     logging.lastResort = common.WarningPrinter(logging.WARNING)
+    background_log.uses_thread = False  # that handler does not block, and a warning must precede the final error
     program.main(prog_name="kv-client")

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Generic, Self
 
 from kvclient._connection import calls
+from kvclient._connection.background_log import background_log
 from kvclient._connection.backoff import (
     restart_delay_s,
 )
@@ -271,11 +272,12 @@ class AsyncGroupMember(AsyncLeaseHolder):
             while True:
                 keep_alive = self._require_keep_alive()
                 await keep_alive.stopped.wait()
-                logger.warning("rejoining the group as %s (lease %x: %s)", name, self.lease_id, keep_alive.loss_reason)
+                loss = f"lease {self.lease_id:x}: {keep_alive.loss_reason}"
+                background_log.warn(logger, f"rejoining the group as {name} ({loss})")
                 await keep_alive.stop(self._timeout_s)
                 await self._rejoin({keep_alive.lease_id})
                 lease = "the same lease" if self.lease_id == keep_alive.lease_id else "a new lease"
-                logger.warning("rejoined the group as %s with %s", name, lease)
+                background_log.warn(logger, f"rejoined the group as {name} with {lease}")
 
     async def _rejoin(self, own_leases: set[int]) -> None:
         """Rejoin the group, retrying until that succeeds. Reuse the lease and the key if they still exist.
@@ -337,7 +339,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
             if kv.lease in own_leases or was_edited_by_hand or is_older:
                 return kv
 
-            logger.warning("another member has taken the id %s; waiting until it leaves", to_printable(self._key))
+            name = to_printable(self._key)
+            background_log.warn(logger, f"another member has taken the id {name}; waiting until it leaves")
             await self._require_keep_alive().stop(self._timeout_s)
             cursor = WatchCursor(key_range, start_revision=result.revision + 1, prev_kv=False)
             watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)

@@ -358,10 +358,13 @@ def test_every_command_says_what_is_wrong_and_recovers_or_exits(tmp_path, fault)
         except AssertionError:
             pytest.fail(str({name: programs[name].err.read_text() for name in programs if not condition(name)}))
 
+    def contenders():
+        return root.lock("taken").contenders()
+
     def has_started(name):
         program = programs[name]
         if name in ("waiter", "candidate"):
-            return program.has_said("held by taken/")
+            return len(contenders()) == queued + 2
         if name == "archiver":
             return program.has_said("saved a base")
         if name == "holder":
@@ -379,7 +382,7 @@ def test_every_command_says_what_is_wrong_and_recovers_or_exits(tmp_path, fault)
         run_steps(world.prepare())
         root.put("config/k", "started")
         root.group("group", ttl=3600).join("started")
-        lease = 0
+        lease, queued = 0, len(contenders())
         variables = {
             "KV_ENDPOINTS": cluster.endpoints[0],
             "KV_CACERT": str(cluster.certs.ca.cert),

@@ -96,6 +96,7 @@ class ClientContext:
         check_connection: A hook that receives each new socket before anything is sent. It may raise `OSError` to
             refuse the connection.
         on_lock_wait: A hook that is told once, in a line of text, whom a lock's contender is waiting for.
+        lock_wait_quiet_s: How long a contender waits before it tells `on_lock_wait`.
         first_contact_s: The time that even a short wait for a lock allows a client that has yet to reach the cluster.
         is_transient: Whether the client serves one shell command. It then opens a session only to write, does not
             move to the leader, and gives the session up when it closes.
@@ -136,6 +137,7 @@ class ClientContext:
         self.slash_hints: set[tuple[str, bytes]] = set()
         self.check_connection: Callable[[socket.socket], None] | None = None
         self.on_lock_wait: Callable[[str], None] | None = None
+        self.lock_wait_quiet_s = 0.0
         self.first_contact_s = DEFAULT_TIMEOUT_S
         self.is_transient = False
 

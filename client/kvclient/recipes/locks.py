@@ -400,7 +400,7 @@ class AsyncLock(AsyncLeaseHolder):
             return
 
         async def announce() -> None:
-            await asyncio.sleep(TIME_RESOLUTION_S)
+            await asyncio.sleep(self._connections.context.lock_wait_quiet_s)
             holders = await _explain_refusal(self._connections, self._queue, create_revision)
             name = to_printable(to_bytes(self._name))
             report(f"waiting for the {self._noun} {name}; {holders or 'its holder could not be looked up'}")

@@ -2,6 +2,7 @@
 
 import json
 import os
+import select
 import shutil
 import signal
 import socket
@@ -238,16 +239,29 @@ def test_waiter_names_the_holder_once_and_outlasts_an_upgrade(endpoint, client, 
     variables = os.environ | {"PYTHONPATH": os.pathsep.join([str(installation), *sys.path]), "KV_TIMEOUT": str(WAIT_S)}
     first = client.lock("x", ttl=600)
     first.acquire()
-    with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as waiter:
+    reader, writer = os.openpty()
+    with (
+        open(reader, "rb", buffering=0) as terminal,
+        open(writer, "wb") as stderr,
+        subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, stderr=stderr, text=True) as waiter,
+    ):
         try:
-            assert f"held by {first.key.decode()}" in waiter.stderr.readline()
+            assert b"held by " + first.key in terminal.readline()
             if upgrade == "removed":
                 shutil.rmtree(installation)
             for path in installation.rglob("*.py"):
                 path.write_text("raise SystemExit(9)")
         finally:
             first.release()
-        assert (*waiter.communicate(timeout=WAIT_S), waiter.returncode) == ("ran\n", "", 0)
+        assert (waiter.communicate(timeout=WAIT_S)[0], waiter.returncode) == ("ran\n", 0)
+        assert not select.select([terminal], [], [], 0)[0]
+
+
+@pytest.mark.long
+def test_short_wait_prints_nothing_without_a_terminal(cli, client):
+    with client.lock("door", ttl=600):
+        result = cli.run_process("lock", "door", "--wait=3", "--", "true")
+    assert "not acquired" in error_line(result.err)
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@
 """
 
 import math
+import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -37,6 +38,10 @@ from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termination, load_helpers, run_while_held
 from kvclient.errors import ClusterChanged, DeadlineExceeded, KvError, LeaseLost, Unavailable, UnknownOutcome
 from kvclient.model.arguments import to_wait_s
+
+# How long a contender waits before it says for whom. cron mails any output, so a short wait must cause none there.
+_QUIET_S: Final = 1.0
+_UNATTENDED_QUIET_S: Final = 60.0
 
 TTL_OPTION: Final = click.option(
     "--ttl",
@@ -183,8 +188,8 @@ def lock(
     token to the protected resource, which should reject tokens lower than the highest it has seen.
 
     COMMAND has the signals, descriptors and exit status that it would have alone. The exit code is 1 if the lock is
-    not acquired within --wait, and the message then says who holds it. So does a line on stderr after 1 s of waiting.
-    Without --wait, the exit code is 3 if the cluster is unavailable at the start.
+    not acquired within --wait, and the message then says who holds it. So does a line on stderr after 60 s of waiting,
+    or after 1 s on a terminal. Without --wait, the exit code is 3 if the cluster is unavailable at the start.
 
     If COMMAND exits with 0, the lock is held until the processes that it leaves behind have ended. If it fails or was
     told to stop, they get SIGTERM, and SIGKILL after 30 s. Daemons, which have a session of their own, are named and
@@ -295,6 +300,8 @@ def _wait_for_turn(
         print_warning(text)
 
     context.on_lock_wait = on_wait
+    is_terminal = sys.stderr is not None and sys.stderr.isatty()
+    context.lock_wait_quiet_s = _QUIET_S if is_terminal else _UNATTENDED_QUIET_S
     deadline = math.inf if wait_s is None else clock() + wait_s
     retries_outages = wait_s is not None
     left_s = wait_s
@@ -316,6 +323,7 @@ def _wait_for_turn(
             return holder
         time.sleep(min(restart_delay_s(SystemRandom()), remaining_s(deadline, clock())))
         context.first_contact_s = 0  # the first attempt has had that time
+        context.lock_wait_quiet_s = _QUIET_S  # the outage was reported, so its end must be too
         if wait_s is not None:
             left_s = max(0.1, round(deadline - clock(), 1))
 

@@ -35,6 +35,7 @@ _BUDGETS: Final = {"login": (1 << 20, 1000), "login_failed": (64 << 10, 50), "de
 _FILE_BYTES_MAX: Final = 16 << 20
 _OLD_FILES_MAX: Final = 4
 _STDERR_FD: Final = 2
+_WARNING_INTERVAL_S: Final = 60.0
 
 # A record truncates longer strings and lists.
 _TEXT_LENGTH_MAX: Final = 256
@@ -62,6 +63,7 @@ class _RotatingFile:
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()
         self._fd: int | None = None
+        self._next_warning_at = -math.inf
 
     def write(self, line: bytes) -> None:
         try:
@@ -81,11 +83,21 @@ class _RotatingFile:
 
     def _open(self) -> int:
         """Return the descriptor of the file that has the path now, which changes when logrotate renames the file."""
-        if self._fd is not None and self._was_replaced(self._fd):
-            self.close()
-        if self._fd is None:
-            self._fd = open_unplanted(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-        return self._fd
+        if self._fd is not None and not self._was_replaced(self._fd):
+            return self._fd
+        try:
+            fd = open_unplanted(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        except OSError as error:
+            if self._fd is None or os.fstat(self._fd).st_nlink == 0:  # records in a deleted file must count as lost
+                raise
+            if time.monotonic() >= self._next_warning_at:
+                self._next_warning_at = time.monotonic() + _WARNING_INTERVAL_S
+                fields = {"path": self._path, "reason": error}
+                logger.warning("cannot open the new audit log; still writing to the renamed one", extra=fields)
+            return self._fd
+        self.close()
+        self._fd = fd
+        return fd
 
     def _was_replaced(self, fd: int) -> bool:
         try:

@@ -295,6 +295,23 @@ def test_audit_log_follows_a_rotation_by_another_program(tmp_path, logrotate_dir
             ROTATIONS[logrotate_directive](path)
 
 
+def test_audit_log_keeps_the_renamed_file_until_the_new_one_can_be_opened(tmp_path, caplog):
+    def write(method, destination):
+        log.record("admin", method=method)
+        block_until(lambda: destination.is_file() and method in destination.read_text())
+
+    path, old = tmp_path / "audit", tmp_path / "old"
+    with closing(audit.AuditLog(path)) as log:
+        write("first", path)
+        path.rename(old)
+        path.mkdir()  # unlike another user's file, this stops root too
+        write("second", old)
+        write("third", old)
+        path.rmdir()
+        write("fourth", path)
+    assert len(caplog.records) == 1
+
+
 async def test_login_says_that_authentication_is_off():
     async with secured_node() as node:
         node.apply(auth_entry(disable={}))

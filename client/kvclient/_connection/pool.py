@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
+from weakref import WeakSet
 
 from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
@@ -290,6 +291,7 @@ class ConnectionPool:
         self.is_closed = False
         self.context = context
         self._token = None if context.credentials.user else ""  # None until the next login; empty if none is needed
+        self._asked: WeakSet[Connection] = WeakSet()  # the connections on which a login has been answered
         self._login: asyncio.Task[Failure | None] | None = None
         self._next_login_at = 0.0
         self._outdated_password: Failure | None = None  # the answer to a password that its file still has
@@ -336,6 +338,10 @@ class ConnectionPool:
             connection = await self._connect(endpoint, connect_timeout_s, deadline=deadline, patience_s=patience_s)
             if isinstance(connection, Failure):
                 return connection
+            credentials = self.context.credentials
+            if self._token == "" and credentials.user and credentials.cert and connection not in self._asked:
+                # Authentication may be on by now. No server would say so: it would take the certificate's user.
+                self._token = None
             if self._token is not None:
                 if self._token:
                     metadata = (*metadata, ("token", self._token))
@@ -445,8 +451,10 @@ class ConnectionPool:
             except DecodeError as error:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
             credentials.has_logged_in = True
+            self._asked.add(stream.connection)  # a server may return an empty token
         elif response.message.startswith(AUTH_DISABLED) or response.code is Code.UNIMPLEMENTED:
             self._token = ""
+            self._asked.add(stream.connection)
         elif response.message.startswith(AUTH_FAILED):
             if credentials.password_file and credentials.has_logged_in:
                 # A password and its file cannot change at the same instant, so the time in between is an outage.

@@ -310,3 +310,18 @@ async def test_password_file_that_was_never_right_fails_at_once(virtual_cluster,
         await enable_auth(root)
         with pytest.raises(AuthenticationFailed):
             await app.get("a")
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1, secure=True)
+async def test_client_with_a_certificate_logs_in_at_its_next_connection_after_auth_enable(virtual_cluster):
+    root = virtual_cluster.client()
+    await root.auth.add_user("app", "secret")
+    await root.auth.disable()
+    app = virtual_cluster.client(user="app", password="secret")  # with root's certificate
+    await app.get("a")
+    await root.auth.enable()
+    await virtual_cluster.kill(1)
+    await virtual_cluster.restart(1)
+    with pytest.raises(PermissionDenied):
+        await app.get("a")

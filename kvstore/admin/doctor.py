@@ -328,6 +328,9 @@ def _diagnose_alarms_and_certificates(node: NodeReport) -> Iterator[Finding]:
         elif sample.name == "kvstore_tls_certificate_expiry_timestamp_seconds" and left_s < _EXPIRY_MIN_S:
             name = f"the {labels['certificate']} certificate of the {labels['port']} port"
             yield Finding(f"{name} has {max(0, left_s) / 86400:.0f} days left", "replace the file; the node reloads it")
+        elif sample.name == "kvstore_tls_expiring_clients" and sample.value:
+            remedy = "renew those that the node's log names; each counts until its clients connect with the new one"
+            yield Finding(f"client certificates that expire soon: {sample.value:.0f}", remedy)
 
 
 def _diagnose_volume(node: NodeReport) -> Iterator[Finding]:

@@ -31,6 +31,7 @@ SYNC = "etcd_disk_wal_fsync_duration_seconds"
         ({"etcd_mvcc_db_total_size_in_bytes": 1}, "0 MiB of disk space"),
         ({"kvstore_alarm_active": 1}, "NOSPACE alarm"),
         ({"kvstore_tls_certificate_expiry_timestamp_seconds": 1}, "0 days left"),
+        ({"kvstore_tls_expiring_clients": 2}, "expire soon: 2"),
         ({"kvstore_impaired": 1}, "impaired: stalled state"),
     ],
 )

@@ -62,4 +62,5 @@ class ExpiringClients:
         if name not in self._warned and len(self._warned) < _NAMES_MAX:
             self._warned.add(name)
             fields = {"user": name, "expires": certificate.not_after}
-            logger.warning("a client's certificate expires soon; renew it, and restart the client", extra=fields)
+            message = "a client's certificate expires soon; renew it, and have the client connect again"
+            logger.warning(message, extra=fields)

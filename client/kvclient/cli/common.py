@@ -297,14 +297,12 @@ class WarningPrinter(logging.Handler):
 
 def refuse_other_user(ctx: click.Context, _parameter: click.Parameter, command: tuple[bytes, ...]) -> tuple[bytes, ...]:
     """Refuse a COMMAND that would regain the rights that `--user` or `--cert` gives up (a click callback)."""
-    if (
-        command
-        and (name := ctx.obj.credentials.context_name)
-        and ctx.obj.credentials.on_command_line & {"user", "cert"}
-    ):
-        raise click.UsageError(
-            f"COMMAND would get the context {name} without this --user or --cert; add a context for that user"
-        )
+    if not command:
+        return command
+    credentials: CredentialOptions = ctx.obj.credentials
+    if credentials.context_name and credentials.on_command_line & {"user", "cert"}:
+        problem = f"COMMAND would get the context {credentials.context_name} without this --user or --cert"
+        raise click.UsageError(f"{problem}; add a context for that user")
     return command
 
 

@@ -329,7 +329,7 @@ def _diagnose_alarms_and_certificates(node: NodeReport) -> Iterator[Finding]:
             name = f"the {labels['certificate']} certificate of the {labels['port']} port"
             yield Finding(f"{name} has {max(0, left_s) / 86400:.0f} days left", "replace the file; the node reloads it")
         elif sample.name == "kvstore_tls_expiring_clients" and sample.value:
-            remedy = "renew those that the node's log names; each counts until its clients connect with the new one"
+            remedy = "renew those that the node's log names, and have their clients connect again"
             yield Finding(f"client certificates that expire soon: {sample.value:.0f}", remedy)
 
 

@@ -46,7 +46,10 @@ class TlsError(Unavailable):
 
 
 class PasswordOutdated(Unavailable):
-    """The password from a password file is no longer accepted. The client recovers once the file has the new one."""
+    """The password from a password file is no longer accepted: it was changed, or the user was deleted.
+
+    The client keeps trying, and recovers once the file has a password that is accepted.
+    """
 
 
 class DeadlineExceeded(KvError):

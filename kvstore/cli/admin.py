@@ -412,7 +412,8 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
 
     is_stdout = path == "-"
     destination = "standard output" if is_stdout else hide_secrets(target)
-    click.echo(f"saved {size_bytes} bytes to {destination}", err=is_stdout)
+    source = f" from the context {credentials.context_name}" if credentials.context_name else ""
+    click.echo(f"saved {size_bytes} bytes{source} to {destination}", err=is_stdout)
     if keep:
         for old in prune_backups(Path(target), earlier_backups, keep=keep, warn=_warn):
             click.echo(f"deleted {old}")

@@ -359,7 +359,7 @@ def test_every_command_says_what_is_wrong_and_recovers_or_exits(tmp_path, fault)
             pytest.fail(str({name: programs[name].err.read_text() for name in programs if not condition(name)}))
 
     def contenders():
-        return root.lock("taken").contenders()
+        return {kv.lease for kv in root.get_prefix("taken/")}
 
     def has_started(name):
         program = programs[name]
@@ -406,6 +406,7 @@ def test_every_command_says_what_is_wrong_and_recovers_or_exits(tmp_path, fault)
         wait_for_all(lambda name: programs[name].has_said(REASONS[fault]))
         block_until(lambda: programs["holder"].has_ended() and programs["leader"].has_ended())
         block_until(lambda: programs["member"].has_said("rejoining"))
+        assert programs["holder"].has_said("the lock held is lost")
         assert re.search(REASONS[fault], programs["holder"].err.read_text().splitlines()[-1])
 
         run_steps(world.undo(fault))

@@ -416,13 +416,13 @@ class Connection(asyncio.BufferedProtocol):
         if not self._streams:
             self.close("the connection was closed")
 
-    def close(self, reason: str, cause: Cause = Cause.OTHER) -> None:
+    def close(self, reason: str, cause: Cause = Cause.OTHER, *, suspects_port: bool = True) -> None:
         """Fail all RPCs and close the socket."""
         if self.failure is not None or self.loop.is_closed():
             return
         code = Code.CANCELLED if cause is Cause.CLIENT_CLOSED else Code.UNAVAILABLE
         if cause is Cause.TLS_HANDSHAKE:
-            reason = f"TLS handshake failed: {reason}{self._peer_port_hint}"
+            reason = f"TLS handshake failed: {reason}{self._peer_port_hint if suspects_port else ''}"
         self.failure = Failure(code, reason, self.endpoint, maybe_processed=False, cause=cause)
         self.is_draining = True
         for stream in list(self._streams.values()):
@@ -556,7 +556,8 @@ class Connection(asyncio.BufferedProtocol):
                 reason = "the server rejected the client certificate; check its CA, expiry and revocation"
             else:
                 reason = "the server disconnected; it probably requires a client certificate"
-            self.close(reason, Cause.TLS_HANDSHAKE)
+            has_expired = str(getattr(exc, "reason", "")).endswith("ALERT_CERTIFICATE_EXPIRED")
+            self.close(reason, Cause.TLS_HANDSHAKE, suspects_port=not has_expired)
         if not self._closed.done():
             self._closed.set_result(None)
 

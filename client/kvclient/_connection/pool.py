@@ -459,7 +459,7 @@ class ConnectionPool:
             if credentials.password_file and credentials.has_logged_in:
                 # A password and its file cannot change at the same instant, so the time in between is an outage.
                 advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
-                message = f"{response.message}; {advice}"
+                message = f"{response.message}; unless the user was deleted, {advice}"
                 response = Failure(Code.UNAVAILABLE, message, endpoint, cause=Cause.PASSWORD_OUTDATED)
                 self._outdated_password = response
                 self._outdated_password_at = monotonic()

@@ -341,6 +341,12 @@ def test_questions_errors_and_undo_commands_name_the_context(cli, cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("cluster")
+def test_backup_names_the_context():
+    assert "context prod" in click.testing.CliRunner().invoke(admin.cli, ["backup", "--context=prod", "b.db"]).output
+
+
+@pytest.mark.slow
 def test_password_file_of_a_context_is_read_again(cluster, monkeypatch):
     password_file = Path("password").absolute()
     password_file.write_text("old")

@@ -97,7 +97,9 @@ def test_errors_name_the_cause(tls_endpoint, certs, tmp_path, server, exactly_on
         (server.endpoint, ours, "not use TLS"),
     ]:
         with Client(endpoint, exactly_once=exactly_once, **options) as client:
-            assert cause in put_error_message(client)
+            message = put_error_message(client)
+        assert cause in message
+        assert not ("has expired" in message and "peer port" in message)
 
 
 def test_expired_server_certificate_is_reported_although_another_server_is_down(tmp_path):

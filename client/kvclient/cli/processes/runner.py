@@ -191,6 +191,7 @@ class _StopSchedule:
     def __init__(self, holder: LeaseHolder) -> None:
         self._holder = holder._inner
         self._stop_at = 0.0
+        self.subject = self._holder._require_keep_alive().subject or "the membership"  # only a member has none
         self.notice_s = min(_NOTICE_MAX_S, _NOTICE_SHARE * self._holder._ttl_s)
 
     def stop_at(self) -> float:
@@ -420,6 +421,8 @@ def _run_supervised(
                     link.send_end_of_signals()
                 case Event.WARNING:
                     print_warning(text)
+                case Event.STOPPING:
+                    print_warning(f"{schedule.subject} is lost, or its lease may expire; trying to stop the command")
 
 
 def _read_signal_numbers(signals: socket.socket) -> bytes:

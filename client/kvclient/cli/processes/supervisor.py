@@ -72,6 +72,7 @@ class Event(IntEnum):
     WARNING = 2  # the text is for the user
     EXITED = 3  # the job has ended; the value is the first process's exit code, or minus N for signal N
     CUT_SHORT = 4  # the deadline has passed, or `kv-client` has died
+    STOPPING = 5  # precedes `CUT_SHORT`, which comes once the command has been stopped
 
 
 class _Phase(Enum):
@@ -517,7 +518,7 @@ def _main() -> None:
         _report(channel, Event.EXITED, job.exit_code)
     else:
         # Say so first: a process of another user, as under sudo, cannot be stopped, and may run on for hours.
-        _report(channel, Event.WARNING, text="the key is lost, or its lease may expire; trying to stop the command")
+        _report(channel, Event.STOPPING)
         stop_descendants(due_at + notice_s - _now())
         _report(channel, Event.CUT_SHORT)
 

@@ -40,12 +40,12 @@ class BackgroundLog:
         self._running = process.unpatched_by_gevent("_thread", "allocate_lock")()
         self._fork_lock = process.unpatched_by_gevent("_thread", "RLock")()  # a handler may hold a stream's lock
 
-    def warn(self, logger: logging.Logger, text: str) -> None:
+    def warn(self, logger: logging.Logger, message: str, *arguments: str | int | None) -> None:
         """Log a warning with the caller's time, place and context variables, without waiting for the handlers."""
         if not logger.isEnabledFor(logging.WARNING):
             return
         path, line, function, _ = logger.findCaller(stacklevel=2)
-        record = logger.makeRecord(logger.name, logging.WARNING, path, line, text, (), None, function)
+        record = logger.makeRecord(logger.name, logging.WARNING, path, line, message, arguments, None, function)
         if not self.uses_thread:
             logger.handle(record)
             return

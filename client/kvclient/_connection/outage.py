@@ -18,7 +18,7 @@ QUIET_S: Final = 2.5  # most elections and failovers are over by then
 
 
 def _warn(text: str) -> None:
-    background_log.warn(logger, text)
+    background_log.warn(logger, "%s", text)
 
 
 class Outage:

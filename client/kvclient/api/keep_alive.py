@@ -434,4 +434,4 @@ class KeepAlive:
             for scope in self._scopes:
                 scope.cancel()
             if self.subject and is_unintended:
-                background_log.warn(logger, f"no longer holding {self.subject}: {self.lease_lost_error()}")
+                background_log.warn(logger, "no longer holding %s: %s", self.subject, str(self.lease_lost_error()))

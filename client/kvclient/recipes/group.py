@@ -272,12 +272,12 @@ class AsyncGroupMember(AsyncLeaseHolder):
             while True:
                 keep_alive = self._require_keep_alive()
                 await keep_alive.stopped.wait()
-                loss = f"lease {self.lease_id:x}: {keep_alive.loss_reason}"
-                background_log.warn(logger, f"rejoining the group as {name} ({loss})")
+                reason = keep_alive.loss_reason
+                background_log.warn(logger, "rejoining the group as %s (lease %x: %s)", name, self.lease_id, reason)
                 await keep_alive.stop(self._timeout_s)
                 await self._rejoin({keep_alive.lease_id})
                 lease = "the same lease" if self.lease_id == keep_alive.lease_id else "a new lease"
-                background_log.warn(logger, f"rejoined the group as {name} with {lease}")
+                background_log.warn(logger, "rejoined the group as %s with %s", name, lease)
 
     async def _rejoin(self, own_leases: set[int]) -> None:
         """Rejoin the group, retrying until that succeeds. Reuse the lease and the key if they still exist.
@@ -340,7 +340,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
                 return kv
 
             name = to_printable(self._key)
-            background_log.warn(logger, f"another member has taken the id {name}; waiting until it leaves")
+            background_log.warn(logger, "another member has taken the id %s; waiting until it leaves", name)
             await self._require_keep_alive().stop(self._timeout_s)
             cursor = WatchCursor(key_range, start_revision=result.revision + 1, prev_kv=False)
             watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s)

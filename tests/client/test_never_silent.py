@@ -359,7 +359,7 @@ def test_every_command_says_what_is_wrong_and_recovers_or_exits(tmp_path, fault)
             pytest.fail(str({name: programs[name].err.read_text() for name in programs if not condition(name)}))
 
     def contenders():
-        return {kv.lease for kv in root.get_prefix("taken/")}
+        return {kv.lease for kv in root.scan("taken/")}
 
     def has_started(name):
         program = programs[name]

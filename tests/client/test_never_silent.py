@@ -10,6 +10,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from collections import defaultdict
 from contextlib import ExitStack
 from contextvars import ContextVar
@@ -19,6 +20,7 @@ from pathlib import Path
 import pytest
 from argon2 import PasswordHasher
 from kvclient import AsyncClient, KvError
+from kvclient._connection.background_log import background_log
 
 from kvstore.net.tls.authority import Authority
 from tests.client.cli.runner import COMMAND
@@ -243,11 +245,65 @@ async def test_only_a_loss_is_reported_and_with_its_name(virtual_cluster, said, 
         if ending == "revoked":
             await client.revoke_lease(holder.lease_id)
             await holder.wait_until_lost()
+            background_log.flush()
             assert f"my-{kind}" in said.lines["root"].pop()
         if ending != "closed":
             await holder.release()
     await client.close()
     assert not any(said.lines.values())
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+async def test_blocking_handler_does_not_stall_the_client(virtual_cluster, monkeypatch):
+    def block(record):
+        assert threading.get_ident() != loop_thread
+        may_return.wait(WAIT_S)
+        lines.append(record.getMessage())
+
+    loop_thread, may_return, lines = threading.get_ident(), threading.Event(), []
+    handler = logging.Handler()
+    monkeypatch.setattr(handler, "emit", block)
+    monkeypatch.setattr(logging.getLogger("kvclient"), "handlers", [handler])
+    client = virtual_cluster.client()
+    for name in ("first", "second"):
+        lock = client.lock(name, TTL_S)
+        await lock.acquire()
+        await client.revoke_lease(lock.lease_id)
+        await lock.wait_until_lost()
+        await lock.release()
+    assert not lines
+    may_return.set()
+    background_log.flush()
+    assert [re.search("first|second", line)[0] for line in lines] == ["first", "second"]
+
+
+SLOW_HANDLER = """
+import logging, os, time
+from kvclient._connection.background_log import background_log
+
+class Slow(logging.Handler):
+    def emit(self, record):
+        time.sleep(0.2)
+        os.write(1, f"{record.getMessage()} ".encode())
+
+logging.root.addHandler(Slow())
+for text in ("a", "b", "c"):
+    background_log.warn(logging.root, text)
+if os.fork():
+    os.wait()
+    background_log.warn(logging.root, "d")
+else:
+    background_log.warn(logging.root, "child")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.e2e
+def test_last_warnings_are_logged_once_despite_a_fork_and_the_exit():
+    words = subprocess.check_output([sys.executable, "-c", SLOW_HANDLER], text=True, timeout=WAIT_S).split()
+    words.remove("child")
+    assert words == ["a", "b", "c", "d"]
 
 
 # Commands
@@ -302,10 +358,13 @@ def test_every_command_says_what_is_wrong_and_recovers_or_exits(tmp_path, fault)
         except AssertionError:
             pytest.fail(str({name: programs[name].err.read_text() for name in programs if not condition(name)}))
 
+    def contenders():
+        return {kv.lease for kv in root.scan("taken/")}
+
     def has_started(name):
         program = programs[name]
         if name in ("waiter", "candidate"):
-            return program.has_said("held by taken/")
+            return len(contenders()) == queued + 2
         if name == "archiver":
             return program.has_said("saved a base")
         if name == "holder":
@@ -323,7 +382,7 @@ def test_every_command_says_what_is_wrong_and_recovers_or_exits(tmp_path, fault)
         run_steps(world.prepare())
         root.put("config/k", "started")
         root.group("group", ttl=3600).join("started")
-        lease = 0
+        lease, queued = 0, len(contenders())
         variables = {
             "KV_ENDPOINTS": cluster.endpoints[0],
             "KV_CACERT": str(cluster.certs.ca.cert),
@@ -347,6 +406,7 @@ def test_every_command_says_what_is_wrong_and_recovers_or_exits(tmp_path, fault)
         wait_for_all(lambda name: programs[name].has_said(REASONS[fault]))
         block_until(lambda: programs["holder"].has_ended() and programs["leader"].has_ended())
         block_until(lambda: programs["member"].has_said("rejoining"))
+        assert programs["holder"].has_said("the lock held is lost")
         assert re.search(REASONS[fault], programs["holder"].err.read_text().splitlines()[-1])
 
         run_steps(world.undo(fault))

@@ -63,7 +63,6 @@ READER: Final = b"read"  # the value of a reader's key
 PERMIT: Final = b"permit"  # the value of a permit's key
 
 _HOLDERS_NAMED_MAX: Final = 5
-_ANNOUNCE_WAIT_AFTER_S: Final = 1
 _DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))/[0-9a-f]+", re.DOTALL)
 # A lease id in hex. Ids have up to 63 random bits, so a key that ends in a shorter number is probably ordinary data.
 _LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")
@@ -397,7 +396,7 @@ class AsyncLock(AsyncLeaseHolder):
             return
 
         async def announce() -> None:
-            await asyncio.sleep(_ANNOUNCE_WAIT_AFTER_S)
+            await asyncio.sleep(self._connections.context.lock_wait_quiet_s)
             holders = await _explain_refusal(self._connections, self._queue, create_revision)
             name = to_printable(to_bytes(self._name))
             report(f"waiting for the {self._noun} {name}; {holders or 'its holder could not be looked up'}")

@@ -97,7 +97,9 @@ def test_errors_name_the_cause(tls_endpoint, certs, tmp_path, server, exactly_on
         (server.endpoint, ours, "not use TLS"),
     ]:
         with Client(endpoint, exactly_once=exactly_once, **options) as client:
-            assert cause in put_error_message(client)
+            message = put_error_message(client)
+        assert cause in message
+        assert not ("has expired" in message and "peer port" in message)
 
 
 def test_expired_server_certificate_is_reported_although_another_server_is_down(tmp_path):
@@ -310,3 +312,18 @@ async def test_password_file_that_was_never_right_fails_at_once(virtual_cluster,
         await enable_auth(root)
         with pytest.raises(AuthenticationFailed):
             await app.get("a")
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1, secure=True)
+async def test_client_with_a_certificate_logs_in_at_its_next_connection_after_auth_enable(virtual_cluster):
+    root = virtual_cluster.client()
+    await root.auth.add_user("app", "secret")
+    await root.auth.disable()
+    app = virtual_cluster.client(user="app", password="secret")  # with root's certificate
+    await app.get("a")
+    await root.auth.enable()
+    await virtual_cluster.kill(1)
+    await virtual_cluster.restart(1)
+    with pytest.raises(PermissionDenied):
+        await app.get("a")

@@ -136,7 +136,7 @@ def _child_environment(environment: Mapping[str, bytes]) -> dict[str, str]:
 
 
 def _inherited_environment() -> dict[str, str]:
-    """Return this process's environment, changed so that a `kv-client` or `Client()` in it reaches the same cluster."""
+    """Return this process's environment, with the changes of `Settings.child_variables`."""
     ctx = click.get_current_context(silent=True)
     changes: dict[str, str] = {} if ctx is None else ctx.obj.child_variables()
     return {name: value for name, value in (os.environ | changes).items() if value or name not in changes}
@@ -191,6 +191,7 @@ class _StopSchedule:
     def __init__(self, holder: LeaseHolder) -> None:
         self._holder = holder._inner
         self._stop_at = 0.0
+        self.subject = self._holder._require_keep_alive().subject or "the membership"  # only a member has none
         self.notice_s = min(_NOTICE_MAX_S, _NOTICE_SHARE * self._holder._ttl_s)
 
     def stop_at(self) -> float:
@@ -420,6 +421,8 @@ def _run_supervised(
                     link.send_end_of_signals()
                 case Event.WARNING:
                     print_warning(text)
+                case Event.STOPPING:
+                    print_warning(f"{schedule.subject} is lost, or its lease may expire; trying to stop the command")
 
 
 def _read_signal_numbers(signals: socket.socket) -> bytes:

@@ -297,7 +297,7 @@ class WarningPrinter(logging.Handler):
 
 def refuse_other_user(ctx: click.Context, _parameter: click.Parameter, command: tuple[bytes, ...]) -> tuple[bytes, ...]:
     """Refuse a COMMAND that would regain the rights that `--user` or `--cert` gives up (a click callback)."""
-    if not command:
+    if not command or ctx.obj is None:  # the line is only being parsed, as for shell completion
         return command
     credentials: CredentialOptions = ctx.obj.credentials
     if credentials.context_name and credentials.on_command_line & {"user", "cert"}:

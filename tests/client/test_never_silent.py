@@ -286,6 +286,8 @@ class Slow(logging.Handler):
     def emit(self, record):
         time.sleep(0.2)
         os.write(1, f"{record.getMessage()} ".encode())
+        if record.getMessage() == "b":
+            raise SystemExit
 
 logging.root.addHandler(Slow())
 for text in ("a", "b", "c"):
@@ -300,7 +302,7 @@ else:
 
 @pytest.mark.slow
 @pytest.mark.e2e
-def test_last_warnings_are_logged_once_despite_a_fork_and_the_exit():
+def test_last_warnings_are_logged_once_despite_a_fork_and_exits():
     words = subprocess.check_output([sys.executable, "-c", SLOW_HANDLER], text=True, timeout=WAIT_S).split()
     words.remove("child")
     assert words == ["a", "b", "c", "d"]

@@ -252,7 +252,8 @@ def test_invalid_handshake_fields(peer_channel: tuple[int, grpc.Channel]) -> Non
     wrong_storage_id_reason = rejection_reason(storage_id=b"\x01" * 16)
     assert storage_ids[other].hex() in wrong_storage_id_reason
     assert (b"\x01" * 16).hex() in wrong_storage_id_reason
-    assert rejection_reason(incarnation=0).startswith(f"node {other} has incarnation 0, below the last seen")
+    # An old incarnation is no evidence against the member, because the caller is not the process at its address.
+    assert rejection_reason(incarnation=0).startswith(f"node {node_id} has not reached this process at the address")
 
 
 @pytest.mark.parametrize("method", ["Hello", "Join"])

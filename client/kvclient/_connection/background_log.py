@@ -75,7 +75,7 @@ class BackgroundLog:
 
     def _handle_next(self) -> None:
         # A handler's error must not end the thread. As in `logging`, it is printed if stderr works.
-        with self._fork_lock, suppress(Exception):
+        with self._fork_lock, suppress(Exception, SystemExit):
             try:
                 self._waiting.popleft()()
             except Exception:

@@ -86,10 +86,11 @@ def replace_process(command: Sequence[bytes], variables: Mapping[str, str]) -> N
         sys.exit(subprocess.call(command, env={**_inherited_environment(), **variables}))  # noqa: S603  # the user's own command
     supervisor.restore_signals()
     supervisor.restore_locale(os.getpid())
-    environment = {**_inherited_environment(), **variables}
-    for name in os.environ.keys() - environment.keys():
+    inherited = _inherited_environment()
+    for name in os.environ.keys() - inherited.keys():
         del os.environ[name]
-    os.environ.update(environment)
+    os.environ.update(inherited.items() - os.environ.items())  # setting the others again would undo `restore_locale`
+    os.environ.update(variables)
     error_number = supervisor.execute(list(command))
     raise OSError(error_number, os.strerror(error_number))
 

@@ -36,6 +36,16 @@ _PARTS_MAX: Final = 10_000  # S3's limit
 _CHUNK_BYTES: Final = 1 << 20  # of a download
 _ABORT_TIMEOUT_S: Final = 1.0
 
+# botocore accepts any response with status 200, such as a proxy's sign-in page. Without these fields, that would pass
+# for an empty archive or a saved backup.
+_REQUIRED_FIELDS: Final = {
+    "list_objects_v2": "IsTruncated",
+    "put_object": "ETag",
+    "create_multipart_upload": "UploadId",
+    "upload_part": "ETag",
+    "complete_multipart_upload": "ETag",
+}
+
 
 class Bucket:
     """A `kvstore.admin.file_systems.Directory` for the URL `s3://BUCKET/PREFIX`."""
@@ -60,10 +70,7 @@ class Bucket:
         position = {"StartAfter": self._prefix + after} if after else {}
 
         def read_page() -> Any:
-            page = self._call("list_objects_v2", Prefix=self._prefix, Delimiter="/", MaxKeys=page_size, **position)
-            if "IsTruncated" not in page:  # otherwise an empty response would look like an empty archive
-                raise ConnectionError("the listing is incomplete")
-            return page
+            return self._call("list_objects_v2", Prefix=self._prefix, Delimiter="/", MaxKeys=page_size, **position)
 
         while True:
             page = retry(read_page)
@@ -176,6 +183,10 @@ class Bucket:
             self._took_s[size_class] = min((time.monotonic() - began) / 2, _TOOK_MAX_S * 2**size_class)
             raise
         self._took_s[size_class] = time.monotonic() - began
+        if (field := _REQUIRED_FIELDS.get(method)) and field not in response:
+            raise ConnectionError(
+                f"the response has no {field}, so it is not from S3; check the endpoint and any proxy"
+            )
         return response
 
     def _read_chunk(self, body: Any) -> bytes:

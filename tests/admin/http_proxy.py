@@ -13,7 +13,7 @@ _ERROR_CODES = {"503": "ServiceUnavailable", "500": "InternalError", "429": "Too
 
 
 class Proxy(ThreadingHTTPServer):
-    """`fault` is called with each request's method and path. It may wait, and returns one of `FAULTS` or None."""
+    """`fault` gets each request's method and path. It may wait, and returns one of `FAULTS`, "web page" or None."""
 
     request_queue_size = 128
 
@@ -53,6 +53,9 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if fault == "reset":
             self._reset()
+        elif fault == "web page":
+            page = b"<html><body>Please sign in</body></html>"
+            self._respond(200, [("Content-Length", str(len(page)))], page)
         elif fault in _ERROR_CODES:
             error = f"<Error><Code>{_ERROR_CODES[fault]}</Code><Message>try later</Message></Error>".encode()
             self._respond(int(fault), [("Content-Length", str(len(error)))], error)

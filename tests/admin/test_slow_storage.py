@@ -129,6 +129,21 @@ def test_commands_succeed_if_every_request_fails_at_first(kv_cluster, kv_client,
 
 
 @needs_s3
+@pytest.mark.parametrize(
+    ("megabytes", "method", "parameter"),
+    [(0, "PUT", ""), (11, "POST", "uploads"), (11, "PUT", "partNumber"), (11, "POST", "uploadId")],
+)
+def test_backup_fails_if_a_web_page_answers_in_place_of_the_storage(
+    kv_cluster, kv_client, proxy, url, *, megabytes, method, parameter
+):
+    for number in range(megabytes):
+        kv_client.put(f"k{number}", os.urandom(1 << 20))
+    proxy.fault = lambda actual, path: "web page" if actual == method and parameter in path else None
+    statuses, output = run_commands(f"backup {kv_cluster.endpoint(1)} {url}", patience_s=0, timeout_s=WAIT_S)
+    assert (statuses, "check the endpoint and any proxy" in output) == ([ExitCode.FAILED], True)
+
+
+@needs_s3
 def test_restore_outlasts_eight_seconds_of_503(archive, proxy, tmp_path):
     began_at = []
 

@@ -171,3 +171,23 @@ def test_node_that_starts_on_a_full_disk_waits_for_room(cluster: LocalCluster, r
     free_and_wait_until_ready(cluster, 1)
     with connect(cluster, 1) as client:
         assert get_value(client, "key") == b"value"
+
+
+def test_waiting_node_does_not_start_empty_while_its_volume_is_unmounted(cluster: LocalCluster, tmp_path: Path) -> None:
+    directory, elsewhere = cluster.node_dir(1), tmp_path / "elsewhere"
+    elsewhere.mkdir()
+    cluster.kill(1)
+    (directory / "reserve").unlink()
+    fill(cluster, 1)
+    cluster.restart(1)
+    wait_for_output(cluster, 1, "waiting for free disk space")
+
+    subprocess.check_call(["mount", "--bind", directory, elsewhere])  # keeps the tmpfs
+    try:
+        subprocess.check_call(["umount", "--lazy", directory])
+        block_until(lambda: "mount its volume again" in probe(cluster, 1))
+        assert list(directory.iterdir()) == []
+    finally:
+        subprocess.check_call(["mount", "--bind", elsewhere, directory])
+        subprocess.check_call(["umount", elsewhere])
+    free_and_wait_until_ready(cluster, 1)

@@ -9,6 +9,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry
 
+from kvstore.acceptor_log.directory import holds_store
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.api.errors import STEPPED_ASIDE
 from kvstore.replica.leadership.member_state import Impairment
@@ -23,6 +24,7 @@ from kvstore.system.timing import StageTimers
 logger = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S: Final = 0.1
+_DATA_IS_GONE: Final = "the data directory has lost its files; mount its volume again, or restart the node without them"
 
 
 async def report_low_space(space: DiskSpace, node: Node) -> None:
@@ -37,6 +39,7 @@ async def wait_for_space(space: DiskSpace, config: ServerConfig, tls: NodeTls) -
 
     While waiting, open the client port only to serve metrics, and to show the reason in health probes and the console.
     """
+    had_data = holds_store(config.data_dir)
     reason = space.reason_not_to_start(monotonic_clock())
     if reason is None:
         return
@@ -46,7 +49,13 @@ async def wait_for_space(space: DiskSpace, config: ServerConfig, tls: NodeTls) -
     metrics.register(ServerMetrics(config, StageTimers(), space))
     metrics.register(NoNodeMetrics(NodeState.STEPPED_ASIDE))
     async with serving_probes_only(config, tls, STEPPED_ASIDE + reason, metrics) as set_reason:
-        while (reason := space.reason_not_to_start(monotonic_clock())) is not None:
+        while reason is not None:
             set_reason(STEPPED_ASIDE + reason)
             await asyncio.sleep(_POLL_INTERVAL_S)
+            previous, reason = reason, space.reason_not_to_start(monotonic_clock())
+            # No file is open, so the volume can be unmounted, as for a resize. The empty mount point then has room.
+            if had_data and not holds_store(config.data_dir):
+                reason = _DATA_IS_GONE
+                if previous != reason:
+                    logger.warning(reason, extra={"path": config.data_dir})
     logger.info("the disk has room again")

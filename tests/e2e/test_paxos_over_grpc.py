@@ -18,6 +18,7 @@ from tests.waiting import WAIT_S, block_until
 pytestmark = pytest.mark.e2e
 
 ACCEPTOR, PROPOSER = 1, 3
+START_ID = 1234
 
 
 class Proposer(paxos_pb2_grpc.PeerServicer):
@@ -31,7 +32,7 @@ class Proposer(paxos_pb2_grpc.PeerServicer):
         with suppress(grpc.RpcError):
             next(frames)
             yield pb.HandshakeReply(
-                accepted=True, acceptor_id=PROPOSER, incarnation=2, protocol_version=PROTOCOL_VERSION
+                accepted=True, acceptor_id=PROPOSER, incarnation=2, start_id=START_ID, protocol_version=PROTOCOL_VERSION
             )
             for frame in frames:
                 self.inbox.extend(frame.messages)
@@ -64,11 +65,14 @@ def take_the_place_of_node_3(acceptor_address: str) -> Iterator[Proposer]:
             acceptor_id=PROPOSER,
             storage_id=cluster.configuration.storage_ids[PROPOSER],
             incarnation=2,
+            start_id=START_ID,
             log_sequence=1_000_000,  # not below what the real node 3 reported
             to_acceptor_id=ACCEPTOR,
             channel=pb.CHANNEL_CONSENSUS,
             configuration=cluster.configuration,
         )
+        # The node believes the proposer only after it has met the same start id at node 3's address.
+        block_until(lambda: not next(stub.Link(iter([pb.Frame(handshake=handshake)]))).is_unconfirmed)
         proposer.outbox.put(pb.Frame(handshake=handshake))
         link = stub.Link(iter(proposer.outbox.get, None))
         try:

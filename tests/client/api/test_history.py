@@ -378,7 +378,7 @@ def test_command_line_takes_moments(address, monkeypatch):
     assert cli.run_process("watch", "k", "--rev", time, "--", "sh", "-c", "cat; kill $PPID").out == b"bad"
     assert "revisions 1 to 3 are available" in cli("get", "k", "--rev", "2999-01-01").err
     assert cli.ok("diff", "k", "--since", "1d").endswith(b"+bad\n")
-    assert "to revision 2?" in cli("rollback", "k", "--to", time, stdin=b"y\n").err
+    assert f"to revision 2 at {address}?" in cli("rollback", "k", "--to", time, stdin=b"y\n").err
     assert cli.ok("get", "k") == b"good\n"
     cli.ok("compaction", "0s")
     assert "compacted" in cli("get", "k", "--rev", "3").err

@@ -41,7 +41,8 @@ def test_shell_loops_send_each_value_across_a_narrow_link_once(tmp_path: Path) -
 @pytest.mark.long
 def test_priority_causes_no_election_across_the_slow_link_that_the_quorum_needs(tmp_path: Path) -> None:
     trouble = Trouble(priorities=(1, 0, 0, 0, 1), down=(4, 5), slow=(3,), delay_s=0.64, writers=4)
-    result, _ = measure(trouble, tmp_path, seed=609009913)  # node 2 wins when the link becomes slow
+    result, history = measure(trouble, tmp_path, seed=5)
+    assert "node 2: became leader" in history.format_lines(is_complete=True), "choose a seed with which node 2 wins"
     assert (result.elections, result.handovers) == (1, 0)
 
 

@@ -9,7 +9,8 @@ from benchmarks import Json
 from benchmarks.fleet.trial import FAULTS, HISTORY, Trial, run_trial
 from benchmarks.harness import MB, Benchmark, Harness, Row, Suite
 
-_SIZES: Final = (500, 2_000, 5_000)
+_SIZES: Final = (2_000, 5_000)
+_SECURE_SIZES: Final = (1_000, 2_500)
 _UNFINISHED: Final = "unfinished"
 
 
@@ -83,7 +84,7 @@ SUITE: Final = Suite(
     "Compare with etcd under thousands of idle services.",
     {
         f"{name}-{size}": Benchmark(partial(_measure, size=size, is_secure=is_secure), _summarize, requires=("etcd",))
-        for name, is_secure in (("fleet", False), ("fleet-secure", True))
-        for size in _SIZES
+        for name, is_secure, sizes in (("fleet", False, _SIZES), ("fleet-secure", True, _SECURE_SIZES))
+        for size in sizes
     },
 )

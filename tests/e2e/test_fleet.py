@@ -48,7 +48,7 @@ async def measure_connections_per_s() -> float:
 
 @pytest.mark.release("fleet")
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("full", [Trial(services=2000), Trial(services=750, is_secure=True)], ids=["plain", "secure"])
+@pytest.mark.parametrize("full", [Trial(services=2500), Trial(services=1000, is_secure=True)], ids=["plain", "secure"])
 def test_fleet_loses_no_lease(tmp_path: Path, full: Trial) -> None:
     share = min(1, asyncio.run(measure_connections_per_s(), debug=False) / FULL_SIZE_CONNECTIONS_PER_S)
     trial = replace(full, services=round(share * full.services))

@@ -135,6 +135,11 @@ MUTANTS: Final = (
         test=f"{_COPIES}::test_only_a_node_at_the_address_of_a_member_replaces_it_by_itself",
     ),
     Mutant(
+        "goes on alone from a directory that is older than its cluster's growth",
+        Edit(Confirmations._is_confirmed, " or set(configuration.voters) == {handshake.to_acceptor_id}", ""),
+        test=f"{_COPIES}::test_sole_voter_believes_a_member_that_has_joined_it_at_its_own_address",
+    ),
+    Mutant(
         "believes a member that copies have added",
         Edit(Confirmations._is_confirmed, "claimed.get(member, address) != address", "False"),
         test=f"{_COPIES}::test_member_that_copies_have_added_among_themselves_is_not_believed",

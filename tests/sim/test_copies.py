@@ -89,6 +89,21 @@ def test_unknown_member_is_believed_only_if_no_known_one_can_be_asked(
     assert (world.machines[1].process.accept_handshake(newcomer) is None) == is_believed
 
 
+@pytest.mark.parametrize(("address", "is_believed"), [("node1:2380", True), ("copy:2380", False)])
+def test_sole_voter_believes_a_member_that_has_joined_it_at_its_own_address(address: str, is_believed: bool) -> None:
+    """Its directory was put back to a time before the cluster grew. Otherwise it would go on as a second cluster."""
+    world = world_with_spares(1, start=False)
+    world.start()
+    listener = world.machines[1].process
+    own = listener.handshaker.create(world.machines[1].acceptor_id)
+    configuration = next_configuration(own.configuration, Join(2, "node2:2380", storage_id=b"s" * 16))
+    if not is_believed:
+        configuration = next_configuration(configuration, UpdateMember(1, address))
+    newcomer = replace(own, acceptor_id=configuration.acceptor_id_of(2), configuration=configuration)
+    rejection = listener.confirmations.check(newcomer, None, own.configuration, is_cut_off=False)
+    assert (rejection is None) == is_believed
+
+
 def test_member_that_copies_have_added_among_themselves_is_not_believed() -> None:
     world = world_with_spares()
     handshake = handshake_of_copy(world)

@@ -72,7 +72,8 @@ class Confirmations:
         if predecessor is not None and predecessor in configuration.storage_ids:
             has_same_address = configuration.addresses[predecessor] == claimed.get(caller)
             return is_cut_off and not has_same_address
-        return is_cut_off
+        # A sole voter is its own quorum, also if its directory was put back to a time before the cluster grew.
+        return is_cut_off or set(configuration.voters) == {handshake.to_acceptor_id}
 
 
 @dataclass(slots=True)

@@ -288,7 +288,8 @@ class Startup:
             raise ClusterMismatch(
                 f"data directory of another cluster: {self._config.data_dir} belongs to cluster "
                 f"{cluster.cluster_id.hex()}, but the flags name nodes of cluster {cluster_ids[0]}; "
-                "correct the flags, or join with an empty directory"
+                "keep this directory, which may be the last copy of its data, and correct the flags. "
+                "If a node that they name has started empty by mistake, stop that node"
             )
 
         config = self._config

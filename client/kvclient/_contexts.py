@@ -121,12 +121,14 @@ def choose_context(option: str | None = None, *, has_endpoints_option: bool = Fa
 
     if "KV_CONTEXT" in os.environ:
         context = _find_named(os.environ["KV_CONTEXT"], source="KV_CONTEXT")
-        source, way_out = "KV_CONTEXT names", "unset KV_CONTEXT"
+        source = "KV_CONTEXT names"
+        way_out = "unset KV_CONTEXT"
     elif os.environ.get("KV_ENDPOINTS"):
         return None
     else:
         context = _find_selected()
-        source, way_out = "you have selected", f"set KV_CONTEXT={DEFAULT_CONTEXT}"
+        source = "you have selected"
+        way_out = f"set KV_CONTEXT={DEFAULT_CONTEXT}"
 
     if context is not None and (variables := variables_set(CLUSTER_VARIABLES)):
         names = " ".join(variables)

@@ -24,7 +24,7 @@ from kvstore.system.timing import StageTimers
 logger = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S: Final = 0.1
-_DATA_IS_GONE: Final = "the data directory has lost its files; mount its volume again, or restart the node without them"
+_DATA_IS_GONE: Final = "the data directory has lost its files; mount its volume again, as a restart would start empty"
 
 
 async def report_low_space(space: DiskSpace, node: Node) -> None:

@@ -156,6 +156,13 @@ class DataDirectory:
         # The path may now name a different file than the one that this process has locked.
         return None if os.path.samestat(lock_status, self._lock_identity) else self._lock_file
 
+    def is_on_another_volume(self) -> bool:
+        """Return whether a mount or an unmount since `lock` has put another data directory at this path."""
+        try:
+            return self._lock_file.stat().st_dev != self._lock_identity.st_dev
+        except OSError:
+            return False
+
     def _make_files_private(self) -> None:
         """Take away the access that Kubernetes grants to a pod's `fsGroup` each time it mounts the volume."""
         if self.path.stat().st_mode & stat.S_IWOTH:

@@ -477,6 +477,8 @@ class Archive:
             self._check_history(base, store)
             read = partial(read_segment, location, cluster_id=self._manifest.cluster_id)
             replay.run(store, map_ahead(read, files[1:], lambda file: self._versions[file].size_bytes))
+            if isinstance(to, int):
+                self._warn_of_omitted_auth_change(to, store.applied_end, read)
 
         try:
             with ExitStack() as cleanup:
@@ -490,6 +492,29 @@ class Archive:
             raise _UnusableFile(replay.suspect, error) from error
         except OutdatedData:
             raise OutdatedData(location.describe(base.name)) from None  # instead of the path of a downloaded copy
+
+    def _warn_of_omitted_auth_change(self, revision: int, end: int, read: Callable[[File], LogReadResponse]) -> None:
+        """Warn if access control changed between slot `end`, where the replay stopped, and the next revision.
+
+        Such a change has no revision, so `revision` names the states both before and after it, and either may be meant.
+        """
+        files = []
+        for file in self._files:
+            if file.kind == "log" and file.end > end:
+                files.append(file)
+                if file.revision > revision:
+                    break
+        segments = map_ahead(read, files, lambda file: self._versions[file].size_bytes)
+        with suppress(UnusableBackup):  # the restore itself does not need these files
+            for file, segment in zip(files, segments, strict=True):
+                for encoded in segment.values[max(0, end - file.first) :]:
+                    if change := _find_auth_change(encoded):
+                        self._warn(
+                            f"access control changed after the write of revision {revision}, first at "
+                            f"{format_time(batch_time_ms(encoded))} ({change}). The restored store lacks such "
+                            "changes; to keep them, give --to a time instead"
+                        )
+                        return
 
 
 class _Replay:
@@ -572,6 +597,16 @@ def batch_time_ms(encoded: bytes) -> int:
     """Return the time in a slot's batch, or 0 if it has no batch."""
     value = decode_value(encoded)
     return decode_batch(value.data).origin.time_ms if isinstance(value, Payload) else 0
+
+
+def _find_auth_change(encoded: bytes) -> str | None:
+    """Name the first change to users, roles or authentication in a slot, such as "user delete"."""
+    value = decode_value(encoded)
+    for entry in decode_batch(value.data).entries if isinstance(value, Payload) else ():
+        change = entry.auth.WhichOneof("change")
+        if change not in (None, "store_token"):  # a login changes no permission
+            return str(change).replace("_", " ")
+    return None
 
 
 def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> int:

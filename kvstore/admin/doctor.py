@@ -51,12 +51,13 @@ class NodeReport:
     """The status and metrics of one endpoint.
 
     `clock_offset_s` is how far the node's clock is at least ahead of this machine's clock, or behind if negative.
-    `member_id` and `leader` are 0 if unknown.
+    `member_id`, `leader` and `cluster_id` are 0 if unknown.
     """
 
     endpoint: str
     member_id: int = 0
     leader: int = 0
+    cluster_id: int = 0
     error: str = ""
     release: str = ""
     clock_offset_s: float = 0.0
@@ -100,7 +101,7 @@ def find_other_members(
 
 def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float) -> NodeReport:
     """Add a node's metrics to its status. A failure is recorded in the report."""
-    report = NodeReport(status.endpoint, status.member_id, status.leader, release=status.release)
+    report = NodeReport(status.endpoint, status.member_id, status.leader, status.cluster_id, release=status.release)
     if status.error is not None:
         report.error = status.error.message or status.error.code.phrase
         return report
@@ -130,6 +131,14 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
 
 def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
     """Yield the problems of the cluster, then those of each node."""
+    clusters = {node.endpoint: node.cluster_id for node in nodes if node.cluster_id}
+    if len(set(clusters.values())) > 1:  # comparing these nodes would lead to remedies that destroy data
+        listing = ", ".join(f"{cluster_id:016x} at {endpoint}" for endpoint, cluster_id in clusters.items())
+        yield Finding(
+            f"the nodes belong to different clusters: {listing}",
+            "check one cluster at a time; if they should be one, back up each before you stop or replace any node",
+        )
+        return
     yield from _compare_state_hashes(nodes)
     yield from _check_members(nodes, members)
     yield from _find_copies(nodes)
@@ -266,8 +275,7 @@ def _compare_state_hashes(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
         if len(set(hashes.values())) > 1:
             yield Finding(
                 f"the state hash at slot {slot} differs: {_list_by_node(hashes)}",
-                "if all ENDPOINTS are of one cluster, stop the node that differs from a majority, run kv-admin rebuild "
-                "on its data directory, and start it",
+                "stop the node that differs from a majority, run kv-admin rebuild on its data directory, and start it",
             )
 
 

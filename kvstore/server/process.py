@@ -12,7 +12,7 @@ import sys
 from dataclasses import replace
 from typing import Final, NoReturn
 
-from kvstore.acceptor_log.errors import DiskFull, LogRollbackDetected, StorageError
+from kvstore.acceptor_log.errors import DirectoryUnusable, DiskFull, LogRollbackDetected, StorageError
 from kvstore.net.partitions import Partitions
 from kvstore.recovery.replica import HistoryDiverged
 from kvstore.server.config.server_config import ServerConfig
@@ -118,6 +118,10 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
         for task in (start_task, stop_task):
             task.cancel()
         await asyncio.gather(start_task, stop_task, return_exceptions=True)
+        # SQLite deletes a WAL by its path when it closes a database, and that path may now lead to another node's.
+        if server.directory is not None and server.directory.is_on_another_volume():
+            reason = "a volume was mounted or unmounted there while the node ran; start the node after its volume"
+            _abort_process(DirectoryUnusable(server.directory.path, reason=reason))
         await shut_down()
 
 

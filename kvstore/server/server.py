@@ -21,6 +21,7 @@ import logging
 from contextlib import AsyncExitStack, closing
 from random import Random
 
+from kvstore.acceptor_log.directory import DataDirectory
 from kvstore.acceptor_log.space import DirectoryVolume, DiskSpace
 from kvstore.api.auth.audit import AuditLog
 from kvstore.peers.transport.transport import MessageFilter
@@ -52,6 +53,7 @@ class Server:
 
     Attributes:
         failure: Completes with the cause when the node must exit or restart.
+        directory: The data directory, once it has been opened.
         running: The node, once its loop has been started.
     """
 
@@ -74,6 +76,7 @@ class Server:
         self._resources = AsyncExitStack()
         self._supervisor = Supervisor()
         self.failure = self._supervisor.failure
+        self.directory: DataDirectory | None = None
         self.running: RunningNode | None = None
         self._was_just_admitted = False  # whether `start` founded or joined the cluster
 
@@ -94,6 +97,7 @@ class Server:
         # 1. Storage is opened: the acceptor log and the state. This precedes any contact with a peer, because a node
         # with a damaged log may have forgotten its votes, and must not vote again.
         storage = await hold(open_storage(config, self.disk_space, tls, supervisor))
+        self.directory = storage.log.directory
 
         # From here on the probes answer, and clients are refused with the step that the node is at.
         port = await hold(open_client_port(config, storage, tls, supervisor, owns_process=self._owns_process))

@@ -126,6 +126,23 @@ def test_time_inside_a_segment_is_found_by_the_stamps(rig, directory, tmp_path):
         assert "does not cover" in admin("restore", directory, "--data-dir", tmp_path / "no", "--to", moment).output
 
 
+@pytest.mark.parametrize("is_in_same_segment", [True, False])
+def test_restore_to_a_revision_warns_of_the_access_changes_that_it_omits(rig, is_in_same_segment):
+    rig.client.auth.add_role("early")
+    rig.client.put("k", "a")
+    revision = rig.client.put("k", "b").revision
+    if not is_in_same_segment:
+        rig.step()
+    rig.client.auth.delete_role("early")
+    rig.client.put("k", "oops")
+    rig.step()
+    rig.restore(revision)
+    assert "(role delete)" in rig.warnings.pop()
+    rig.restore(revision + 1)
+    rig.restore()
+    assert not rig.warnings
+
+
 @pytest.mark.kv_cluster(nodes=1, log_retention_slots=100)
 def test_gap(rig, directory):
     client, end = rig.client, Manifest.read(rig.storage).end

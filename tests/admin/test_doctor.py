@@ -115,6 +115,15 @@ def test_state_hashes_of_different_slots_are_not_compared():
     assert finding.problem == "the state hash at slot 7 differs: 00000001 on node 1, 00000003 on node 3"
 
 
+def test_nodes_of_different_clusters_are_named_and_not_compared():
+    def report(number):
+        samples = [Sample("kvstore_state_hash", {}, number)]
+        return NodeReport(f"a:{number}", member_id=number, leader=number, cluster_id=number, samples=samples)
+
+    (finding,) = diagnose([report(1), report(2), NodeReport("a:3", error="down")], [])
+    assert finding.problem.endswith("different clusters: 0000000000000001 at a:1, 0000000000000002 at a:2")
+
+
 @pytest.mark.long
 def test_diverged_node_of_a_quiet_cluster_is_found_and_the_remedy_works(tmp_path):
     fault = "from kvstore.state.slots.state_hash import StateHash\nStateHash.add_time = lambda *_: None\n"

@@ -1,5 +1,7 @@
 """A node whose volume is full steps aside and comes back. Puts stop only while no quorum has room."""
 
+import os
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -191,3 +193,27 @@ def test_waiting_node_does_not_start_empty_while_its_volume_is_unmounted(cluster
         subprocess.check_call(["mount", "--bind", elsewhere, directory])
         subprocess.check_call(["umount", elsewhere])
     free_and_wait_until_ready(cluster, 1)
+
+
+def test_stop_leaves_alone_a_volume_that_was_mounted_over_the_node(cluster: LocalCluster, tmp_path: Path) -> None:
+    directory, real = cluster.node_dir(1), tmp_path / "real"
+    real.mkdir()
+    for node_id in cluster.node_ids:
+        cluster.kill(node_id)
+    before = {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
+
+    with ExitStack() as stack:
+
+        def mount(*arguments: str | Path) -> None:
+            subprocess.check_call(["mount", *arguments])
+            stack.callback(subprocess.check_call, ["umount", "--lazy", arguments[-1]])
+
+        mount("--bind", "--make-private", directory, real)
+        mount("-t", "tmpfs", "-o", "mode=700", "tmpfs", directory)  # an empty mount point, with the same inode numbers
+        cluster.restart(1)
+        block_until(lambda: (directory / "state.db-wal").exists() and "503" in probe(cluster, 1))
+        mount("--bind", real, directory)
+        os.kill(cluster.process(1).pid, signal.SIGTERM)
+        block_until(lambda: not cluster.is_alive(1))
+        assert {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()} == before
+        assert "start the node after its volume" in read_output(cluster, 1)

@@ -95,7 +95,7 @@ class Joiner:
         if has_applied_entries and not must_rejoin(log):
             raise JoinFailed(
                 RefusalReason.WRONG_CLUSTER,
-                "state.db holds data that may be another cluster's; join with an empty directory",
+                "state.db holds data that may be another cluster's; keep it, and join with a new directory",
             )
         self._log = log
         self._address = address
@@ -352,5 +352,5 @@ def _started_addresses(configuration: ClusterConfiguration) -> list[str]:
 def _describe_wrong_cluster(*, stored: bytes, reached: bytes) -> str:
     return (
         f"data directory of another cluster: it belongs to cluster {stored.hex()}, not {reached.hex()}; "
-        "join with an empty directory"
+        "keep this directory, which may be the last copy of its data. Correct the flags, or join with a new directory"
     )

@@ -413,7 +413,9 @@ class PeerTransport:
             self._handler.on_wrong_cluster(
                 f"data directory of another cluster: node {node_id_of(self._acceptor_id)} belongs to cluster "
                 f"{self._cluster_id.hex()}, node {node_id_of(peer)} at {self.address_of(peer)} to cluster "
-                f"{cluster_id.hex()}; start it with its own data directory, or with an empty one and --join"
+                f"{cluster_id.hex()}; keep this directory, which may be the last copy of its data. If the other nodes "
+                "have started empty by mistake, stop them; otherwise start this one with its own data directory, or "
+                "with a new one and --join"
             )
 
     def _deliver(self, sender: AcceptorId, messages: list[PeerMessage]) -> None:

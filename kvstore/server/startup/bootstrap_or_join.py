@@ -355,7 +355,7 @@ class Startup:
             raise ClusterMismatch(
                 f"{config.data_dir} was restored from a backup, so it cannot join a cluster. To start the restored "
                 f"cluster, give all restored nodes {remedy}. To add this node to a cluster that is already running, "
-                "join with an empty directory"
+                "move this directory away, and join with an empty one"
             )
 
         joiner = Joiner(

@@ -333,6 +333,8 @@ def _split(url: str, warn: Warn, progress: Progress) -> tuple[Location, str]:
     directory, _, name = url.rpartition("/")
     if "@" in name and hide_secrets(url) != f"{hide_secrets(directory)}/{name}":  # the slash is in the password
         raise AdminError(f"{hide_secrets(url)} must end with a file name")
+    if directory.endswith((":/", "://")):  # fsspec would take the rest for a local directory, such as ./s3:
+        raise AdminError(f"{hide_secrets(url)} must name a bucket, host or directory, and then a file")
     return Location(directory, warn, progress), name
 
 

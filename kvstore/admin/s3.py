@@ -10,6 +10,7 @@ the same *size class*. Class 0 has the requests that send little or nothing, and
 
 import io
 import os
+import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -146,7 +147,8 @@ class Bucket:
             return
 
         part_bytes = max(_PART_BYTES, ceil(size_bytes / _PARTS_MAX))
-        upload_id = call("create_multipart_upload")["UploadId"]
+        token = secrets.token_hex()  # tells this object from the one that it replaces, which often has the same size
+        upload_id = call("create_multipart_upload", Metadata={"upload": token})["UploadId"]
         parts: list[dict[str, Any]] = []
         try:
             while part := file.read(part_bytes):
@@ -157,7 +159,7 @@ class Bucket:
             try:
                 call("complete_multipart_upload", UploadId=upload_id, MultipartUpload={"Parts": parts})
             except FileNotFoundError:  # an earlier attempt may have completed the upload, and lost its answer
-                if call("head_object")["ContentLength"] != size_bytes:
+                if token not in call("head_object").get("Metadata", {}).values():
                     raise
         except BaseException:
             with suppress(Exception):  # S3 charges for the parts of an unfinished upload

@@ -9,11 +9,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Event, Thread
 
 FAULTS = ("503", "500", "429", "reset", "hang", "lost answer", "truncated body", "stalled body")
-_ERROR_CODES = {"503": "ServiceUnavailable", "500": "InternalError", "429": "TooManyRequests"}
+_ERROR_CODES = {"503": "ServiceUnavailable", "500": "InternalError", "429": "TooManyRequests", "404": "NoSuchUpload"}
 
 
 class Proxy(ThreadingHTTPServer):
-    """`fault` gets each request's method and path. It may wait, and returns one of `FAULTS`, "web page" or None."""
+    """`fault` gets a request's method and path. It may wait, and returns one of `FAULTS`, "404", "web page" or None."""
 
     request_queue_size = 128
 

@@ -18,6 +18,8 @@ from kvclient.cli.common import ExitCode
 
 from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.admin.background import CONCURRENCY, map_ahead
+from kvstore.admin.errors import AdminError
+from kvstore.admin.object_store import Location, StorageUnavailable, fetched, saving_to
 from kvstore.net.ports import free_base_port
 from tests.admin.archives import rigged
 from tests.admin.http_proxy import FAULTS, Proxy, running_proxy
@@ -144,6 +146,15 @@ def test_backup_fails_if_a_web_page_answers_in_place_of_the_storage(
 
 
 @needs_s3
+def test_aborted_upload_is_not_mistaken_for_the_object_that_it_would_replace(proxy, url):
+    location, size_bytes = Location(url), 17 << 20
+    location.write("name", b"a" * size_bytes)
+    proxy.fault = lambda method, path: "404" if method == "POST" and "uploadId" in path else None
+    with pytest.raises(StorageUnavailable):
+        location.write("name", b"b" * size_bytes)
+
+
+@needs_s3
 def test_restore_outlasts_eight_seconds_of_503(archive, proxy, tmp_path):
     began_at = []
 
@@ -267,3 +278,11 @@ def has_ipv6_loopback() -> bool:
     except OSError:
         return False
     return True
+
+
+@pytest.mark.parametrize("url", ["s3://bucket", "gs://backup.db", "sftp://host", "file://name", "file:///name"])
+def test_url_without_a_directory_and_a_file_is_not_taken_for_a_local_path(url):
+    with pytest.raises(AdminError, match="and then a file"), saving_to(url, print, print):
+        pass
+    with pytest.raises(AdminError, match="and then a file"), fetched(url, print, print):
+        pass

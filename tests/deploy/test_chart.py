@@ -221,6 +221,9 @@ def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
     (release.kubelet.volume_claim_directory("data-kv-3") / "recovered.db").rename(
         release.kubelet.volume_claim_directory("kv-backups") / "recovered.db"
     )
+    release.plane.request("DELETE", f"{NAMESPACE_PATH}/persistentvolumeclaims/data-kv-1")
+    with pytest.raises(KubernetesError, match="beside the earlier one whose data is in the claim data-kv-2"):
+        release.plane.run("helm", "template", "kv", CHART, IMAGE, "--dry-run=server", "--set=replicas=1")
     release.restore("recovered.db")
     release.helm_upgrade("replicas=3", "restoreFrom=")
     release.wait_rollout(replicas=3)

@@ -1,7 +1,7 @@
 """The certificate, key, CA bundle and revocation list of one port, reloaded when their files change.
 
 New files take effect only if they are usable together, so a half-finished or mistaken rotation changes nothing.
-Established connections stay open, unless their certificate has been revoked.
+Established connections stay open, unless their certificate has been revoked, or has expired before a revocation.
 """
 
 import asyncio
@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from kvstore.net.tls.certificate import Certificate, CertificateCheck, Serial, parse_certificates, parse_revoked
@@ -61,6 +61,13 @@ class LoadedFiles:
     client_context: ssl.SSLContext
 
 
+class _Chain(NamedTuple):
+    """What is kept of a connection's certificates."""
+
+    serials: set[Serial]
+    expires: datetime
+
+
 class TlsCredentials:
     """The current TLS state of one port.
 
@@ -94,7 +101,7 @@ class TlsCredentials:
         self._crl_content: bytes | None = None
         self._revoked: frozenset[Serial] = frozenset()
         # The certificate chain of each connection, so that `reload` can abort it after a revocation.
-        self._connections: WeakKeyDictionary[asyncio.WriteTransport, set[Serial]] = WeakKeyDictionary()
+        self._connections: WeakKeyDictionary[asyncio.WriteTransport, _Chain] = WeakKeyDictionary()
         self._load_revocations()
 
     def disallowed_name_reason(self, certificate: Certificate) -> str | None:
@@ -111,7 +118,7 @@ class TlsCredentials:
 
         `connection` is remembered, and is aborted if a certificate in `chain` is revoked later.
         """
-        self._connections[connection] = {certificate.serial for certificate in chain}
+        self._connections[connection] = _Chain({certificate.serial for certificate in chain}, chain[0].not_after)
         return self._check_not_revoked(chain)
 
     async def watch(self) -> None:
@@ -141,8 +148,10 @@ class TlsCredentials:
 
         if self._revoked is not previously_revoked:
             logger.info("reloaded the revocation list", extra={"file": self.config.crl_file})
-            for connection, serials in list(self._connections.items()):
-                if serials & self._revoked:
+            # Nobody lists an expired certificate, but its connection may belong to the holder of a revoked successor.
+            has_new_entries = bool(self._revoked - previously_revoked)
+            for connection, chain in list(self._connections.items()):
+                if chain.serials & self._revoked or (has_new_entries and chain.expires < datetime.now(UTC)):
                     connection.abort()
 
     def _load_revocations(self) -> None:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from queue import SimpleQueue
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -13,9 +14,12 @@ from kvproto.etcd.election_pb2 import CampaignRequest, LeaderRequest
 from kvproto.etcd.lock_pb2 import LockRequest
 from kvproto.methods import PATHS, message_classes
 
+from kvstore.api.method import Context, Policy
 from kvstore.net.tls import CertsDirectory
 from kvstore.net.tls.authority import Authority, ensure_certificates
+from tests.api.fake_replica import FakeReplica
 from tests.client.etcd import etcd
+from tests.state.accounts import enable_auth
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S, block_until
 
@@ -38,7 +42,7 @@ class Store:
         self._channel = cleanup.enter_context(grpc.secure_channel(endpoint.removeprefix("https://"), credentials))
         self._cleanup = cleanup
 
-    def start(self, name: str, request) -> tuple[Iterator, SimpleQueue]:
+    def start(self, name: str, request, *, token: str = "") -> tuple[Iterator, SimpleQueue]:
         """Start a call as the application. Return its responses, and a queue for more requests."""
         request_class, response_class = message_classes(name)
         requests = SimpleQueue()
@@ -47,7 +51,7 @@ class Store:
         if name not in ("Watch/Watch", "Lease/LeaseKeepAlive"):
             requests.put(None)
         stub = self._channel.stream_stream(PATHS[name], request_class.SerializeToString, response_class.FromString)
-        return stub(iter(requests.get, None), timeout=WAIT_S), requests
+        return stub(iter(requests.get, None), timeout=WAIT_S, metadata=[("token", token)] if token else []), requests
 
     def watch(self, key: bytes) -> tuple[Iterator, SimpleQueue]:
         responses, requests = self.start("Watch/Watch", rpc.WatchRequest(create_request={"key": key}))
@@ -145,3 +149,21 @@ def test_open_calls_of_a_certificate_without_a_user_are_denied(store):
     with pytest.raises(KvError):
         store.app.put("app/key", "new")
     assert store.root.get("app/key").value == b"old"
+
+
+def test_open_call_with_a_token_does_not_become_the_user_of_its_certificate(store):
+    watch, _ = store.start("Watch/Watch", rpc.WatchRequest(create_request={"key": b"app/key"}), token="unknown")
+    assert next(watch).created
+    store.add_user()
+    store.root.auth.enable()
+    store.root.put("app/key", "value")
+    with pytest.raises(grpc.RpcError, match="user name is empty"):
+        next(watch)
+
+
+def test_policy_is_checked_for_the_user_that_was_added_since_the_call_began():
+    node = FakeReplica()
+    node.apply_all(enable_auth())
+    context = Context(caller=Mock(common_name="root"), policy=Policy.ROOT, is_user_provisional=True)
+    context.check_policy(node.store.auth)
+    assert context.user == "root"

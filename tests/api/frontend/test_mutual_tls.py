@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import ssl
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -98,6 +100,26 @@ async def test_revocation_ends_open_connections_and_refuses_new_ones(certs, enco
         write_crl(certs, certs.ca.cert)  # revoking the CA also revokes every certificate that it signed
         await tls.reload()
         await until_closed(other[0])
+
+
+async def test_revocation_ends_connections_whose_certificate_has_expired_since(certs, monkeypatch):
+    tls, authority = credentials(certs, crl_file=write_crl(certs)), Authority(certs.path)
+    async with (
+        serve(tls=tls) as server,
+        connect(server, client_context(certs, authority.issue_client("app", days=1))) as expired,
+        connect(server, client_context(certs, certs.client("other"))) as other,
+    ):
+        await assert_served(*expired)
+        later = datetime.now(UTC) + timedelta(days=2)
+        monkeypatch.setattr("kvstore.net.tls.credentials.datetime", Mock(now=lambda _zone: later))
+        write_crl(certs, encoding=Encoding.DER)  # a routine refresh
+        await tls.reload()
+        await assert_served(*expired)
+
+        write_crl(certs, authority.issue_client("app").cert)
+        await tls.reload()
+        await until_closed(expired[0])
+        await assert_served(*other)
 
 
 @pytest.mark.slow

@@ -91,7 +91,12 @@ PACKAGES = {
             "api/auth",
             "api/session",
         ),
-        slow_tests=("api/auth/test_login.py", "api/auth/test_routes.py", "api/auth/test_stale_permissions.py"),
+        slow_tests=(
+            "api/auth/test_enabling.py",
+            "api/auth/test_login.py",
+            "api/auth/test_routes.py",
+            "api/auth/test_stale_permissions.py",
+        ),
     ),
 }
 

@@ -10,6 +10,16 @@
 {{- if ne (empty .Values.tls.nodeSecret) (empty .Values.tls.rootSecret) }}
   {{- fail "set both tls.nodeSecret and tls.rootSecret, or neither" }}
 {{- end }}
+{{- /* Pods that all start empty found a new cluster, and scaling up would bring the old one back beside it. */}}
+{{- $claimed := list }}
+{{- range $id := untilStep 1 (int (add $replicas 5)) 1 }}{{/* four more pods cover a cluster of five */}}
+  {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" $.Release.Name $id) }}
+    {{- $claimed = append $claimed $id }}
+  {{- end }}
+{{- end }}
+{{- if and $claimed (gt (first $claimed) $replicas) }}
+  {{- fail (printf "with replicas=%d a new cluster would start beside the earlier one whose data is in the claim data-%s-%d; set replicas as it was, or delete the claims of all its nodes" $replicas .Release.Name (first $claimed)) }}
+{{- end }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
   {{- if eq $.Values.tls.enabled (has "--insecure" (first .spec.template.spec.containers).args) }}
     {{- fail "tls.enabled cannot change in a rolling update; uninstall, which keeps the data, and install again" }}

@@ -15,6 +15,7 @@ from contextlib import aclosing, closing
 from typing import Final, assert_never
 
 from google.protobuf.message import Message
+from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, WatchRequest
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method, StreamHandler
@@ -88,6 +89,7 @@ class _StreamCall(StreamWriter):
         self._requests = Reservation(account)
         self.parsed_bytes = 0  # the estimated memory of the latest parsed request
         self._half_closed = False
+        self._is_cut_short = False  # whether the server has ended requests that the client would have gone on sending
         self._is_closed = False
         self._waiter: asyncio.Future[None] | None = None  # the handler waits on this for the next message
 
@@ -100,6 +102,12 @@ class _StreamCall(StreamWriter):
     def half_close(self) -> None:
         self._half_closed = True
         self._wake()
+
+    def drain(self) -> None:
+        """End the requests. A watch or keep-alive stream then fails, because etcd's clients do not reopen after OK."""
+        if not self._half_closed and self.method is not None:
+            self._is_cut_short = self.method.request_class in (WatchRequest, LeaseKeepAliveRequest)
+        self.half_close()
 
     def close(self) -> None:
         self._half_closed = True
@@ -163,6 +171,8 @@ class _StreamCall(StreamWriter):
                 del response  # an idle stream must not keep memory that is no longer charged
                 if self._account.is_slice_over():
                     await asyncio.sleep(0)
+        if self._is_cut_short:
+            raise ApiError(Code.UNAVAILABLE, "etcdserver: server stopped")
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
@@ -205,7 +215,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if self._connection.has_output:
             self.flush()
         for stream in list(self._streams.values()):
-            stream.half_close()
+            stream.drain()
 
     async def wait_closed(self, *, timeout_s: float) -> None:
         """Wait until the connection and its handlers have ended, aborting them after `timeout_s`."""

@@ -254,3 +254,22 @@ async def test_shutdown_finishes_running_requests_and_rejects_new_ones():
         server.replica.regain_quorum()
         assert (await call).header.revision == 2
         await stopping
+
+
+@pytest.mark.parametrize("how", ["stop", "shed"])
+@pytest.mark.parametrize(
+    ("name", "fields"), [("Lease/LeaseKeepAlive", {"ID": 1}), ("Watch/Watch", {"progress_request": {}})]
+)
+async def test_stream_that_a_stopping_node_ends_does_not_succeed(name, fields, how):
+    """After OK, Node's client does not renew until the whole TTL has passed."""
+    async with serve() as server:
+        method = server.methods[f"/etcdserverpb.{name}"]
+        call = server.channel.stream_stream(method.path)()
+        await call.write(method.request_class(**fields).SerializeToString())
+        await call.read()
+        if how == "stop":
+            await server.frontend.stop(grace_s=30)
+        else:
+            for client in server.frontend._connections.clients:
+                client.drain()
+        assert await rpc_error(call.read()) == (grpc.StatusCode.UNAVAILABLE, "etcdserver: server stopped")

@@ -494,9 +494,9 @@ class Archive:
             raise OutdatedData(location.describe(base.name)) from None  # instead of the path of a downloaded copy
 
     def _warn_of_omitted_auth_change(self, revision: int, end: int, read: Callable[[File], LogReadResponse]) -> None:
-        """Warn if access control changed between slot `end`, where the replay stopped, and the next revision.
+        """Warn if access control changed after slot `end`, where the replay stopped, up to the next revision's segment.
 
-        Such a change has no revision, so `revision` names the states both before and after it, and either may be meant.
+        Such a change has no revision, so `revision` can name the states before and after it, and either may be meant.
         """
         files = []
         for file in self._files:
@@ -512,7 +512,7 @@ class Archive:
                         self._warn(
                             f"access control changed after the write of revision {revision}, first at "
                             f"{format_time(batch_time_ms(encoded))} ({change}). The restored store lacks such "
-                            "changes; to keep them, give --to a time instead"
+                            "changes: repeat them there or, if they precede the next write, give --to a time"
                         )
                         return
 

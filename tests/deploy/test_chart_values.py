@@ -74,6 +74,18 @@ def test_slip_is_refused_or_changes_nothing(path: str, default: object) -> None:
         assert render(path + "x", default or "x") is None
 
 
+@pytest.mark.parametrize(("path", "default"), list(all_values(DEFAULTS)))
+def test_null_that_an_installation_accepts_is_valid_when_reused(path: str, default: object) -> None:
+    """With `--reuse-values`, Helm validates the null instead of deleting its key."""
+    schema = field = json.loads((CHART / "values.schema.json").read_text())
+    for name in path.split("."):
+        parent, field = field, field["properties"][name]
+    if "$ref" in field:
+        field = schema["definitions"][field["$ref"].rpartition("/")[2]]
+    allows_null = "null" in field.get("type", ()) or None in field.get("enum", ())
+    assert allows_null != (name in parent.get("required", ()))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "value"),

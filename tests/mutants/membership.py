@@ -20,6 +20,7 @@ from kvstore.peers.transport.confirmation import Confirmations
 from kvstore.peers.transport.handshake import verify_handshake
 from kvstore.peers.transport.link import PeerLink
 from kvstore.recovery.replica import recover_replica
+from kvstore.replica.leadership.handover import Handover
 from kvstore.replica.membership.changes import _add, _drop, _join, _replace_member, reason_node_must_exit
 from kvstore.replica.membership.reconfiguration import Coordinator, Membership, _check_health, _check_impairments
 from kvstore.replica.replica import Replica
@@ -87,6 +88,11 @@ MUTANTS: Final = (
     Mutant(
         "keeps leading after its removal",
         Edit(Replica.check_health, "if is_leaving else None", "if False else None"),
+    ),
+    Mutant(
+        "hands over to a voter that has not reported its health",
+        Edit(Handover._fitter_voters, "if voter in progress.reports", "if True"),
+        test="tests/replica/leadership/test_handover.py::test_two_retiring_nodes_do_not_hand_leadership_back_and_forth",
     ),
     Mutant(
         "keeps running after its removal",

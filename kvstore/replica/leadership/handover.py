@@ -99,7 +99,9 @@ class Handover:
     def _fitter_voters(self, progress: ClusterProgress, impairments: tuple[Impairment, ...]) -> list[AcceptorId]:
         """Return the live voters that would lead better than this node, which has these `impairments`."""
         own_rank = _rank(self._paxos.config.acceptor_id, progress)
-        fitter = [voter for voter in _live_voters(self._paxos, progress) if _rank(voter, progress) > own_rank]
+        # A voter that has yet to answer this leader may be retiring too, and would hand the leadership straight back.
+        voters = [voter for voter in _live_voters(self._paxos, progress) if voter in progress.reports]
+        fitter = [voter for voter in voters if _rank(voter, progress) > own_rank]
         if impairments == (Impairment.SLOW_DISK,):
             return [voter for voter in fitter if _is_faster_or_preferred(voter, progress)]
         if fitter and not impairments:

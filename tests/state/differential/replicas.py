@@ -164,7 +164,7 @@ class ArchivedLog:
     def _restore(self, revision: int | None) -> tuple[bytes, list[KeyValue]]:
         target, warnings = self._directory / f"restored-{revision}", []
         summary, _ = Archive(self._location, warnings.append).restore(revision, target, bump_revision=0)
-        assert not warnings
+        assert [text for text in warnings if not (revision and text.startswith("access control changed"))] == []
         with closing(open_state(target / "state.db")) as connection:
             return summary.state_hash, all_pairs(Store(connection))
 

@@ -37,7 +37,7 @@ from kvstore.acceptor_log.errors import OutdatedData
 from kvstore.acceptor_log.records import decode_value
 from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
-from kvstore.admin.object_store import Location, StorageRefused, Version, Warn, temporary_file
+from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, Version, Warn, temporary_file
 from kvstore.admin.restore import RestoreSummary, restore
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Payload
@@ -505,7 +505,7 @@ class Archive:
                 if file.revision > revision:
                     break
         segments = map_ahead(read, files, lambda file: self._versions[file].size_bytes)
-        with suppress(UnusableBackup):  # the restore itself does not need these files
+        try:
             for file, segment in zip(files, segments, strict=True):
                 for encoded in segment.values[max(0, end - file.first) :]:
                     if change := _find_auth_change(encoded):
@@ -515,6 +515,11 @@ class Archive:
                             "changes: repeat them there or, if they precede the next write, give --to a time"
                         )
                         return
+        except (UnusableBackup, StorageUnavailable) as error:  # the restore itself does not need these files
+            self._warn(
+                f"cannot tell whether access control changed after the write of revision {revision}, so check the "
+                f"users and roles of the restored store. It is complete without this later file: {error}"
+            )
 
 
 class _Replay:

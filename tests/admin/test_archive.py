@@ -23,8 +23,8 @@ from kvclient import Client, KvError
 from kvstore.admin import restore as restore_module
 from kvstore.admin.archive import MANIFEST, Archive, File, Manifest, read_segment
 from kvstore.admin.archiver import Archiver
-from kvstore.admin.errors import AdminError
-from kvstore.admin.object_store import Location, StorageUnavailable, temporary_file
+from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, temporary_file
 from kvstore.state.database.connection import open_state
 from tests.admin.archives import foreign_backup, rigged, to_datetime
 from tests.cli.test_admin import admin
@@ -141,6 +141,25 @@ def test_restore_to_a_revision_warns_of_the_access_changes_that_it_omits(rig, is
     rig.restore(revision + 1)
     rig.restore()
     assert not rig.warnings
+
+
+@pytest.mark.parametrize("fault", [StorageRefused, StorageUnavailable, UnusableBackup])
+def test_restore_to_a_revision_warns_and_goes_on_if_it_cannot_read_a_later_segment(rig, monkeypatch, fault):
+    revision = rig.client.put("k", "a").revision
+    rig.step()
+    rig.put("oops")
+    later, read = rig.files("log")[-1], Location.read
+
+    def read_all_but_later(location, name):
+        if name == later.name:
+            raise fault(f"no {name}")
+        return read(location, name)
+
+    monkeypatch.setattr(Location, "read", read_all_but_later)
+    assert rig.restore(revision) == (revision, {"k": "a"})
+    (warning,) = rig.warnings
+    assert f"cannot tell whether access control changed after the write of revision {revision}" in warning
+    assert later.name in warning
 
 
 @pytest.mark.kv_cluster(nodes=1, log_retention_slots=100)

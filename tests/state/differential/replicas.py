@@ -110,6 +110,8 @@ class ArchivedLog:
         self._location = Location(str(directory / "archive"))
         self._values: list[bytes] = []
         self._results: dict[int, list[Result]] = {}
+        self._revision = store.revision  # before the next slot
+        self._auth_changes: list[tuple[int, int]] = []  # the revisions before and after each slot that has one
         self._write_base()
 
     def _write_base(self) -> None:
@@ -127,6 +129,10 @@ class ArchivedLog:
         """Record the slot that the store has just applied."""
         self._results[self._store.applied_end - 1] = results
         self._values.append(encode_value(value))
+        entries = (batch_of(value) or CommandBatch()).entries
+        if any(entry.auth.WhichOneof("change") not in (None, "store_token") for entry in entries):
+            self._auth_changes.append((self._revision, self._store.revision))
+        self._revision = self._store.revision
         if len(self._values) == _SEGMENT_SLOTS:
             self._write_segment()
 
@@ -164,7 +170,12 @@ class ArchivedLog:
     def _restore(self, revision: int | None) -> tuple[bytes, list[KeyValue]]:
         target, warnings = self._directory / f"restored-{revision}", []
         summary, _ = Archive(self._location, warnings.append).restore(revision, target, bump_revision=0)
-        assert [text for text in warnings if not (revision and text.startswith("access control changed"))] == []
+        if warnings:
+            (warning,) = warnings
+            assert revision and warning.startswith("access control changed")
+            assert any(after >= revision for _, after in self._auth_changes)
+        else:
+            assert all(before != revision for before, _ in self._auth_changes)
         with closing(open_state(target / "state.db")) as connection:
             return summary.state_hash, all_pairs(Store(connection))
 

@@ -18,7 +18,7 @@
   {{- end }}
 {{- end }}
 {{- if and $claimed (gt (first $claimed) $replicas) }}
-  {{- fail (printf "with replicas=%d a new cluster would start beside the earlier one whose data is in the claim data-%s-%d; set replicas as it was, or delete the claims of all its nodes" $replicas .Release.Name (first $claimed)) }}
+  {{- fail (printf "with replicas=%d a new cluster would start beside the earlier one whose data is in the claim data-%s-%d; set replicas as it was to bring it back. Those claims may hold the last copy of its data: delete them, for all its nodes, only to discard it" $replicas .Release.Name (first $claimed)) }}
 {{- end }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
   {{- if eq $.Values.tls.enabled (has "--insecure" (first .spec.template.spec.containers).args) }}

@@ -498,11 +498,13 @@ class Archive:
 
         Such a change has no revision, so `revision` can name the states before and after it, and either may be meant.
         """
-        files = []
+        files, files_end, needed_end = [], end, self._manifest.end
         for file in self._files:
-            if file.kind == "log" and file.end > end:
+            if file.kind == "log" and file.first <= files_end < file.end:
                 files.append(file)
+                files_end = file.end
                 if file.revision > revision:
+                    needed_end = file.end
                     break
         segments = map_ahead(read, files, lambda file: self._versions[file].size_bytes)
         try:
@@ -515,10 +517,12 @@ class Archive:
                             "changes: repeat them there or, if they precede the next write, give --to a time"
                         )
                         return
+            if files_end < needed_end:
+                raise UnusableBackup(f"{self._location.url} has no segment with slot {files_end}")
         except (UnusableBackup, StorageUnavailable) as error:  # the restore itself does not need these files
             self._warn(
-                f"cannot tell whether access control changed after the write of revision {revision}, so check the "
-                f"users and roles of the restored store. It is complete without this later file: {error}"
+                f"cannot tell whether access control changed after the write of revision {revision} ({error}). "
+                "The restore does not need that segment, but check the users and roles of the restored store"
             )
 
 

@@ -162,6 +162,21 @@ def test_restore_to_a_revision_warns_and_goes_on_if_it_cannot_read_a_later_segme
     assert later.name in warning
 
 
+@pytest.mark.parametrize("is_last", [False, True])
+def test_restore_to_a_revision_warns_if_a_later_segment_is_missing(rig, directory, is_last):
+    revision = rig.client.put("k", "a").revision
+    rig.step()
+    rig.put("oops")
+    later = rig.files("log")[-1]
+    if not is_last:
+        rig.put("again")
+    (directory / later.name).unlink()
+    assert rig.restore(revision) == (revision, {"k": "a"})
+    (warning,) = rig.warnings
+    assert warning.startswith("cannot tell whether")
+    assert f"no segment with slot {later.first}" in warning
+
+
 @pytest.mark.kv_cluster(nodes=1, log_retention_slots=100)
 def test_gap(rig, directory):
     client, end = rig.client, Manifest.read(rig.storage).end

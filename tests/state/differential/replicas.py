@@ -172,7 +172,8 @@ class ArchivedLog:
         summary, _ = Archive(self._location, warnings.append).restore(revision, target, bump_revision=0)
         if warnings:
             (warning,) = warnings
-            assert revision and warning.startswith("access control changed")
+            assert revision
+            assert warning.startswith("access control changed")
             assert any(after >= revision for _, after in self._auth_changes)
         else:
             assert all(before != revision for before, _ in self._auth_changes)

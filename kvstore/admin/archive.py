@@ -24,7 +24,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
@@ -629,43 +629,37 @@ def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> in
     if isinstance(value, Payload):
         batch = decode_batch(value.data)
         if revision is not None:
-            batch = cast("CommandBatch", _BatchUpTo(batch, store, revision))
+            batch = cast("CommandBatch", _StandIn(batch, entries=_entries_up_to(batch, store, revision)))
     store.apply(store.applied_end, batch)
     return epoch
 
 
-class _BatchUpTo:
-    """A stand-in for a `CommandBatch`, whose entries end as soon as `store` reaches `revision`.
+def _entries_up_to(batch: CommandBatch, store: Store, revision: int) -> Iterator[Entry]:
+    """Yield the entries of `batch`, which end as soon as `store` reaches `revision`.
 
     The batch cannot be cut in advance, because only applying an entry reveals whether it creates a revision.
     """
 
-    def __init__(self, batch: CommandBatch, store: Store, revision: int) -> None:
-        self._batch = batch
-        self._store = store
-        self._revision = revision
+    def is_early(_part: object) -> bool:
+        return store.revision < revision
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._batch, name)
-
-    @property
-    def entries(self) -> Iterator[Entry]:
-        for entry in self._batch.entries:
-            for part in self._parts(entry, self._revision - self._store.revision):
-                if self._store.revision >= self._revision:
-                    return
-                yield part
-
-    def _parts(self, entry: Entry, revisions: int) -> Iterator[Entry]:
-        """Yield `entry`, split if necessary so that applying can stop after `revisions` more revisions."""
-        if len(entry.put_batch.keys) > revisions:
-            yield from split_entry(entry)
-        elif len(entry.update_leases.expire) > revisions:
-            # Such an entry has no session, so its parts are not mistaken for retries of each other.
-            without_expiries = Entry(principal=entry.principal, update_leases=entry.update_leases)
-            without_expiries.update_leases.ClearField("expire")
-            yield without_expiries
-            for lease_id in entry.update_leases.expire:
-                yield Entry(principal=entry.principal, update_leases={"expire": [lease_id]})
+    for entry in takewhile(is_early, batch.entries):
+        if len(entry.put_batch.keys) > revision - store.revision:
+            yield from takewhile(is_early, split_entry(entry))
+        elif entry.update_leases.expire:
+            # One entry per lease would give another state hash, because each entry records its author.
+            command = _StandIn(entry.update_leases, expire=takewhile(is_early, entry.update_leases.expire))
+            yield cast("Entry", _StandIn(entry, update_leases=command))
         else:
             yield entry
+
+
+class _StandIn:
+    """A stand-in for a message, with other values for some fields. A repeated field may be an iterator."""
+
+    def __init__(self, message: object, **fields: object) -> None:
+        self._message = message
+        vars(self).update(fields)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._message, name)

@@ -4,7 +4,7 @@ import pytest
 from kvproto.command_pb2 import Increment, OpenRetrySession, PutBatch, UpdateLeases
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, PutRequest, RangeRequest
 
-from kvstore.admin.archive import _BatchUpTo
+from kvstore.admin.archive import _entries_up_to, _StandIn
 from tests.state.helpers import apply_batches, batch, entry, let_leases_become_due, new_store, run
 
 LARGEST = 2**63 - 1
@@ -35,7 +35,7 @@ def test_every_revision_equals_the_history_of_the_whole_slot(count):
     (whole, commands), (cut, _) = prepare(), prepare()
     revision = cut.revision + count
     apply_batches(whole, commands)
-    apply_batches(cut, _BatchUpTo(commands, cut, revision))
+    apply_batches(cut, _StandIn(commands, entries=_entries_up_to(commands, cut, revision)))
     everything = {"key": b"\0", "range_end": b"\0"}
     assert cut.revision == revision
     assert cut.range(RangeRequest(**everything)).kvs == whole.range(RangeRequest(revision=revision, **everything)).kvs

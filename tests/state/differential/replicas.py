@@ -15,7 +15,7 @@ from kvproto.etcd.rpc_pb2 import KeyValue, LeaseGrantRequest
 from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.records import encode_value
-from kvstore.admin.archive import Archive, File, Manifest
+from kvstore.admin.archive import Archive, File, Manifest, list_files
 from kvstore.admin.object_store import Location
 from kvstore.admin.restore import write_backup
 from kvstore.paxos.types import Configuration, Payload, Value
@@ -147,6 +147,10 @@ class ArchivedLog:
         manifest.write(self._location)
         self._values = []
 
+    def segment_revisions(self) -> list[int]:
+        """Return the revision at the end of each segment."""
+        return [file.revision for file in list_files(self._location) if file.kind == "log"]
+
     def check_latest(self) -> None:
         """Restore the latest state, and compare the results of each slot on the way."""
         if self._values:
@@ -238,7 +242,11 @@ def run(seed: int, slots: int, directory: Path) -> Iterator[tuple[CommandBatch, 
             yield batch, results
     if archive is not None:
         archive.check_latest()
-        archive.check_revision(rng.randint(max(base_revision, store.compacted_revision), store.revision))
+        revisions = range(max(base_revision, store.compacted_revision), store.revision + 1)
+        archive.check_revision(rng.choice(revisions))
+        # Just before the revision to restore, the replay divides entries. That must not change a segment's state hash.
+        if after_segments := [each + 1 for each in archive.segment_revisions() if each + 1 in revisions]:
+            archive.check_revision(rng.choice(after_segments))
     for replica in (first, *others):
         replica.store.commit_to_sqlite(NOTHING_UNLOGGED)
         verify(replica.store, rows_max=1000)

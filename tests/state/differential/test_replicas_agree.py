@@ -44,6 +44,12 @@ def test_replicas_agree_in_more_runs(seed: int, tmp_path) -> None:
         pass
 
 
+@pytest.mark.parametrize("seed", [1098, 1134])
+def test_restore_passes_expiries_that_create_no_revision_just_before_its_revision(seed: int, tmp_path) -> None:
+    for _ in run(seed, 70, tmp_path):
+        pass
+
+
 def declared(descriptor: Descriptor, names: set[str]) -> set[str]:
     """Add the names of all fields that a message can contain, and of their enum values."""
     for field in descriptor.fields:

@@ -110,6 +110,16 @@ def test_corrupt_page_header_is_found_after_a_crash(log: SqliteAcceptorLog) -> N
         assert store.applied_end == 0
 
 
+def test_pages_are_not_checked_after_a_clean_shutdown(log: SqliteAcceptorLog, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The check reads the whole file, which would delay every restart of a large store."""
+    checked = []
+    monkeypatch.setattr("kvstore.recovery.replica.check_pages", checked.append)
+    with opened_store(log):
+        assert checked == []
+    with opened_store(log, after_crash=True):
+        assert checked == [log.directory.state]
+
+
 def test_a_long_load_logs_its_progress(
     log: SqliteAcceptorLog, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -21,5 +21,5 @@ USER 10001:10001
 EXPOSE 2379 2380 2381
 HEALTHCHECK --interval=5s --start-period=5m CMD ["python3", "-c", \
     "import http.client as h; c = h.HTTPConnection('127.0.0.1:2381'); c.request('GET', '/readyz'); exit(c.getresponse().status != 200)"]
-# Refuses to start without either --certs-dir or --insecure.
+# kv-server refuses to start without either --certs-dir or --insecure.
 CMD ["kv-server"]

@@ -3,7 +3,7 @@ name: kvstore
 
 x-node: &node
   image: kvstore
-  pull_policy: never # the certs service builds it
+  pull_policy: never # the certs service builds this image
   depends_on:
     certs: { condition: service_completed_successfully }
   environment:
@@ -23,7 +23,7 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
 
 services:
-  certs: # creates the certificates on the first run, and renews them on later ones
+  certs: # creates the certificates on the first run, and renews them on later runs
     image: kvstore
     pull_policy: build
     build: { context: .., dockerfile: deploy/Dockerfile }

@@ -1,8 +1,9 @@
-"""Replicate bank accounts with `kvstore.paxos`, through a crash of the leader.
+"""Replicate bank accounts with `kvstore.paxos`, and keep them correct when the leader crashes.
 
     python examples/bank.py
 
-Each node keeps its log in SQLite. The network is a list and the clock a counter, so that one process runs all three.
+Each node keeps its log in SQLite. So that one process can run all three nodes, the network is simulated by a list of
+messages, and the clock by a counter.
 """
 
 import json
@@ -27,7 +28,7 @@ class Bank:
         self.results: dict[int, bool] = {}
 
     def apply(self, command: bytes) -> None:
-        """Execute a transfer, unless it is a retry of one that was executed."""
+        """Execute a transfer, unless a transfer with the same id has been executed already."""
         transfer_id, source, target, amount, _attempt = json.loads(command)
         if transfer_id not in self.results:
             self.results[transfer_id] = self.balances[source] >= amount
@@ -37,7 +38,10 @@ class Bank:
 
 
 class Node:
-    """The driver. The accounts live in memory only, so after a restart Paxos decides all slots again."""
+    """The driver, which does the I/O for one `Paxos` object.
+
+    The accounts are kept only in memory. After a restart, Paxos decides all slots again, which rebuilds the accounts.
+    """
 
     def __init__(self, acceptor_id: paxos.AcceptorId, directory: Path, now: float) -> None:
         self.bank = Bank()
@@ -56,7 +60,8 @@ class Node:
             with self.log:  # one transaction, which is on disk when the block ends
                 rows = [(pickle.dumps(record),) for record in effects.log_write.records]
                 self.log.executemany("INSERT INTO records VALUES (?)", rows)
-            self.core.on_persisted(effects.log_write.write_id, now)  # releases the replies that waited for the disk
+            # Paxos can now send the replies that it held back until this write was on disk.
+            self.core.on_persisted(effects.log_write.write_id, now)
         for decided in effects.decided:
             if isinstance(decided.value, paxos.Payload):
                 self.bank.apply(decided.value.data)
@@ -80,7 +85,8 @@ def main(directory: Path) -> None:
     def propose(*transfer: int | str) -> Node:
         run_until(lambda: any(node.core.proposal_capacity for node in nodes.values()))
         leader = next(node for node in nodes.values() if node.core.proposal_capacity)
-        leader.core.propose(json.dumps([*transfer, now]).encode(), now)  # the time makes each attempt unique
+        # Paxos needs unique bytes for each proposal, so the command includes the time of this attempt.
+        leader.core.propose(json.dumps([*transfer, now]).encode(), now)
         run_until(lambda: transfer[0] in leader.bank.results)
         return leader
 

@@ -4,7 +4,8 @@
 
 The nth term of the sequence is stored under `fibonacci/n`, with the name of the worker that computed it. A worker adds
 the last two terms and writes the sum with a compare-and-swap that requires the key to be absent, so exactly one worker
-wins each term. It then reads the key back, which also resolves a write whose outcome is unknown.
+wins each term. The worker then reads the key back. That tells it who won, even if the outcome of its own write is
+unknown.
 
 The scenario kills a worker, the leader and another worker, adds a new worker, and verifies the sequence on every node.
 """
@@ -158,7 +159,7 @@ def run_scenario(cluster: LocalCluster, terms: int) -> dict[str, int]:
 
 
 def verify_cluster(cluster: LocalCluster, terms: int, reported_counts: dict[str, int]) -> None:
-    """Verify the sequence on every node, and compare its authors with the workers' reports."""
+    """Verify the sequence on every node, and check that each worker wrote as many terms as it has reported."""
     for node_id in cluster.node_ids:
         print(f"verifying {terms} terms through node {node_id}")
         with Client(cluster.endpoint(node_id)) as client:

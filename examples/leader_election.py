@@ -7,8 +7,8 @@ lease is kept alive. Each new leader gets a higher fencing token, which is the c
 
 A leader that is paused or partitioned loses its lease without noticing. The pause can fall between a leadership check
 and the action that depends on it, so no client-side check is sufficient. Each write must therefore be a transaction
-that requires the leader's election key to still exist. An external system can do the same by rejecting fencing tokens
-below the highest one it has seen.
+that requires the leader's election key to still exist. An external system can protect itself too, by rejecting any
+request whose fencing token is lower than the highest token it has seen.
 
 The scenario kills the first leader and pauses the second. It then resumes the second, and verifies that no deposed
 leader added an entry under `journal/`.
@@ -121,7 +121,7 @@ def wait_for_leader(client: Client, *, exclude: set[str]) -> str:
 
 
 def wait_until(poll: Callable[[], T | None], description: str) -> T:
-    """Return the first true value of `poll`, or exit with an error after `TIMEOUT_S`."""
+    """Call `poll` until its result is truthy, and return that result. Exit with an error after `TIMEOUT_S`."""
     deadline = time.monotonic() + TIMEOUT_S
     while not (value := poll()):
         if time.monotonic() > deadline:

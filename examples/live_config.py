@@ -18,19 +18,19 @@ from kvclient import Client
 
 STALENESS_MAX_S = 5
 
-# A mirror is a local copy of a key prefix. It is loaded at the first read and then kept current in the background.
-# Every `check_interval` seconds it confirms that it is up to date, which keeps its `staleness` low.
-# With `serializable`, a worker can start as long as one node is left.
+# A mirror is a local copy of the keys under a prefix. It is loaded at the first read and then kept current in the
+# background. Every `check_interval` seconds it confirms that it is up to date, which keeps its `staleness` low. With
+# `serializable=True`, the first load needs no quorum, so the application can start as long as one node is running.
 config = Client.from_env().namespace("shop/").mirror("config/", check_interval=1, serializable=True)
 
 
 def application(environ: WSGIEnvironment, start_response: StartResponse) -> list[bytes]:
-    """Serve a greeting, or at /health the age of the settings."""
+    """Serve a greeting. At /health, report how stale the settings may be."""
     if environ["PATH_INFO"] == "/health":
         status = "200 OK" if config.staleness < STALENESS_MAX_S else "503 Service Unavailable"
         body = f"settings of revision {config.revision}, at most {config.staleness:.1f} s old\n".encode()
     else:
-        settings = config.snapshot()  # one revision for the whole request
+        settings = config.snapshot()  # so that all settings for this request come from the same revision
         status = "200 OK"
         body = b"%s, %s!\n" % (settings.get("greeting", b"Hello"), settings.get("audience", b"world"))
     start_response(status, [("Content-Type", "text/plain; charset=utf-8")])

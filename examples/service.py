@@ -1,4 +1,4 @@
-"""A service whose copies share their settings, find each other and elect a leader. Each prints what it knows.
+"""A service whose copies share their settings, find each other and elect a leader. Each copy prints what it knows.
 
     kv-cluster up
     python examples/service.py a 10.0.0.1:8080 &
@@ -7,8 +7,8 @@
     kv-client put shop/config/limit 1O    # a typo: the limit stays 10
     kill %1                               # b takes over
 
-Only the campaign needs a loop that retries. The mirror, the membership and the observers continue by themselves after
-an outage, a compaction or a restore.
+Only the campaign for leadership needs a retry loop. The mirror of the settings, the group membership, and the watches
+of the group and the leader recover by themselves after an outage, a compaction or a restore.
 """
 
 import argparse
@@ -25,7 +25,7 @@ TTL_S = 5
 
 
 class Service:
-    """One copy. `peers` has the address of every copy by its name, and `leader` is one of those names."""
+    """One copy of the service. `peers` maps the name of every copy to its address. `leader` is the leader's name."""
 
     def __init__(self, client: AsyncClient[Any], name: str, address: str) -> None:
         self.name = name
@@ -34,7 +34,8 @@ class Service:
         self.leader: str | None = None
         self.is_leading = False
         shop = client.namespace("shop/", values="text")
-        self._config = shop.mirror("config/")  # text, as `kv-client import` and `put` write it
+        # The settings are plain text, as `kv-client import` and `kv-client put` write them.
+        self._config = shop.mirror("config/")
         self._limit = DEFAULT_LIMIT
         self._group = shop.group("copies", TTL_S)
         self._election = shop.election("leader", TTL_S)
@@ -50,7 +51,7 @@ class Service:
     def greeting(self) -> str:
         try:
             return self._config.get("greeting", DEFAULT_GREETING)
-        except UndecodableValue:  # it is not UTF-8, and this copy has seen no earlier value
+        except UndecodableValue:  # the value is not UTF-8, and the mirror has no earlier value to fall back on
             return DEFAULT_GREETING
 
     async def run(self) -> None:
@@ -79,7 +80,7 @@ class Service:
                 await asyncio.sleep(1)
 
     async def _lead(self) -> None:
-        """Do the work that only one copy may do. It is cancelled when the leadership is lost."""
+        """Do the work that only one copy may do. This coroutine is cancelled when the leadership is lost."""
         self.is_leading = True
         try:
             await asyncio.Event().wait()

@@ -5,13 +5,14 @@
     python examples/task_queue.py put hamlet "to be or not"
     kv-client get words/hamlet                               # 4
 
-A job is a key. A worker claims it by creating a second key on its lease, so the claim ends if the worker dies. One
-transaction checks the claim, deletes both keys and writes the job's results. Kill any worker or node at any time: a job
-may run twice, but its writes to the store happen exactly once. Its other effects must be safe to repeat.
+A job is a key. A worker claims a job by creating a second key, which is attached to the worker's lease, so the claim
+expires if the worker dies. When the job is done, one transaction checks the claim, deletes both keys and writes the
+job's results. You can kill any worker or node at any time. A job may then run twice, but its writes to the store happen
+exactly once. Any other effects of a job must be safe to repeat.
 
-This is an example, not an API. It has no delays, priorities, schedules or time limits. It does not count attempts, so
-a job that crashes its worker will crash them all. Every worker reads the whole backlog for each job, which suits
-hundreds of jobs and not millions. For more, use a job system such as Celery, Dramatiq, RQ or Temporal.
+This is an example, not an API. It has no delays, priorities, schedules or time limits. It does not count attempts, so a
+job that crashes its worker will crash every worker in turn. Every worker reads the whole backlog for each job, which
+suits hundreds of jobs and not millions. If you need more, use a job system such as Celery, Dramatiq, RQ or Temporal.
 """
 
 import argparse
@@ -28,11 +29,11 @@ JOBS = PREFIX + b"jobs/"
 CLAIMS = PREFIX + b"claims/"
 
 Writes = list[Put[str] | Delete | Increment]
-Handler = Callable[[str, str], Writes]  # does a job, given its name and value
+Handler = Callable[[str, str], Writes]  # runs a job, given its name and value, and returns its writes
 
 
 def put(client: Client[str], name: str, value: str) -> bool:
-    """Add a job. Return False if an unfinished one has this name."""
+    """Add a job. Return False if an unfinished job already has this name."""
     key = JOBS + name.encode()
     return client.txn().when(Compare.absent(key)).then(Put(key, value)).commit().succeeded
 
@@ -58,9 +59,10 @@ def claim(client: Client[str], lease: Lease) -> KeyValue[str]:
 
 
 def finish(client: Client[str], lease: Lease, job: KeyValue[str], writes: Writes) -> bool:
-    """Delete a job and apply its writes. Return False, with nothing written, if the claim has ended.
+    """Delete a job and apply its writes. Return False, with nothing written, if this worker has lost its claim.
 
-    The store must check the claim: a worker that was paused may still believe that it has the job.
+    The transaction checks the claim in the store, because a worker that was paused may still believe that it has the
+    job.
     """
     txn = client.txn().when(Compare.lease(claim_key(job)) == lease)
     return txn.then(Delete(job.key), Delete(claim_key(job)), *writes).commit().succeeded
@@ -78,7 +80,9 @@ def work(client: Client[str], handle: Handler, *, ttl_s: float = 10) -> None:
                         logging.warning("lost the claim on %s, which runs again", name)
         except ClientClosed:
             return
-        except KvError as error:  # the lease has ended, and with it any claim, even one whose outcome is unknown
+        # Leaving the `with` block has given up the lease, and with it every claim of this worker. That includes a claim
+        # whose transaction failed with an unknown outcome.
+        except KvError as error:
             logging.warning("starting again with a new lease: %s", error)
             time.sleep(0.5)
 

@@ -1,4 +1,4 @@
-"""A web application whose three copies form a cluster, and share the orders of a shop and their count.
+"""A web application whose three copies form a cluster, and share the orders of a shop and the number of orders.
 
     python examples/web_cluster.py --id 1    # and --id 2 and --id 3, each in its own terminal
     curl -X POST localhost:8001/orders/17    # {"new": true}; copy N serves on port 8000 + N
@@ -6,8 +6,9 @@
 
 Kill any copy at any time, and start it again. No accepted order is lost, and each is counted exactly once.
 
-The client applies a write once however often it retries. But a customer who gets no answer sends the order again,
-perhaps to another copy, so one transaction records the order's name and counts it only if that name is new.
+When kvstore's client retries a write, the store applies it only once. But a customer who gets no answer sends the order
+again, perhaps to another copy, and that is a new write. So one transaction records the order's name, and counts the
+order only if that name is new.
 """
 
 import argparse
@@ -21,7 +22,8 @@ from kvclient import TEXT, Client, Compare, Increment, KvError, Put
 
 import kvstore
 
-ACCEPTED = "accepted/"  # one key per order; a real shop would delete those too old to be sent again
+# One key per order. A real shop would delete the keys of orders that are too old to be sent again.
+ACCEPTED = "accepted/"
 
 
 class Shop:

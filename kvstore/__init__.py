@@ -22,7 +22,8 @@ else:
             return importlib.import_module("importlib.metadata").version("paxos-kvstore")
         if name in __all__:
             return getattr(importlib.import_module("kvstore.embedded"), name)
-        if name in ("Client", "AsyncClient"):  # `from ... import` would discard the text of an AttributeError
+        # Raise ImportError, because `from kvstore import Client` would discard the message of an AttributeError.
+        if name in ("Client", "AsyncClient"):
             raise ImportError(f"{name} is in the package kvclient; write: from kvclient import {name}")
         raise AttributeError(f"module 'kvstore' has no attribute {name!r}")
 

@@ -1,6 +1,8 @@
-"""The files of the playground, for the documentation site. `python -m playground.bundle DIR` writes them without it.
+"""The files that the browser loads for the playground.
 
-This needs only the standard library, so that `make playground` installs no Python package.
+The documentation site includes these files. `python -m playground.bundle DIR` writes them to DIR, so that they can be
+served without the site. This module needs only the standard library, so that `make playground` installs no Python
+package.
 """
 
 import re
@@ -17,7 +19,7 @@ _SOURCES: Final = ("kvstore/__init__.py", "kvstore/paxos/*.py", "playground/*.py
 
 
 def zip_sources() -> bytes:
-    """Return an archive of the unchanged core and of this package."""
+    """Return a ZIP archive of the source files of `kvstore.paxos` and of this package."""
     buffer = BytesIO()
     with ZipFile(buffer, "w") as archive:
         for path in sorted(path for pattern in _SOURCES for path in _ROOT.glob(pattern)):
@@ -26,7 +28,7 @@ def zip_sources() -> bytes:
 
 
 def site_files() -> dict[str, bytes]:
-    """Return the contents of the page and of all that it loads, by relative path."""
+    """Return the contents of the page and of every file that it loads, keyed by relative path."""
     if not PYODIDE.is_dir():
         raise FileNotFoundError(f"the playground needs Pyodide in {PYODIDE}; run `make playground`")
     return {

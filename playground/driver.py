@@ -1,7 +1,8 @@
-"""`Paxos` nodes with their disks and a network, moved one step at a time by the caller.
+"""`Paxos` nodes with simulated disks and a simulated network, which the caller advances one step at a time.
 
-Nothing happens by itself. A clock moves only in a `Timeout`, a write is durable only after a `Sync`, and a message
-arrives only in a `Deliver`. This module needs nothing but `kvstore.paxos` and the standard library.
+Nothing happens by itself. A node's clock advances only in a `Timeout` step, a write is durable only after a `Sync`
+step, and a message arrives only in a `Deliver` step. This module needs nothing but `kvstore.paxos` and the standard
+library.
 """
 
 from dataclasses import dataclass
@@ -41,20 +42,22 @@ class ReadRequest:
     """A follower's request for a read index.
 
     Attributes:
-        promised: The follower's promise, with which it vouches for the leader.
-        required_index: How many slots any node had decided when the read arrived. Paxos is never told.
+        promised: The ballot that the follower has promised. Unless it is above the leader's ballot, the follower
+            counts towards the quorum that confirms the read.
+        required_index: The highest number of slots that any node had decided when the read arrived. A correct read
+            index is at least this high. Only the checks use this field, and `Paxos` never sees it.
     """
 
     promised: Ballot
     required_index: int
 
 
-# Steps. Each is taken by one `node`.
+# Steps. The field `node` of a step is the node that takes it.
 
 
 @dataclass(frozen=True, slots=True)
 class Deliver:
-    """A message arrives. Sending it makes this step possible, any number of times."""
+    """A message arrives. Once the message has been sent, this step can be taken any number of times."""
 
     node: AcceptorId
     sender: AcceptorId
@@ -70,7 +73,10 @@ class Sync:
 
 @dataclass(frozen=True, slots=True)
 class Crash:
-    """The node restarts without its memory and pending writes. Its state machine keeps `applied_end` slots, or all."""
+    """The node restarts, and loses its memory and its pending writes.
+
+    Its state machine keeps only the first `applied_end` slots. If that is None, it keeps all the slots it has applied.
+    """
 
     node: AcceptorId
     applied_end: int | None = None
@@ -117,7 +123,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Reconfigure:
-    """A leader proposes new members. From then on, a `Crash` must keep all applied slots."""
+    """A leader proposes a new configuration. After this step, do not use a `Crash` that loses applied slots."""
 
     node: AcceptorId
     voters: tuple[AcceptorId, ...]
@@ -161,11 +167,14 @@ class ReadAnswer:
 
 
 Event = Deliver | Vote | Decision | ReadAnswer
-"""What a step causes. A `Deliver` stands for a message that was sent."""
+"""Something that a step causes. As an event, a `Deliver` means that the message was sent, not that it arrived."""
 
 
 class _NoJitter(Random):
-    """Draws the middle of every range. The caller chooses which timer fires first, so jitter would add nothing."""
+    """A random generator that always returns the middle of the range.
+
+    The caller chooses which node's timer fires first, so random timeouts would add nothing.
+    """
 
     def random(self) -> float:
         return 0.5
@@ -178,7 +187,8 @@ class Node:
     """One `Paxos` object with its clock, log and state machine.
 
     Attributes:
-        log: The durable records, oldest first. Those of truncated slots stay in the list, but Paxos never sees them.
+        log: The durable records, oldest first. The records of truncated slots stay in the list, but Paxos never uses
+            them.
         pending_writes: The writes that a crash would lose, oldest first.
         applied_end: The first slot that the state machine has not applied.
     """
@@ -195,14 +205,14 @@ class Node:
         votes: tuple[AcceptRecord, ...] = (),
         **settings: Any,
     ) -> None:
-        """Start a node that has stored and applied `votes`, one for each slot from 0 on.
+        """Start a node that has already stored and applied `votes`, which has one vote for each slot from 0 on.
 
-        With `syncs_at_once`, each step includes the `Sync` of whatever it writes. `settings` are fields of
-        `PaxosConfig`.
+        With `syncs_at_once`, whatever a step writes becomes durable in the same step, without a separate `Sync`.
+        `settings` are fields of `PaxosConfig`.
         """
         self.id = node_id
         self._syncs_at_once = syncs_at_once
-        # Without a delay, a leader announces its decisions although its clock stands still.
+        # The clock does not advance by itself, so any delay would keep a leader from announcing its decisions.
         settings.setdefault("announce_delay_s", 0.0)
         self._config = PaxosConfig(acceptor_id=node_id, **settings)
         self.log: list[Record] = list(votes)
@@ -236,11 +246,12 @@ class Node:
                 assert_never(step)
 
     def take(self, step: Step, *, decided_end: int) -> list[Event]:
-        """Take a step that `can_take` allows. `decided_end` is how many slots any node has decided so far."""
+        """Take a step that `can_take` allows. `decided_end` is the most slots that any node has decided so far."""
         events: list[Event] = []
         match step:
             case Deliver(message=ReadRequest() as request):
-                # Each copy would start another round of heartbeats, without end.
+                # Ignore a repeated request. Otherwise each copy would start another round of heartbeats, and the
+                # exhaustive search would never finish.
                 if self._is_leader and step not in self._read_requests:
                     self._read_requests.append(step)
                     read_id = self.paxos.confirm_leadership(self._now, Asker(step.sender, request.promised))
@@ -334,7 +345,10 @@ class Node:
 
 
 class Cluster:
-    """The nodes and all `events` so far. The network never forgets a message: to lose one, do not deliver it."""
+    """The nodes, and all `events` so far.
+
+    A message that was sent stays deliverable forever. To simulate its loss, never deliver it.
+    """
 
     def __init__(self, **settings: Any) -> None:
         self.nodes = {node_id: Node(node_id, **settings) for node_id in NODES}

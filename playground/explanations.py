@@ -1,6 +1,7 @@
-"""Steps in words, each with the principle behind it. The words come from what the core did, not what it should do.
+"""Descriptions of steps in words, each with the principle of Paxos that explains the step.
 
-The terms are those of "Paxos Made Simple": where the core says that a node votes or decides, it accepts or learns.
+A description is derived from what the core actually did, not from what it should have done. It uses the terms of "Paxos
+Made Simple": *accept* for what the core calls a vote, and *learn* for what the core calls deciding.
 """
 
 import enum
@@ -34,7 +35,10 @@ from playground.rules import Rule
 
 
 class Principle(enum.Enum):
-    """A title, a section of "Paxos Made Simple" and a statement. Those with a switch have the name of their `Rule`."""
+    """A principle of Paxos, given as a title, a section number of "Paxos Made Simple" and a statement.
+
+    A principle that the user can switch off has the same name as its member of `Rule`.
+    """
 
     MAJORITY = "Need a majority", "2.2", "A quorum is a majority of the acceptors, so any two quorums overlap."
     ADOPT = (
@@ -69,7 +73,11 @@ class Explanation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """A node just before or after a step. `records` includes those not synced, and `members` is by first slot."""
+    """The state of a node just before or after a step.
+
+    `records` includes the records that are not synced yet. `members` holds the configurations, each keyed by the first
+    slot to which it applies.
+    """
 
     role: Role
     promised: Ballot
@@ -85,23 +93,23 @@ class Observation:
         return cls(status.role, node.paxos.latest_promise, (*node.log, *pending), status.decided_end, members)
 
     def is_voter(self, node: int, slot: int) -> bool:
-        """Return whether `node` has a vote in `slot`, which is not yet decided."""
+        """Return whether `node` is a voter in `slot`. The slot must not be decided yet."""
         return node in self.members_at(slot).voters
 
     def members_at(self, slot: int) -> Configuration:
-        """Return the configuration of `slot`, which is not yet decided."""
+        """Return the configuration of `slot`. The slot must not be decided yet."""
         return self.members[max(first for first in self.members if first <= slot)]
 
 
 def name_of(value: Value) -> str:
-    """Return a name such as "red", "no-op" or "acceptors 1 2 3 +4", where node 4 only learns."""
+    """Return a name for the value, such as "red", "no-op" or "acceptors 1 2 3 +4", where "+4" is a learner."""
     if isinstance(value, Configuration):
         return " ".join(["acceptors", *map(str, value.voters), *(f"+{learner}" for learner in value.learners)])
     return value.data.decode() if isinstance(value, Payload) else "no-op"
 
 
 def summarize(message: object) -> str:
-    """Return what a message says, as if its sender spoke."""
+    """Return the meaning of a message as a sentence in the first person, as if its sender spoke."""
     match message:
         case Prepare():
             return f"Promise me ballot {message.ballot}."
@@ -147,7 +155,7 @@ class Outcome:
     off: frozenset[Rule]
 
     def explain(self) -> Explanation:
-        """Say what the node did and what followed. The principle is that of the last consequence."""
+        """Describe what the node did and what followed. Attach the principle of the last part of the description."""
         parts = [self._action(), *self._consequences()]
         return Explanation(f"Node {self.step.node} {' '.join(part.text for part in parts)}", parts[-1].principle)
 

@@ -1,4 +1,7 @@
-"""The guided round, the challenges, and the scenarios of docs/learn-paxos.md without the clients of `kv-sim`."""
+"""The playground's lessons: the guided round, the challenges and the scenarios.
+
+The scenarios are those of docs/learn-paxos.md, but without the clients that `kv-sim` simulates.
+"""
 
 import json
 from dataclasses import dataclass, field, replace
@@ -9,7 +12,7 @@ from playground.rules import Rule
 from playground.run import Run, Setup
 
 SOLUTIONS_PATH: Final = Path(__file__).with_name("solutions.json")
-"""Written by `python -m tests.search challenges`."""
+"""The saved solutions of the challenges. `python -m tests.search challenges` writes this file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -17,9 +20,10 @@ class Lesson:
     """A starting point that the page offers.
 
     Attributes:
-        goal: What solves a challenge.
-        prelude: Moves that have been made when a scenario opens.
-        script: The moves that follow. In both, "..." stands for whatever happens until the cluster is at rest.
+        goal: What the user must achieve to solve a challenge.
+        prelude: The moves that have already been made when a scenario opens.
+        script: The moves that follow the prelude. In `prelude` and `script`, "..." stands for all the moves that happen
+            without further faults until the cluster is idle.
     """
 
     title: str
@@ -50,7 +54,7 @@ GUIDE: Final = {
     "deliver.3.2.Prepare": "It needs a quorum too, and every quorum includes an acceptor of red. Ask node 2.",
     "deliver.2.3.Promise": "Node 2's Promise reports what it has accepted. Deliver it.",
 }
-"""The moves of the guided round, each with the words that ask for it."""
+"""The moves of the guided round, each with the text that asks the user to make that move."""
 
 TOUR: Final = Lesson(
     "Guided round",
@@ -59,7 +63,8 @@ TOUR: Final = Lesson(
     script=" ".join(GUIDE),
 )
 
-_EARLIER_VALUES: Final = ("green", "amber", "violet")  # so that the challenges about the log show one
+# These values are already decided when a challenge about the log starts, so that the page has a log to show.
+_EARLIER_VALUES: Final = ("green", "amber", "violet")
 
 CHALLENGES: Final = {
     Rule.MAJORITY: Lesson(
@@ -176,7 +181,7 @@ SCENARIOS: Final = {
 
 
 def expand(setup: Setup, script: str) -> Run:
-    """Run a script in the form of `Lesson.script`."""
+    """Play a script that has the format of `Lesson.script`, and return the resulting run."""
     run = Run(setup)
     for word in script.split():
         run.play(iter(run.next_move, None) if word == "..." else [word])
@@ -184,15 +189,17 @@ def expand(setup: Setup, script: str) -> Run:
 
 
 def solution(rule: Rule) -> list[str]:
-    """Return a challenge's shortest run in which two nodes even learn different values."""
+    """Return the shortest list of moves that makes two nodes learn different values while `rule` is off."""
     return list(json.loads(SOLUTIONS_PATH.read_text())[rule])
 
 
 def with_every_rule(setup: Setup, moves: list[str]) -> Run:
-    """Make the same moves with no rule off.
+    """Replay `moves` with every rule switched on.
 
-    Where a message now waits for a disk, its two ends sync first. Otherwise a run without syncs would be harmless only
-    because nothing at all is sent.
+    With every rule on, a node holds back some messages until it has synced its disk. Moves that were made with the rule
+    SYNC off may lack those syncs. So if a move delivers a message that is not in flight, the sender and the receiver
+    sync first. Without these added syncs, no message would be sent, and the replay would not show why the rules are
+    safe.
     """
     run = Run(replace(setup, off=frozenset()))
     for move in moves:

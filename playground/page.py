@@ -1,8 +1,14 @@
-"""What the page calls. Its whole state is the fragment of its link, such as `lesson=sync&moves=campaign.1,sync.1&at=1`.
+"""The interface that the page's JavaScript calls.
 
-`lesson` gives the defaults of the other fields: `nodes` (3 or 5), `off` (rules), `disks` ("manual" or "auto"), `moves`,
-and `at`, the number of moves that have been made. The rest of the moves are still to come. An empty fragment is the
-guided round.
+The whole state of the page is in the fragment of its URL, such as `lesson=sync&moves=campaign.1,sync.1&at=1`. An empty
+fragment opens the guided round. The fields are:
+
+- `lesson`: The name of the lesson, which provides the defaults of the other fields.
+- `nodes`: 3 or 5.
+- `off`: The rules that are switched off.
+- `disks`: "manual" if the user must sync the disks, or "auto".
+- `moves`: The list of moves.
+- `at`: How many of those moves have been made. The remaining moves are still to come.
 """
 
 import json
@@ -27,11 +33,15 @@ _LESSONS: Final[dict[str, Lesson]] = {
     **SCENARIOS,
 }
 _ROLES: Final = {Role.FOLLOWER: "acceptor", Role.CANDIDATE: "proposer", Role.LEADER: "leader"}
-_COLORS: Final = ("red", "blue", "green", "amber", "violet")  # the values; the page draws each in its color
+# The values that nodes propose. The page draws each value in the color of that name.
+_COLORS: Final = ("red", "blue", "green", "amber", "violet")
 
 
 class Page:
-    """Answers in JSON. It keeps the last run, so that a further move does not replay the earlier ones."""
+    """The object that the page calls. Its methods return JSON.
+
+    It keeps the most recent run, so that making one more move does not have to replay the earlier moves.
+    """
 
     def __init__(self) -> None:
         self._run = Run(Setup())
@@ -52,7 +62,7 @@ class Page:
         )
 
     def view(self, fragment: str) -> str:
-        """Return all that the page draws for a link, or only an `error` if the link is invalid."""
+        """Return everything that the page draws for a URL fragment, or only an `error` if the fragment is invalid."""
         try:
             state = self._open(dict(parse_qsl(fragment, keep_blank_values=True)))
         except ValueError as error:
@@ -78,11 +88,11 @@ class Page:
         )
 
     def moves_with_every_rule(self) -> str:
-        """Return the moves of the last view, with the syncs that they need once every rule is on."""
+        """Return the moves of the most recent `view`, plus the syncs that they need if every rule is on."""
         return json.dumps(with_every_rule(self._run.setup, self._run.moves).moves)
 
     def _open(self, fields: dict[str, str]) -> Json:
-        """Bring the run to the place that a link names, and return all the link's fields."""
+        """Bring the run to the state that a URL fragment's `fields` describe. Return the fields with their defaults."""
         name, size = fields.get("lesson", "free" if fields else "tour"), fields.get("nodes", "3")
         if name not in _LESSONS or size not in (("3",) if _LESSONS[name].script else ("3", "5")):
             raise ValueError(f"there is no lesson {name[:40]!r} for {size[:9]} nodes")
@@ -99,7 +109,8 @@ class Page:
         if not (position := fields.get("at", str(at))).isdecimal():
             raise ValueError(f"{position[:40]!r} is not a number of moves")
         made = moves[: int(position)]
-        if lesson is TOUR and _is_on_tour(made):  # also after undoing a move of one's own
+        # Restore the guided round's remaining moves, which the URL lacks if the user made another move and undid it.
+        if lesson is TOUR and _is_on_tour(made):
             moves = list(GUIDE)
         if setup != self._run.setup or made[: len(self._run.turns)] != self._run.moves:
             self._run = Run(setup)
@@ -123,7 +134,7 @@ def _is_on_tour(moves: list[str]) -> bool:
 
 
 def _guide(run: Run) -> Json:
-    """Return what the guided round says now. `step` is None once the learner has left it."""
+    """Return the current text of the guided round. `step` is None if the user has left the guided round."""
     if not _is_on_tour(run.moves):
         return {"step": None, "text": "You have left the guided round. Explore, or press Undo until it resumes."}
     return {"step": len(run.moves), "text": [*GUIDE.values(), TOUR.text][len(run.moves)]}
@@ -169,7 +180,7 @@ def _node(run: Run, node: Node) -> Json:
 
 
 def _message(name: str, message: object) -> Json:
-    """Describe a message in flight. `detail` is the little that fits beside its kind."""
+    """Describe a message in flight. `detail` is a very short label that the page draws beside the message's type."""
     match message:
         case Promise():
             detail = " ".join([str(message.ballot), *(name_of(entry.value) for entry in message.accepted[-1:])])

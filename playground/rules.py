@@ -1,4 +1,7 @@
-"""Six rules that safety rests on, and a switch for each. The core has no switches, so each overrides one method."""
+"""Six rules on which the safety of Paxos depends, and a way to switch off each of them.
+
+The core itself has no such switches, so switching off a rule temporarily replaces one method or property of the core.
+"""
 
 import enum
 from collections.abc import Iterable, Iterator
@@ -16,7 +19,7 @@ from kvstore.paxos.types import ZERO_BALLOT
 
 
 class Rule(enum.StrEnum):
-    """The values appear in links."""
+    """A rule that the user can switch off. The values of the members appear in the playground's URLs."""
 
     MAJORITY = "majority"
     ADOPT = "adopt"
@@ -35,7 +38,8 @@ _decide_below: Final = Learner.decide_below
 def _accept_any_ballot(self: Acceptor, sender: AcceptorId, message: Accept, *args: Any, **kwargs: Any) -> bool:
     promised, self.promised = self.promised, min(self.promised, message.ballot)
     try:
-        # Vote, but do not also follow the outdated leader, which the core would take for a bug.
+        # Vote for the value, but return False if the ballot is outdated. True would make the node follow the outdated
+        # leader, and the core would treat that as a bug.
         return _on_accept(self, sender, message, *args, **kwargs) and message.ballot >= promised
     finally:
         self.promised = max(self.promised, promised)

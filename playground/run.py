@@ -1,15 +1,17 @@
-"""A cluster under a learner's control. A run is a function of its setup and its moves, which gives undo and links.
+"""A cluster that the user of the playground controls.
 
-A *move* is a word:
+A run depends only on its setup and its moves. Undo and shareable links therefore work by replaying the moves. A *move*
+is a string without spaces:
 
     campaign.1  timeout.1  sync.1  crash.1  restart.1  cut.1  reconnect.1
     propose.1.red           node 1 proposes "red"
     members.1.123.4         node 1 proposes the voters 1, 2 and 3, and the learner 4
     deliver.1.3.Accept      the oldest Accept in flight from node 1 to node 3 arrives
-    drop.1.3.Accept.2       the second oldest is lost
-    repeat.1.3.Accept       it arrives, and a copy stays in flight
+    drop.1.3.Accept.2       the second oldest such Accept is lost
+    repeat.1.3.Accept       the oldest such Accept arrives, and a copy of it stays in flight
 
-Moves do not name a message's contents, so the same ones can be tried under other rules. An impossible move is skipped.
+A move does not specify a message's contents, so the same moves can be replayed with other rules switched on or off. A
+move that is impossible is skipped.
 """
 
 import re
@@ -46,7 +48,7 @@ from playground.driver import (
 from playground.explanations import Explanation, Observation, Outcome, Principle, name_of
 from playground.rules import Rule, switched_off
 
-MOVES_MAX: Final = 1000  # an undo replays them all
+MOVES_MAX: Final = 1000  # limits the time of an undo, which replays all earlier moves
 _MOVE: Final = re.compile(
     r"(campaign|timeout|sync|crash|restart|cut|reconnect)\.\d|propose\.\d\.\w{1,12}|members\.\d\.\d+(\.\d+)?"
     r"|(deliver|drop|repeat)\.\d\.\d\.[A-Za-z]{1,20}(\.\d+)?",
@@ -56,9 +58,10 @@ _MOVE: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """How a run starts: with `size` members, and `spares` further nodes that can be added.
+    """The initial state of a run: `size` members, and `spares` further nodes that can be added to the cluster.
 
-    Every node has accepted and learned the values in `decided`, as if node 3 had led before they all restarted.
+    Every node has already accepted and learned the values in `decided`, as if node 3 had led and all nodes had then
+    restarted.
     """
 
     size: int = 3
@@ -94,7 +97,7 @@ class Packet:
 
 
 class Proposal(NamedTuple):
-    """A value, by its name, that was proposed for a slot."""
+    """A value that was proposed for a slot in a ballot. `value` is the name that `name_of` gives it."""
 
     slot: Slot
     ballot: Ballot
@@ -103,14 +106,14 @@ class Proposal(NamedTuple):
 
 @dataclass(slots=True)
 class Tally:
-    """The `acceptors` that are asked, how many of them are a `quorum`, and those that have `agreed`."""
+    """A count of votes: the `acceptors` that are asked, the size of a `quorum`, and which acceptors have `agreed`."""
 
     acceptors: tuple[AcceptorId, ...]
     quorum: int
     agreed: set[AcceptorId] = field(default_factory=set)
 
     def among(self, agreed: Iterable[AcceptorId]) -> "Tally":
-        """Return the tally of the same acceptors for other answers."""
+        """Return a tally of the same acceptors, in which only those in `agreed` have agreed."""
         return Tally(self.acceptors, self.quorum, set(agreed).intersection(self.acceptors))
 
 
@@ -128,12 +131,12 @@ class Turn:
 
 
 class Run:
-    """The nodes and the network after `turns`.
+    """The state of the nodes and the network after the moves in `turns`.
 
     Attributes:
-        decided: The names of the values that each node has learned, by slot.
-        proposals: Who has ever accepted each proposal, which no node knows in full.
-        chosen: The proposals that a quorum has accepted, in the order in which that happened.
+        decided: The names of the values that each node has learned, in slot order.
+        proposals: For each proposal, all the acceptors that have ever accepted it. The nodes themselves may know less.
+        chosen: The proposals that a quorum has accepted, in the order in which they were chosen.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -149,14 +152,15 @@ class Run:
         self._packets: list[Packet] = []
         self.chosen = [Proposal(vote.slot, vote.ballot, name_of(vote.value)) for vote in setup.votes()]
         self.proposals = dict.fromkeys(self.chosen, everyone)
-        self._received: dict[AcceptorId, list[Deliver]] = {node: [] for node in self.nodes}  # since its last start
+        # The messages that each node has received since it last started.
+        self._received: dict[AcceptorId, list[Deliver]] = {node: [] for node in self.nodes}
 
     @property
     def moves(self) -> list[str]:
         return [turn.move for turn in self.turns]
 
     def in_flight(self) -> dict[str, Packet]:
-        """Return the messages in flight, oldest first, by the names that moves have for them."""
+        """Return the messages in flight, oldest first. Each is keyed by its name in a move, such as "1.3.Accept"."""
         packets, counts = {}, Counter[str]()
         for packet in self._packets:
             name = f"{packet.delivery.sender}.{packet.delivery.node}.{type(packet.delivery.message).__name__}"
@@ -169,7 +173,10 @@ class Run:
         return self.nodes[node].paxos.configurations()[-1].configuration
 
     def violation(self) -> str:
-        """Describe two values that are chosen in one slot, whether or not any node knows, or return ""."""
+        """Describe two different values that are chosen or learned in one slot, or return "" if there are none.
+
+        A value counts as chosen even if no node knows that it is.
+        """
         first: dict[Slot, str] = {}
         for slot, _, value in self.chosen:
             if first.setdefault(slot, value) != value:
@@ -192,7 +199,11 @@ class Run:
             return _tally(paxos.configurations()[0].configuration).among(agreed)
 
     def acceptances(self, node: AcceptorId) -> tuple[Proposal, Tally] | None:
-        """Return a leader's first open proposal, or else its last, with the acceptances that it has heard of."""
+        """Return a proposal of the leader `node`, with the acceptances of it that this leader knows of.
+
+        The proposal is the first that the leader has not decided, or its last if it has decided all. Return None if
+        `node` is not a leader, or has proposed nothing in its current ballot.
+        """
         paxos = self.nodes[node].paxos
         own = [proposal for proposal in self.proposals if paxos.is_leader and proposal.ballot == paxos.ballot]
         if not own:
@@ -219,7 +230,7 @@ class Run:
         return ""
 
     def obstacle(self, move: str) -> Explanation | None:
-        """Return why `move` is impossible now, if it is. Raises ValueError if it is no move at all."""
+        """Return why `move` is impossible now, or None if it is possible. Raises ValueError if it is malformed."""
         verb, node, rest = self._parse(move)
         if verb in ("deliver", "drop", "repeat"):
             if move.partition(".")[2] in self.in_flight():
@@ -246,7 +257,7 @@ class Run:
         return Explanation(f"Node {node} cannot propose until a quorum has promised.", Principle.MAJORITY)
 
     def play(self, moves: Iterable[str]) -> None:
-        """Make the moves. Raises ValueError at one that is malformed or beyond `MOVES_MAX`."""
+        """Make the moves. Raises ValueError if a move is malformed, or if the run would exceed `MOVES_MAX`."""
         for move in moves:
             if len(self.turns) == MOVES_MAX:
                 raise ValueError(f"a run can have at most {MOVES_MAX} moves")
@@ -260,7 +271,7 @@ class Run:
             self.turns.append(turn)
 
     def next_move(self) -> str | None:
-        """Return what would happen next without further faults, or None if the cluster is at rest or has no quorum."""
+        """Return the next move if no further fault happens, or None if the cluster is idle or has no quorum."""
         for node in self.nodes.values():
             if node.pending_writes:
                 return f"sync.{node.id}"
@@ -357,13 +368,16 @@ class Run:
     def _count_acceptances(self, node: Node, before: Observation, events: list[Event]) -> list[Proposal]:
         """Update `proposals` and `chosen` after a step, and return the values that are chosen for the first time."""
         now = Observation.of(node)
-        known = replace(now, members=before.members | now.members)  # the step may have decided a slot, too
+        # If the step decided a slot, `now` may no longer have that slot's configuration. So also use the configurations
+        # from before the step.
+        known = replace(now, members=before.members | now.members)
         for sent in events:
             if isinstance(sent, Deliver) and isinstance(accept := sent.message, Accept):
                 proposal = Proposal(accept.slot, accept.ballot, name_of(accept.value))
                 if proposal not in self.proposals:
                     self.proposals[proposal] = _tally(known.members_at(accept.slot))
-        # An acceptor has accepted as soon as it may say so.
+        # A vote counts once the acceptor may report it. Normally the acceptor must first have the vote on disk. With
+        # the rule SYNC switched off, it may report the vote at once.
         for record in now.records if Rule.SYNC in self.setup.off else node.log:
             if isinstance(record, AcceptRecord):
                 tally = self.proposals.get(Proposal(record.slot, record.ballot, name_of(record.value)))
@@ -375,7 +389,10 @@ class Run:
         return [proposal for proposal in new if (proposal.slot, proposal.value) not in earlier]
 
     def _crash(self, turn: Turn) -> None:
-        """Recover the node at once, as the driver does, but keep all inputs from it until its restart."""
+        """Mark the node as down, so that it gets no inputs until the user restarts it.
+
+        The driver's `Crash` step also restarts the node, so the node's state is recovered here already.
+        """
         self.down.add(turn.node)
         self._received[turn.node].clear()
         self._record(turn, self.nodes[turn.node].take(Crash(turn.node), decided_end=0))

@@ -28,8 +28,8 @@ _FIGURES: Final = (
     _Figure("Idle CPU of all nodes", "idle", "cores", "{:.2f} cores"),
     _Figure("Idle disk writes per node", "idle", "written_bytes_per_second", "{:,.0f} GB/day", 86_400 / 1e9),
     _Figure("Memory per node", "idle", "rss_bytes", "{:,.0f} MB", 1 / MB),
-    _Figure("Time for all to start", "start", "seconds", "{:.1f} s"),
-    _Figure("Time for a change to reach all", "change", "reached_all_s", "{:.2f} s"),
+    _Figure("Time for all services to start", "start", "seconds", "{:.1f} s"),
+    _Figure("Time for a change to reach all services", "change", "reached_all_s", "{:.2f} s"),
 )
 
 
@@ -51,9 +51,9 @@ def _summarize(data: Json) -> Iterator[Row]:
     yield _compare("Leases lost in a kill; a pause; a rolling restart; an outage", texts, *map(sum, losses))
 
     early = [_read(trial, "start", "lost_leases") for trial in trials]
-    yield _compare("Leases lost while all start", [_format("{:,}", count) for count in early], *early)
+    yield _compare("Leases lost while the services start", [_format("{:,}", count) for count in early], *early)
 
-    yield Row("The load's highest CPU use and delay", " vs ".join(map(_describe_load, trials)))
+    yield Row("The load generator's highest CPU use and delay", " vs ".join(map(_describe_load, trials)))
 
 
 def _read(trial: Json, phase: str, field: str) -> float:

@@ -39,7 +39,7 @@ def _measure(flood: str, harness: Harness) -> Json:
 def _summarize(flood: str, data: Json) -> Iterator[Row]:
     ours, theirs = data["kvstore"], data["etcd"]
     latencies = (f"{one['p99_ms']:,.0f} ms (quiet: {one['quiet_p99_ms']:,.0f})" for one in (ours, theirs))
-    label = f"{FLOODS[flood].description}: put p99"
+    label = f"{FLOODS[flood].description}: p99 of the bystander's puts"
     yield Row(label, " vs ".join(latencies))
     failures = [
         ", ".join(f"{words}: {one[field]}" for field, words in _FAILURES.items() if one[field]) or "none"

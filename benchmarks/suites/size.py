@@ -28,7 +28,7 @@ _JOBS: Final = {
     "replace": "Replacing a node",
     "hashkv": "`hashkv`",
     "usage": "`usage`",
-    "rollback_prefix": "`rollback --prefix` of a change that precedes all the data",
+    "rollback_prefix": "Planning a `rollback --prefix` of a change older than all other data",
 }
 
 
@@ -162,7 +162,7 @@ def _summarize(data: Json) -> Iterator[Row]:
             yield compare_samples(label, [ours], [data["etcd"][job] / gigabytes], " s/GB")
         else:
             yield Row(label, f"{ours:.1f} s/GB")
-    yield Row("`rollback` of that change's key", f"{data['kvstore']['rollback_key']:.2f} s in all")
+    yield Row("`rollback` of the same change, by its key", f"{data['kvstore']['rollback_key']:.2f} s in all")
 
 
 SUITE: Final = Suite(

@@ -12,8 +12,9 @@ Retries never apply a write twice. If the client cannot determine whether a writ
 `UnknownOutcome`; any other error means that the write was not applied.
 
 This module exports the classes that an application creates, and the errors that it commonly catches. All errors are in
-`kvclient.errors`. The types of results, and of objects such as locks, are in `kvclient.types`. They can be imported
-from here too, but only by name: `import *` would hide the standard library's `Lock`, `Event` and others.
+`kvclient.errors`. The types of results, and of objects such as locks, are in `kvclient.types`. You can also import
+those types by name, as in `from kvclient import Lock`. `from kvclient import *` leaves them out, because they would
+shadow standard library names such as `Lock` and `Event`.
 """
 
 from kvclient.async_client import AsyncClient
@@ -40,7 +41,8 @@ from kvclient.model.values import BYTES, JSON, TEXT, Codec, UndecodableValue
 from kvclient.recipes._update import DELETE
 
 # isort: off
-# Type checkers take `X as X` for an export. Pyright does not accept `import *` for that, given an `__all__`.
+# The form `X as X` tells type checkers that X is exported, although it is not in `__all__`. Pyright would not treat
+# the names from `from kvclient.types import *` as exported, because this module has an `__all__`.
 from kvclient.types import (
     Alarm as Alarm,
     AsyncAuth as AsyncAuth,

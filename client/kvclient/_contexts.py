@@ -1,4 +1,4 @@
-"""Named contexts: the file that holds them, and the rules that say which one applies.
+"""Reads and writes the file of named contexts, and decides which context applies.
 
 A *context* is the endpoints and credentials of one cluster, as in kubectl and Docker. The first of these sources that
 is present decides where a command or a `Client()` connects:
@@ -7,8 +7,10 @@ is present decides where a command or a `Client()` connects:
 2. The environment: `KV_CONTEXT`, or `KV_ENDPOINTS`.
 3. The context that `kv-client context use` has selected.
 
-A context takes no setting from a variable, and lends none to other endpoints. Variables are ignored only for
-`--context`, which is plainly meant to outrank them. Any other combination of a context and variables is refused.
+A context's settings are never mixed with the environment variables in `CLUSTER_VARIABLES`, such as `KV_USER`, and are
+never used for endpoints that come from another source. With `--context`, those variables are ignored, because the user
+clearly wants the option to override them. If the context comes from `KV_CONTEXT` or from `kv-client context use`, it is
+an error for any of those variables to be set.
 """
 
 import json
@@ -26,7 +28,7 @@ from kvclient._partial_files import PartialFile
 from kvclient._secrets import has_key_text
 
 DEFAULT_CONTEXT: Final = "default"
-"""As in Docker, the name that stands for no context: the variables apply, or else the default endpoint."""
+"""The name that means "no context", as in Docker. The `KV_*` variables then apply, or else the default endpoint."""
 
 TLS_VARIABLES: Final = ("KV_CACERT", "KV_CERT", "KV_KEY")
 CLUSTER_VARIABLES: Final = ("KV_ENDPOINTS", *TLS_VARIABLES, "KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE")
@@ -38,10 +40,10 @@ _HEADER: Final = "# The contexts of kv-client and kv-admin. `kv-client context` 
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The settings of one cluster, named like the options of `kv-client`. An empty one is not set.
+    """The settings of one cluster, named like the options of `kv-client`. An empty string means "not set".
 
     Raises:
-        ValueError: If a setting is invalid. The message quotes no credential.
+        ValueError: If a setting is invalid. The message never includes a credential.
     """
 
     name: str
@@ -56,7 +58,9 @@ class Context:
         if self.name == DEFAULT_CONTEXT:
             raise ValueError(f"the name {DEFAULT_CONTEXT} stands for the KV_* variables; choose another")
         if not _NAME.fullmatch(self.name):
-            raise ValueError(f"{self.name!r} is no name for a context; use letters and digits, with _ . @ - in between")
+            raise ValueError(
+                f"{self.name!r} is not a valid context name; use letters and digits, with _ . @ - in between"
+            )
         parse_endpoints(self.endpoints)
         for url in split_urls(self.endpoints):
             if url_scheme(url) == "unix" and not os.path.isabs(url[len(UNIX_SCHEME) :]):
@@ -75,9 +79,10 @@ class Context:
         return {name: value for name, value in asdict(self).items() if value and name != "name"}
 
     def settings_beside(self, overridden: Mapping[str, object]) -> dict[str, str]:
-        """Return the settings that still apply beside options or arguments. Each of those replaces its setting.
+        """Return the settings that still apply when explicit options or arguments, `overridden`, replace some of them.
 
-        Another certificate does not get the context's key, nor another user its password.
+        If `cert` is overridden, the context's `key` is dropped too. If `user` is overridden with a different name, the
+        context's `password_file` is dropped too.
         """
         dropped = set(overridden)
         if "cert" in overridden:
@@ -89,13 +94,13 @@ class Context:
 
 @dataclass(slots=True)
 class ContextsFile:
-    """The contents of the file. `selected` may name a context that has been removed."""
+    """The contents of the contexts file. `selected` may be the name of a context that has since been removed."""
 
     selected: str = DEFAULT_CONTEXT
     contexts: dict[str, Context] = field(default_factory=dict)
 
     def find(self, name: str) -> Context:
-        """Return a context, or raise ValueError."""
+        """Return the context called `name`, or raise ValueError if there is none."""
         if name not in self.contexts:
             known = f"only {', '.join(self.contexts)}" if self.contexts else "none; see `kv-client context add --help`"
             raise ValueError(f"there is no context {name!r}: {contexts_path()} has {known}")
@@ -103,7 +108,9 @@ class ContextsFile:
 
 
 def choose_context(option: str | None = None, *, has_endpoints_option: bool = False) -> Context | None:
-    """Return the context that applies, or None if the options and variables do. Read the file only if it matters.
+    """Return the context that applies, or None if the settings come from options and environment variables.
+
+    The contexts file is read only if the result depends on it.
 
     Args:
         option: The value of `--context`.
@@ -121,7 +128,7 @@ def choose_context(option: str | None = None, *, has_endpoints_option: bool = Fa
 
     if "KV_CONTEXT" in os.environ:
         context = _find_named(os.environ["KV_CONTEXT"], source="KV_CONTEXT")
-        source = "KV_CONTEXT names"
+        source = "KV_CONTEXT selects"
         way_out = "unset KV_CONTEXT"
     elif os.environ.get("KV_ENDPOINTS"):
         return None
@@ -140,12 +147,12 @@ def choose_context(option: str | None = None, *, has_endpoints_option: bool = Fa
 
 
 def variables_set(names: tuple[str, ...]) -> list[str]:
-    """Return those of the environment variables `names` that have a value."""
+    """Return the names in `names` whose environment variable is set and not empty."""
     return [name for name in names if os.environ.get(name)]
 
 
 def _find_named(name: str, *, source: str) -> Context | None:
-    if not name.strip():  # as an unset shell variable leaves it
+    if not name.strip():  # for example `--context "$NAME"` when NAME is not set
         raise ValueError(f"{source} is empty; give it the name of a context, or leave it out")
     if name == DEFAULT_CONTEXT:
         return None
@@ -164,13 +171,18 @@ def _find_selected() -> Context | None:
             f"the selected context {file.selected!r} is not in {contexts_path()}; "
             f"run `kv-client context use` with another name, or with {DEFAULT_CONTEXT} for none"
         )
-    if "KV_ENDPOINTS" in os.environ:  # `KV_ENDPOINTS=$STAGING` must not reach production because of a typo
+    # If `KV_ENDPOINTS` is set here, it is empty, as after `KV_ENDPOINTS=$STAGING` with a typo in `STAGING`. Falling
+    # back to the selected context could then send the command to production.
+    if "KV_ENDPOINTS" in os.environ:
         raise ValueError(f"KV_ENDPOINTS is empty; give it endpoints, or unset it to use the context {file.selected}")
     return file.contexts[file.selected]
 
 
 def contexts_path() -> Path:
-    """Return the file's path, by the XDG Base Directory Specification. It is relative if the user has no home."""
+    """Return the path of the contexts file, following the XDG Base Directory Specification.
+
+    If the user has no home directory and `XDG_CONFIG_HOME` is not usable, the result is a relative path.
+    """
     directory = os.environ.get("XDG_CONFIG_HOME", "")
     if not os.path.isabs(directory):
         directory = os.path.expanduser("~/.config")  # unlike `Path.home`, this does not raise
@@ -178,9 +190,10 @@ def contexts_path() -> Path:
 
 
 def read_contexts() -> ContextsFile:
-    """Read the file, which may be missing. Raise ValueError if any part of it is unusable."""
+    """Read the contexts file. A missing file counts as empty. Raise ValueError if any part of the file is unusable."""
     path = contexts_path()
-    # A service may be unable to look into the home directory that it has inherited. It has no contexts.
+    # A service may have inherited a home directory that it has no permission to search. `lexists` then returns False,
+    # so the service has no contexts instead of getting an error.
     if not path.is_absolute() or not os.path.lexists(path.parent):
         return ContextsFile()
     try:
@@ -194,7 +207,7 @@ def read_contexts() -> ContextsFile:
 
 
 def _parse(text: str) -> ContextsFile:
-    import tomllib  # noqa: PLC0415  # only those who have contexts wait for this import
+    import tomllib  # noqa: PLC0415  # deferred, so that users without contexts do not pay for this import
 
     document = tomllib.loads(text)
     selected = document.pop("selected", DEFAULT_CONTEXT)
@@ -216,7 +229,7 @@ def _parse_context(name: str, table: Any) -> Context:
     known = [each.name for each in fields(Context) if each.name != "name"]
     for setting, value in table.items():
         if setting not in known:
-            raise ValueError(f"{setting!r} is none of the settings {', '.join(known)}")
+            raise ValueError(f"{setting!r} is not a known setting; the settings are {', '.join(known)}")
         if not isinstance(value, str) or not value:
             raise ValueError(f"{setting} must be a string that is not empty")
     return Context(name, **table)
@@ -224,14 +237,17 @@ def _parse_context(name: str, table: Any) -> Context:
 
 @contextmanager
 def editing_contexts() -> Iterator[ContextsFile]:
-    """Yield the file's contents, and replace the file with them if the block succeeds. Only its owner can read it.
+    """Yield the contents of the contexts file for editing, and write them back if the `with` block succeeds.
+
+    The new file is readable only by its owner.
 
     Raises:
         ValueError: If the file cannot be read or written.
     """
     if not contexts_path().is_absolute():
         raise ValueError("there is no home directory to keep contexts in; set XDG_CONFIG_HOME")
-    path = Path(os.path.realpath(contexts_path()))  # a link into a repository of dotfiles stays a link
+    # If the file is a symbolic link, for example into a dotfiles repository, replace its target and keep the link.
+    path = Path(os.path.realpath(contexts_path()))
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with _locked(path.parent):
@@ -250,7 +266,10 @@ def editing_contexts() -> Iterator[ContextsFile]:
 
 @contextmanager
 def _locked(directory: Path) -> Iterator[None]:
-    """Keep other commands from editing the file, which could undo a selection. Windows has no such lock."""
+    """Lock `directory`, so that only one command at a time edits the contexts file. Do nothing on Windows.
+
+    Without the lock, a concurrent edit could write back old contents, and so undo a `kv-client context use`.
+    """
     if sys.platform == "win32":
         yield
     else:
@@ -274,5 +293,5 @@ def _format(file: ContextsFile) -> str:
 
 
 def _quote(text: str) -> str:
-    """Return a TOML string. JSON's strings are the same, except that they may hold DEL and escaped surrogates."""
+    """Quote `text` as a TOML string. JSON's syntax is the same, but also allows a raw DEL and escaped surrogates."""
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")

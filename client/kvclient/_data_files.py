@@ -1,4 +1,4 @@
-"""Keeps backups and exports from taking the place of a node's files."""
+"""Prevents a backup or an export from being written to a path that a node uses in its data directory."""
 
 import errno
 import os
@@ -16,9 +16,10 @@ _NODE_FILE: Final = re.compile(
 
 
 def refuse_node_file(path: str | os.PathLike[str]) -> None:
-    """Raise `PermissionError` if `path` names, or links to, a file that a node keeps in its data directory.
+    """Raise `PermissionError` if `path` is, or links to, a file that a node keeps in its data directory.
 
-    The file need not exist: a node would take a new one for its own, such as a WAL or a marker of corruption.
+    The path is refused even if the file does not exist yet. The node would mistake a new file of that name for one of
+    its own files, such as a WAL or a marker of corruption.
     """
     for file in (Path(path), Path(os.path.realpath(path))):
         if _NODE_FILE.fullmatch(file.name.lower()) and _is_data_directory(file.parent):
@@ -29,7 +30,8 @@ def refuse_node_file(path: str | os.PathLike[str]) -> None:
 def _is_data_directory(directory: Path) -> bool:
     if any(os.path.exists(directory / name) for name in ("acceptor.db", "high-water")):
         return True
-    # A restored directory has only its state, but a backup or another program's database may have that name too.
+    # A data directory that has just been restored contains only `state.db`. A backup or another program's database may
+    # have that name too, so check the file's header.
     with suppress(OSError):
         if (directory / "state.db").is_file():
             with (directory / "state.db").open("rb") as file:

@@ -1,7 +1,8 @@
 """Writes a file under a temporary name, NAME.RANDOM.part, so that it appears whole or not at all.
 
-Each writer has a name of its own, so overlapping writers never publish each other's bytes. A writer locks its partial
-file, which tells it apart from one that a killed process has left.
+Each writer uses a different temporary name, so concurrent writers of one target never publish each other's bytes. A
+writer holds a lock on its partial file. A partial file without a lock was therefore left behind by a killed process,
+and can be deleted.
 """
 
 import os
@@ -14,14 +15,18 @@ from typing import Self
 
 
 class PartialFile:
-    """A new `file` that only its owner can read. The end of a `with` block deletes it, unless it has been published."""
+    """A temporary file, open for writing as `file`, that only its owner can read.
+
+    Leaving the `with` block deletes the file, unless `publish` has renamed it to the target.
+    """
 
     def __init__(self, target: Path) -> None:
         self._target = target
         while True:
             self._path = target.with_name(f"{target.name}.{secrets.token_hex(4)}.part")
             self.file = open(self._path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))  # noqa: SIM115
-            # Until it is locked, another process can take the file for an abandoned one.
+            # Until the file is locked, another process can mistake it for an abandoned file and delete it. In that
+            # case, start again with a new name.
             if _try_lock(self.file.fileno()) and self._path.exists():
                 break
             self.file.close()
@@ -38,7 +43,9 @@ class PartialFile:
 
     def publish(self) -> None:
         """Replace the target with the file, which the caller has flushed and synced."""
-        if sys.platform == "win32":  # which cannot rename an open file; elsewhere, closing would end the lock
+        # Windows cannot rename an open file. On other systems the file stays open, because closing it would release its
+        # lock.
+        if sys.platform == "win32":
             self.file.close()
         self._path.replace(self._target)
 
@@ -53,7 +60,7 @@ def remove_abandoned(directory: Path, name_pattern: str) -> None:
 
 
 def _try_lock(descriptor: int) -> bool:
-    """Lock a file if its file system has locks. Return False if another process holds the lock."""
+    """Try to lock a file. Return False only if another process holds the lock, not if locking is unsupported."""
     if sys.platform != "win32":
         import fcntl  # noqa: PLC0415  # Windows lacks it
 
@@ -65,7 +72,7 @@ def _try_lock(descriptor: int) -> bool:
 
 
 def _remove_unless_in_use(path: Path) -> None:
-    """Delete a partial file, or raise `OSError` if it is in use or that cannot be determined."""
+    """Delete a partial file. Raise `OSError` instead if the file is in use, or if its lock cannot be tested."""
     if sys.platform == "win32":
         path.unlink()  # fails while the file is open
     else:

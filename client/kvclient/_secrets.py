@@ -1,4 +1,4 @@
-"""Keeps a key or a password out of messages when it is given in place of a file's path."""
+"""Keeps a private key or a password out of messages when the user passes the secret itself instead of its path."""
 
 import os
 import re
@@ -8,7 +8,8 @@ KEY_TEXT_PROBLEM: Final = "holds the text of a key or certificate; save that in 
 
 _KEY_TEXT: Final = re.compile(
     r"(-----BEGIN [A-Z0-9 ]+|PRIVATE KEY)-----[\s\\\w]"  # PEM, even if a shell has split it or changed its line breaks
-    r"|(?<![\w+/])(MI[GHI]|M[A-H].CAQ|LS0tLS1)[A-Za-z0-9+/]{56}"  # how a DER key, or PEM, begins in base64
+    # The start of a DER key or of a PEM file, encoded in base64.
+    r"|(?<![\w+/])(MI[GHI]|M[A-H].CAQ|LS0tLS1)[A-Za-z0-9+/]{56}"
 )
 
 
@@ -18,13 +19,17 @@ def has_key_text(value: object) -> bool:
 
 
 def cut_at_key_text(message: str) -> str:
-    """Return `message` up to the first key or certificate in it. A quoted key may lack its last line."""
+    """Return `message` up to the first key or certificate in it.
+
+    All the rest is dropped, because a key that is quoted in a message may lack the last line that marks its end.
+    """
     match = _KEY_TEXT.search(message)
     return message if match is None else f"{message[: match.start()]}... (the text of a key or certificate is left out)"
 
 
 def is_surely_path(path: str | os.PathLike[str]) -> bool:
-    """Return whether the path of a secret's file can be shown, because it is not the secret itself."""
+    """Return whether `path` is clearly a file's path, and so safe to print, rather than a secret passed by mistake."""
     text = os.fsdecode(path)
-    is_in_a_directory = os.path.isdir(os.path.dirname(text).rstrip("/"))  # a random password may begin with a slash
+    # The root directory does not count, because a random password may begin with a slash.
+    is_in_a_directory = os.path.isdir(os.path.dirname(text).rstrip("/"))
     return (os.path.lexists(text) or is_in_a_directory or text.endswith((".key", ".pem"))) and not has_key_text(text)

@@ -77,12 +77,14 @@ W = TypeVar("W")
 
 
 def _check_revision(revision: int) -> None:
-    if revision < 0:  # the server would take it to mean "now"
-        raise ValueError(f"a revision is positive, or 0 for the latest, not {revision}; history() lists earlier values")
+    if revision < 0:  # the server would treat a negative revision as the latest revision
+        raise ValueError(
+            f"a revision must be positive, or 0 for the latest, not {revision}; for earlier values, use history()"
+        )
 
 
 class LocalReads(Protocol):
-    """Answers linearizable reads without a request where possible. An embedded store provides this to its clients."""
+    """Answers linearizable reads without asking the server, where possible. Clients of an embedded store have this."""
 
     def try_get(self, key: bytes) -> KeyValue | Literal[False] | None:
         """Read one key without waiting. Return None if it does not exist, and False if the caller must use `read`."""
@@ -99,10 +101,11 @@ class AsyncClient(Generic[V]):
         async with AsyncClient("10.0.0.1:2379,10.0.0.2:2379") as client:
             await client.put("greeting", "hello")
 
-    The client connects on first use and is then bound to that event loop, until the loop closes or the process forks.
-    Meanwhile, a call from another loop raises RuntimeError and sends nothing.
-    Calls started in the same loop iteration are sent in one message. A call cancelled before it is sent is never sent;
-    a write cancelled later may still be applied.
+    The client connects on first use. It is then bound to the event loop of that first call, until the loop closes or
+    the process forks. While it is bound, a call from another loop raises RuntimeError and sends nothing.
+
+    Calls that start in the same loop iteration are sent in one message. If a call is cancelled before it is sent, it is
+    never sent. If a write is cancelled after it was sent, it may still be applied.
     """
 
     @overload
@@ -205,8 +208,8 @@ class AsyncClient(Generic[V]):
             Client.from_url("https://app:secret@10.0.0.1:2379,10.0.0.2:2379?ca_cert=ca.crt&timeout=2")
 
         Args:
-            url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The names are
-                `timeout`, `exactly_once`, `refresh_members`, `shuffle_endpoints`, `ca_cert`, `cert`, `key` and
+            url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The query parameters
+                are `timeout`, `exactly_once`, `refresh_members`, `shuffle_endpoints`, `ca_cert`, `cert`, `key` and
                 `password_file`.
             **overrides: Arguments of `Client`, which take precedence over the URL.
 
@@ -233,19 +236,22 @@ class AsyncClient(Generic[V]):
     def from_env(cls, *, values: Literal["json"], **overrides: Unpack[ClientOptions]) -> "AsyncClient[Any]": ...
     @classmethod
     def from_env(cls, *, values: Any = None, **overrides: Unpack[ClientOptions]) -> "AsyncClient[Any]":
-        """Create a client from the environment variables of `kv-client`, as `Client()` without endpoints does.
+        """Create a client from the environment variables of `kv-client`. `Client()` without endpoints does the same.
 
-        These are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password comes from
-        `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`, in that order. Empty variables are ignored.
+        The variables are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password
+        comes from the first of these that is set: `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`. Empty
+        variables are ignored.
 
-        `KV_CONTEXT` names a context, which supplies the endpoints and credentials in place of those variables. Without
-        `KV_CONTEXT` and `KV_ENDPOINTS`, the context that `kv-client context use` has selected applies.
+        The endpoints and credentials can instead come from a *context*, which is a set of settings saved by
+        `kv-client context add`. To use a context, set `KV_CONTEXT` to its name. If neither `KV_CONTEXT` nor
+        `KV_ENDPOINTS` is set, the client uses the context selected with `kv-client context use`, if any.
 
         Args:
             **overrides: Arguments of `Client`, which take precedence over the environment.
 
         Raises:
-            ValueError: If a variable or a file is unusable, or a context is unknown or mixed with variables.
+            ValueError: If a variable or a file is unusable, or the context does not exist. Also if a context applies
+                while a variable for endpoints or credentials is set.
         """
         endpoints, options = parse_environment(overrides)
         return cls(endpoints, values=values, **options)
@@ -271,7 +277,7 @@ class AsyncClient(Generic[V]):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The servers as `host:port`. They change only with `refresh_members`."""
+        """The servers' addresses, as `host:port`. They change only if the client has the option `refresh_members`."""
         return tuple(self._context.endpoints)
 
     async def __aenter__(self) -> Self:
@@ -281,7 +287,10 @@ class AsyncClient(Generic[V]):
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections and fail the pending calls. Calls that wait for a lock leave its queue first."""
+        """Close all connections and fail the pending calls.
+
+        Calls that are waiting for a lock are removed from the lock's queue before the connections close.
+        """
         await self._connections.close()
 
     # Reads
@@ -317,15 +326,16 @@ class AsyncClient(Generic[V]):
         timeout: Duration | None = None,
         **options: Unpack[RangeOptions],
     ) -> KeyValue[V] | RangeResult[V] | None:
-        """Read one key, or return None if it does not exist. With `prefix`, read a range in the order of its keys.
+        """Read one key, or return None if it does not exist. With `prefix=True`, read many keys, sorted by key.
 
         By default the read is linearizable: it sees every write that completed before it started.
 
         Args:
             prefix: Read all keys that start with `key`, in one response. Use `scan` for large results.
-            revision: The revision to read at, or a time such as `"15m"` ago; 0 for the latest.
+            revision: The revision or the point in time to read at, such as `"15m"` for 15 minutes ago. 0 reads the
+                latest revision.
             serializable: Read the endpoint's local state, which needs no quorum but may be stale.
-            **options: With `prefix`, see `RangeOptions`.
+            **options: Options such as `limit`, which are allowed only with `prefix=True`. See `RangeOptions`.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -351,7 +361,7 @@ class AsyncClient(Generic[V]):
         return self._decode(kv)
 
     def _try_get(self, stored_key: bytes, timeout: Duration | None) -> KeyValue | Literal[False] | None:
-        """Try a local read. Return the entry, None if the key does not exist, or False if the answer is not at hand."""
+        """Try a local read. Return the entry, None if the key does not exist, or False if there is no local answer."""
         if timeout is not None:
             validate_timeout(timeout)
         return False if self._local_reads is None else self._local_reads.try_get(stored_key)
@@ -360,7 +370,7 @@ class AsyncClient(Generic[V]):
         return [await self._dispatcher.run_prepared(PendingCall.get(stored_key), timeout)]
 
     def _decode(self, kv: KeyValue | None) -> KeyValue[V] | None:
-        """Remove the namespace from a stored pair, and decode its value."""
+        """Remove the namespace prefix from the key of `kv`, and decode its value."""
         if kv is None or (self._values is BYTES and not self.prefix):
             return kv  # type: ignore[return-value]  # the values are bytes
         key = kv.key.removeprefix(self.prefix)
@@ -387,7 +397,7 @@ class AsyncClient(Generic[V]):
             kvs = await self._local_reads.read(stored_keys, ask_node)
 
         try:
-            return [self._decode(kv) for kv in kvs]  # copies each entry at most once
+            return [self._decode(kv) for kv in kvs]  # the fast path, which copies each entry at most once
         except UndecodableValue:  # decode again, so that a bad entry raises only when its value is read
             entries = (None if kv is None else calls.strip_namespace(kv, self.prefix) for kv in kvs)
             return [None if kv is None else decode_entry(self._values, kv) for kv in entries]
@@ -414,9 +424,9 @@ class AsyncClient(Generic[V]):
         timeout: Duration | None = None,
         **options: Unpack[RangeOptions],
     ) -> RangeResult[V]:
-        """Read the keys in [start, end), sorted by their bytes. An `end` of None means no bound.
+        """Read the keys in [start, end), sorted by their bytes. An `end` of None means no upper bound.
 
-        The other arguments and errors are those of `get` with `prefix=True`.
+        The other arguments and the errors are the same as for `get` with `prefix=True`.
 
         Raises:
             ValueError: If `end` is empty or a single zero byte.
@@ -430,7 +440,8 @@ class AsyncClient(Generic[V]):
 
         Args:
             prefix: The key prefix; empty for all keys.
-            revision: The revision or time to read at; 0 for the latest when the first page is read.
+            revision: The revision or the point in time to read at. 0 uses the revision that is current when the first
+                page is read.
             keys_only: Omit the values.
             timeout: Time limit per page in seconds.
 
@@ -449,7 +460,7 @@ class AsyncClient(Generic[V]):
         puts: bool = True,
         deletes: bool = True,
     ) -> AsyncWatch[V]:
-        """Start watching a key or prefix. With asyncio, use `async with`, `async for` or `await`.
+        """Start watching a key or prefix. With asyncio, start the watch with `async with`, `async for` or `await`.
 
         Args:
             prefix: Watch all keys that start with `key`.
@@ -488,14 +499,15 @@ class AsyncClient(Generic[V]):
         serializable: bool = False,
         timeout: Duration | None = None,
     ) -> AsyncMirror[V]:
-        """Create a local, read-only mapping of a prefix, kept current by a watch.
+        """Create a local, read-only mapping of the keys under a prefix, which a watch keeps up to date.
 
         Args:
             prefix: The key prefix, which is removed from the mapping's keys.
             check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
                 below twice this interval. Changes arrive independently of these checks.
-            serializable: If no quorum answers within a second, load the keys from any node. They may then be stale,
-                and `Mirror.error` is set until the mirror has caught up. A login with a password still needs a quorum.
+            serializable: If no quorum answers within a second, load the keys from any node. They may then be stale, and
+                `Mirror.error` is set until the mirror has caught up. A client that must log in with a password still
+                needs a quorum for the login.
             timeout: Time limit for loading the keys, in seconds.
         """
         timeout_s = self._context.timeout_or_default(timeout)
@@ -523,9 +535,9 @@ class AsyncClient(Generic[V]):
         """Set the value of a key.
 
         Args:
-            lease: A lease or a lease id. The key is deleted when that lease ends.
-            ttl: Delete the key after this time; None for never. The key gets a new lease, which ends early if no key
-                is attached to it any more.
+            lease: A lease or a lease id. The key is deleted when that lease expires or is revoked.
+            ttl: Delete the key after this time; None for never. The key is attached to a new lease with this TTL.
+                kvstore removes that lease early once it has no keys, for example after the key is overwritten.
 
         Raises:
             ValueError: If `ttl` is not positive, or both `lease` and `ttl` are given.
@@ -554,10 +566,14 @@ class AsyncClient(Generic[V]):
         atomic: bool = True,
         timeout: Duration | None = None,
     ) -> Plan[V]:
-        """Atomically set many keys, as `kv-client import` does. Keys with a lease or the same value are left alone.
+        """Atomically set many keys, as `kv-client import` does.
 
-        The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
-        write is overwritten, as by `put`. Concurrent calls take effect as if one ran after the other.
+        A key is not written if it has a lease, or if it already has the given value.
+
+        If you pass neither `prune` nor `unchanged_since`, the call overwrites a value that another client writes at the
+        same time, as `put` would. Concurrent calls of `put_many` take effect as if one ran after the other.
+
+        For `dry_run`, `unchanged_since`, `atomic`, `timeout` and the other errors, see `rollback`.
 
         Args:
             prune: Also delete the keys under this prefix that are not in `values`, unless they have a lease.
@@ -577,7 +593,7 @@ class AsyncClient(Generic[V]):
         return decode_plan(self._values, plan)
 
     async def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
-        """Delete one key, or with `prefix` atomically all keys that start with it.
+        """Delete one key. With `prefix=True`, atomically delete all keys that start with `key`.
 
         Returns:
             The store's revision and the number of keys deleted, which is 0 if none existed.
@@ -588,7 +604,7 @@ class AsyncClient(Generic[V]):
         return await self._run(calls.delete(self._keys(key, prefix=prefix)), timeout)
 
     async def delete_range(self, start: Text, end: Text | None, *, timeout: Duration | None = None) -> DeleteResult:
-        """Atomically delete the keys in [start, end). An `end` of None means no bound.
+        """Atomically delete the keys in [start, end). An `end` of None means no upper bound.
 
         Raises:
             ValueError: If `end` is empty or a single zero byte.
@@ -605,7 +621,7 @@ class AsyncClient(Generic[V]):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> bool:
-        """Atomically set a key if it has the expected value.
+        """Atomically set a key if it has the expected value. Return whether the key was set.
 
         Args:
             expected: The required current value, or None if the key must not exist.
@@ -693,7 +709,8 @@ class AsyncClient(Generic[V]):
                     has_waited = True
                     await self._dispatcher.run_on_loop(state.wait_for_turn())
                 state.current = await bytes_client.get(key, timeout=state.remaining_s())
-                # A transaction that meets a conflict returns the current value, so an immediate retry needs no read.
+                # A transaction that fails because of a conflict returns the current value, so an immediate retry needs
+                # no new read.
                 for _ in range(ATTEMPTS_PER_READ):
                     value: Any = function(state.value)
                     if can_await and inspect.isawaitable(value):
@@ -714,13 +731,14 @@ class AsyncClient(Generic[V]):
     ) -> int:
         """Atomically add to a counter, and return its new value. The key keeps its lease.
 
-        The counter is stored as decimal text, and a missing key counts as 0. kvstore applies the increment itself,
-        exactly once. Against etcd, or with `exactly_once=False`, this falls back to `update`, which is much slower.
+        The counter is stored as decimal text, and a missing key counts as 0. A kvstore server performs the addition
+        itself, exactly once. Against etcd, or with `exactly_once=False`, the client falls back to `update`, which is
+        much slower.
 
         Args:
             by: The amount to add, which may be negative.
-            ttl: If this call creates the counter, delete it after this time. Later calls do not extend that, so the
-                counter counts within a fixed window, as a rate limit needs.
+            ttl: If this call creates the counter, delete the counter after this time. Later calls do not postpone the
+                deletion. For example, `ttl=60` counts in fixed windows of one minute, which suits a rate limit.
 
         Raises:
             FailedPrecondition: If the key holds anything but a signed 64-bit integer.
@@ -755,18 +773,21 @@ class AsyncClient(Generic[V]):
     def history(
         self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
     ) -> AsyncIterator[Change[V]]:
-        """Iterate over the retained changes of a key or prefix, oldest first, fetching them in pages.
+        """Iterate over the past changes of a key or prefix, oldest first, fetching them in pages.
 
-        The iteration ends at the revision that was current when it began.
+        The iteration stops at the revision that was current when it began.
+
+        Changes from before the last compaction are no longer available, with one exception: for each key that existed
+        at that compaction, its last put before the compaction is kept.
 
         Args:
             prefix: Include all keys that start with `key`.
-            since: Return only the changes after this moment. Changes before the last compaction are gone, except for
-                the last put of each key that existed at that compaction.
+            since: Return only the changes after this revision or point in time.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If `since` is in the future, or a compaction overtakes the iteration.
+            OutOfRange: If `since` is in the future, or a compaction discards changes that the iteration has not read
+                yet.
         """
         return self._changes(self._history(key, timeout, prefix=prefix), since)
 
@@ -776,11 +797,12 @@ class AsyncClient(Generic[V]):
                 yield change
 
     async def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
-        """Return the revision that was current at a moment, such as `"15m"` ago.
+        """Return the revision that was current at a point in time, such as `"15m"` for 15 minutes ago.
 
         Raises:
-            OutOfRange: If the moment is compacted or in the future. The message names the available span.
-            Unsupported: For a time or a duration, if the server is etcd.
+            OutOfRange: If `moment` has been compacted or is in the future. The message says which revisions are
+                available.
+            Unsupported: If `moment` is a time or a duration and the server is etcd, which does not record times.
         """
         history = self._history(b"", timeout, prefix=True)
         return await self._dispatcher.run_on_loop(history.revision_at(moment))
@@ -794,15 +816,18 @@ class AsyncClient(Generic[V]):
         prefix: bool = False,
         timeout: Duration | None = None,
     ) -> Diff[V]:
-        """Compare a key or prefix at two moments. A key that was changed and changed back does not differ.
+        """Compare a key or prefix at two revisions or points in time.
+
+        A key that was changed and then changed back to the same value is not reported.
 
         Args:
-            until: The moment to compare `since` with; by default the latest revision.
+            until: The revision or point in time to compare `since` with; by default the latest revision.
             prefix: Include all keys that start with `key`.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If a moment is in the future, or its values have been compacted, as for `rollback`.
+            OutOfRange: If `since` or `until` is in the future, or compaction has discarded the values of that time. See
+                `rollback` for which values survive a compaction.
         """
         history = self._history(key, timeout, prefix=prefix)
         return await self._dispatcher.run_on_loop(history.diff(since, until))
@@ -819,29 +844,42 @@ class AsyncClient(Generic[V]):
         atomic: bool = True,
         timeout: Duration | None = None,
     ) -> Plan[V]:
-        """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
+        """Atomically restore a key or prefix to its earlier values.
 
-        The rollback is a new write, so watchers see it and it can be rolled back too. If the moment has been compacted,
-        a prefix is refused, and a single key is restored only if compaction kept its value of that moment.
+        The rollback is a new write, so watchers see it and it can be rolled back too.
+
+        Keys with a lease are not restored, and other clients may change them during the call. If such keys keep
+        appearing under the prefix, the call can still fail with `PlanConflict`. To avoid that, pass `atomic=False`.
+
+        If `to` is older than the last compaction, a prefix cannot be restored. A single key can still be restored if it
+        existed at `to` and did not change until the compaction, because compaction keeps the last value of each key.
 
         Args:
-            to: The moment whose values to restore; by default, just before the last change of a key without a lease.
+            to: The revision or point in time whose values to restore. By default, the rollback undoes the most recent
+                change, not counting changes to keys with a lease.
             prefix: Include all keys that start with `key`.
-            changes: Instead of `to`, the revisions to undo, such as `Plan.revisions`. All other changes stay.
-            dry_run: Only read, which needs no permission to write.
-            unchanged_since: The `base_revision` of a dry run. The call then writes exactly that plan, or nothing.
-            atomic: If False, writes that do not fit in one transaction go in several. Each requires that its own keys
-                are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one transaction.
-                Such steps are also used if writes to other keys of the prefix, as with a TTL, reject the transaction.
+            changes: The revisions to undo, such as the `Plan.revisions` of an earlier call. The changes of all other
+                revisions stay. Pass either `to` or `changes`, not both.
+            dry_run: Return the plan without writing it. This needs no write permission.
+            unchanged_since: The `base_revision` of the plan that a dry run returned. The call then writes exactly that
+                plan, or nothing.
+            atomic: If False, the call may split its writes into several transactions, each of which checks only that
+                the keys it writes are unchanged. The call splits them if they do not fit in one transaction, which on a
+                default server holds 1.5 MiB, or over 10,000 small keys. It also splits them if the single transaction
+                fails because other keys under the prefix changed, such as keys with a TTL.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If a moment is in the future, or its values have been compacted. Also if `to` is a time before
-                the cluster's first write; to delete the keys, pass revision 1.
-            NotFound: If none of `changes` wrote to the key or prefix.
-            PlanConflict: If the keys changed after `unchanged_since` or `changes`, or during the call.
-            PlanTooLarge: If the writes, and a comparison for each key that stays, do not fit in one transaction.
-            UnknownOutcome: If the rollback may or may not have been applied; `PartlyApplied` if some steps were.
+            OutOfRange: If `to`, `changes` or `unchanged_since` is in the future, or its values have been compacted.
+                Also if `to` is a time before the cluster's first write, since that rollback would delete the keys. If
+                you do want to delete them, pass `to=1`.
+            NotFound: If none of the revisions in `changes` wrote to the key or prefix.
+            PlanConflict: If the keys changed after `unchanged_since`, after the revisions in `changes`, or during the
+                call.
+            PlanTooLarge: If the transaction is too large. Besides the writes, it contains a comparison for each key
+                that stays unchanged.
+            UnknownOutcome: If the rollback may or may not have been applied. With `atomic=False`, the subclass
+                `PartlyApplied` means that at least one of the transactions was written before the failure.
         """
         history = self._history(key, timeout, prefix=prefix)
         if changes is None:
@@ -856,9 +894,10 @@ class AsyncClient(Generic[V]):
     # Leases and coordination
 
     def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncLease:
-        """Create a lease that `with` or `acquire` grants, and that is then renewed until it is released.
+        """Create a lease that is renewed automatically until it is released.
 
-        For a key that expires, pass `ttl` to `put`, or use `grant_lease`.
+        The lease is not granted until you enter it with `with` or call `acquire`. If you only want a key to expire,
+        pass `ttl` to `put`, or use `grant_lease`.
 
         Args:
             ttl: Time to live in seconds, at least 1.
@@ -921,12 +960,14 @@ class AsyncClient(Generic[V]):
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
-            name: The non-empty lock name. Keys under `name/` are reserved for locks; `name/1` is a separate lock.
+            name: The lock's name, which must not be empty. Do not store other keys under `name/`, because locks use
+                that prefix. Nested names are independent: the lock `jobs/1` does not conflict with the lock `jobs`.
             ttl: Seconds until the lock is released if its holder dies, at least 1.
             timeout: How long to wait for other holders. 0 does not wait, and None waits without limit. After the
                 timeout, `with` raises `NotAcquired` and `acquire` returns False.
-            holder: The text by which `NotAcquired` and the web console name this holder to others, cut to 200 bytes.
-                The default is the host name and the process id at each acquisition. None or "" records nothing.
+            holder: A description of this holder, which other clients see in `NotAcquired` errors and in the web
+                console. It is truncated to 200 bytes. The default is the host name and the process id, as they are when
+                the lock is acquired. With None or "", no description is stored.
         """
         return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix)
 
@@ -948,10 +989,11 @@ class AsyncClient(Generic[V]):
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
     ) -> AsyncSemaphore:
-        """Create a distributed semaphore. The other arguments are those of `lock`.
+        """Create a distributed semaphore. The other arguments are the same as for `lock`.
 
         Args:
-            limit: The number of permits. A caller waits until fewer than its own `limit` callers are ahead of it.
+            limit: The number of permits. A caller gets a permit once fewer than `limit` callers are ahead of it in the
+                queue, including the current holders. Each caller applies the `limit` that it passed itself.
         """
         return AsyncSemaphore(
             self._connections, name, limit, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
@@ -965,7 +1007,7 @@ class AsyncClient(Generic[V]):
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
     ) -> AsyncReadWriteLock:
-        """Create a distributed lock for many readers or one writer. The arguments are those of `lock`."""
+        """Create a distributed lock for many readers or one writer. The arguments are the same as for `lock`."""
         return AsyncReadWriteLock(
             self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
         )
@@ -974,7 +1016,8 @@ class AsyncClient(Generic[V]):
         """Create a handle for joining or observing a group of live members.
 
         Args:
-            name: The non-empty name. Keys directly under `name/` are reserved; `name/web` is a separate group.
+            name: The group's name, which must not be empty. Do not store other keys directly under `name/`, because the
+                members' keys are there. Nested names are independent: `app/web` is a separate group from `app`.
             ttl: Seconds until a member that has died is dropped.
         """
         return AsyncGroup(
@@ -996,7 +1039,7 @@ class AsyncClient(Generic[V]):
         """List the cluster members.
 
         Args:
-            serializable: Accept the endpoint's own list, which needs no quorum but may be stale.
+            serializable: Return the list that the answering node has locally, which needs no quorum but may be stale.
         """
         return await self._run_unary(calls.members(serializable=serializable), timeout)
 
@@ -1026,7 +1069,7 @@ class AsyncClient(Generic[V]):
         return await self._dispatcher.run_on_loop(self._connections.run_unary(call, timeout))
 
     async def _resolve(self, moment: Moment, timeout: Duration | None) -> tuple[int, Duration | None]:
-        """Return the revision of a moment, and the part of `timeout` that remains after the lookup."""
+        """Convert `moment` to a revision. Return it with the part of `timeout` that remains after the lookup."""
         if isinstance(moment, int):
             _check_revision(moment)
             return moment, timeout

@@ -1,7 +1,8 @@
 """Exceptions raised by the clients, all derived from `KvError`.
 
-A write that raises `UnknownOutcome` may or may not have been applied; after any other error it was not. Exceptions
-from the network and protobuf never escape. Invalid arguments raise the built-in TypeError and ValueError.
+A write that raises `UnknownOutcome` may or may not have been applied. A write that raises any other error was not
+applied. Network and protobuf exceptions are always converted to a `KvError`. Invalid arguments raise the built-in
+TypeError and ValueError.
 """
 
 from functools import partial
@@ -42,13 +43,13 @@ class NoLeader(Unavailable):
 
 
 class TlsError(Unavailable):
-    """No server could be reached, and a TLS handshake failed. The message names the cause."""
+    """No server could be reached, and a TLS handshake failed. The message gives the cause."""
 
 
 class PasswordOutdated(Unavailable):
     """The password from a password file is no longer accepted: it was changed, or the user was deleted.
 
-    The client keeps trying, and recovers once the file has a password that is accepted.
+    The client keeps trying to log in, and recovers once the file contains a valid password.
     """
 
 
@@ -68,7 +69,10 @@ class UnknownOutcome(KvError):
 
 
 class RetrySessionExpired(UnknownOutcome):
-    """The client's session expired while a write was unanswered, so the write cannot be retried safely."""
+    """The client's session expired while a write was unanswered.
+
+    The servers use the session to recognize a repeated write, so without it the client cannot retry the write safely.
+    """
 
 
 class PartlyApplied(UnknownOutcome):
@@ -119,7 +123,8 @@ class Compacted(OutOfRange):
     To recover a watch, read the keys again and watch from that read's revision plus one.
 
     Attributes:
-        compact_revision: The oldest available revision, or 0 if unknown. A failed read does not report it.
+        compact_revision: The oldest available revision, or 0 if unknown. A server that refuses a read does not report
+            this revision, so it is then 0.
     """
 
     def __init__(self, *, code: Code, message: str, endpoint: str, compact_revision: int = 0) -> None:
@@ -175,22 +180,25 @@ class ClusterChanged(KvError):
     """The cluster id changed: the cluster was restored from a backup or replaced.
 
     Acknowledged writes may be gone. Discard cached keys and revisions, then read again. The client stays usable: new
-    calls go to the new cluster. A write that raises this error was not applied, unless it is also an `UnknownOutcome`.
+    calls go to the new cluster.
+
+    If a write may have been applied, it raises the subclass `ClusterChangedUnknownOutcome`. A write that raises a plain
+    `ClusterChanged` was not applied.
     """
 
 
 class ClusterChangedLeaseLost(ClusterChanged, LeaseLost):
-    """A lease, lock or leadership ended because it belonged to the previous cluster."""
+    """A lease, lock or leadership was lost because the cluster that granted it has been restored or replaced."""
 
 
 class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
-    """The previous cluster never answered a write, which may or may not be in the backup that was restored."""
+    """The cluster was restored or replaced while a write was unanswered. The restored data may include the write."""
 
 
 class NotAcquired(KvError):
     """A `with` block did not get its lock, permit or leadership within `timeout`. `acquire` returns False instead.
 
-    The message names the holders, unless the cluster does not answer in time.
+    The message lists the current holders, unless the cluster does not answer in time.
     """
 
 

@@ -19,7 +19,8 @@ __all__ = ["ClientOptions"]
 
 logger = logging.getLogger(__name__)
 
-_CA_VARIABLE: Final = re.compile(r"KV_?CA_?(CE?RTS?)?(_?(FILE|PATH))?", re.IGNORECASE)  # KV_CACERT, and slips for it
+# KV_CACERT and its likely misspellings.
+_CA_VARIABLE: Final = re.compile(r"KV_?CA_?(CE?RTS?)?(_?(FILE|PATH))?", re.IGNORECASE)
 
 
 class ClientOptions(TypedDict, total=False):
@@ -76,7 +77,8 @@ _CONTEXT_SETTINGS: Final[_Sources] = {
 def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], ClientOptions]:
     """Return the endpoints and options in the environment. See `Client.from_env`."""
     context = choose_context()
-    options = _parse(dict(os.environ), _VARIABLES, overrides)  # beside a context, only the timeout can be set
+    # If a context applies, `choose_context` has checked that none of these variables is set, except KV_TIMEOUT.
+    options = _parse(dict(os.environ), _VARIABLES, overrides)
     if context is not None:
         return context.endpoints, options | _parse_context(context, overrides) | overrides
     name, colon, password = (options.get("user") or "").partition(":")
@@ -100,14 +102,18 @@ def _parse_context(context: Context, overrides: ClientOptions) -> ClientOptions:
     except ValueError as error:
         raise ValueError(f"in the context {context.name}, {error}") from None
     if "user" in options and "password" not in options and "password" not in overrides:
-        raise ValueError(f"the context {context.name} has no password file; add it again with one, or pass `password`")
+        raise ValueError(
+            f"the context {context.name} has no password file; "
+            "add the context again with a password file, or pass `password`"
+        )
     return options
 
 
 def refuse_http_with(endpoints: str | Iterable[str], tls_variables: Sequence[str]) -> None:
-    """Raise ValueError, with the variables' names, if they turn on TLS for an `http://` endpoint."""
+    """Raise ValueError if an endpoint uses `http://` although the variables `tls_variables` turn TLS on."""
     if tls_variables and "http" in map(url_scheme, split_urls(endpoints)):
-        # Whoever unset only the certificates would send the password of that cluster to this one, without TLS.
+        # Tell the user to unset KV_USER too. If they unset only the certificate variables, the client would send the
+        # password of the TLS cluster to this `http://` endpoint, unencrypted.
         names = " ".join([*tls_variables, *variables_set(("KV_USER",))])
         raise ValueError(
             f"http:// endpoints cannot be combined with the certificates in the environment; run `unset {names}`, "
@@ -116,7 +122,7 @@ def refuse_http_with(endpoints: str | Iterable[str], tls_variables: Sequence[str
 
 
 def warn_of_ignored_ca(endpoints: str | Iterable[str], options: ClientOptions) -> None:
-    """Warn if `KV_CACERT` is empty or misspelled, and the client is less safe for that."""
+    """Warn if `KV_CACERT` is empty or misspelled, and the connection is less secure as a result."""
     variables = sorted(filter(_CA_VARIABLE.fullmatch, os.environ))
     if options.get("ca_cert") or not variables:
         return

@@ -1,5 +1,5 @@
 # Prometheus alert rules. They cover every job with "kvstore" in its name, and expect one cluster per job and namespace.
-# Each `runbook` annotation names the section of the documentation that says what to do.
+# Each `runbook` annotation points to the section of the documentation that says what to do.
 groups:
   - name: kvstore-availability
     rules:
@@ -12,7 +12,8 @@ groups:
           runbook: docs/guides/runbook.md#kvstorenodedown
 
       - alert: KvstoreNoLeader
-        # `up` supplies a zero for each node of the last hour, so that the alert also fires when all are down or gone.
+        # Nodes that are down or deleted report no `etcd_server_is_leader`. The `up` term adds a zero for each node that
+        # was a scrape target in the last hour, so that the alert also fires when no node is left.
         expr: |
           max by (job, namespace) (
             etcd_server_is_leader{job=~".*kvstore.*"} or 0 * max_over_time(up{job=~".*kvstore.*"}[1h])
@@ -38,7 +39,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has stepped aside. Its /readyz gives the reason."
+          summary: "{{ $labels.instance }} has stepped aside (taken itself out of service). Its /readyz gives the reason."
           runbook: docs/guides/runbook.md#kvstorenodesteppedaside
 
       - alert: KvstoreDiskStalled
@@ -68,7 +69,8 @@ groups:
           runbook: docs/guides/runbook.md#kvstorepeerunresponsive
 
       - alert: KvstorePeerLinkDown
-        # A peer that is stopped or still starting has no such series of its own, so links to it do not count.
+        # The `and` ignores links to a peer that is stopped or still starting. Such a peer does not report
+        # `kvstore_peer_connected` itself.
         expr: |
           kvstore_peer_connected{job=~".*kvstore.*"} == 0
           and on (job, namespace, peer) label_replace(
@@ -102,7 +104,7 @@ groups:
         expr: max by (job, namespace) (kvstore_alarm_active{job=~".*kvstore.*", alarm="NOSPACE"}) == 1
         labels: { severity: critical }
         annotations:
-          summary: "Cluster {{ $labels.job }} rejects puts because a quota is reached or no quorum has disk space."
+          summary: "Cluster {{ $labels.job }} rejects puts, because it has reached a quota, or too few nodes have free disk space."
           runbook: docs/guides/runbook.md#kvstorenospace
 
       - alert: KvstoreDiskSpaceLow
@@ -212,7 +214,7 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The certificates of {{ $value }} users of {{ $labels.instance }} expire soon. Its log names them."
+          summary: "The certificates of {{ $value }} users of {{ $labels.instance }} expire soon. The node's log lists the users."
           runbook: docs/guides/runbook.md#kvstoreclientcertificateexpiring
 
       - alert: KvstoreCertificateReloadFailed

@@ -3,8 +3,12 @@ groups:
   - name: kvstore-archive
     rules:
       - alert: KvstoreArchiveLagging
-        # An archiver lags; or it is down; or a job has fewer archivers than it had for ten minutes of the last day, as
-        # when a pod is gone; or there is none at all. Counting them lets one pod replace another.
+        # The four parts of the expression fire in these cases:
+        # 1. The latest time that an archive can restore is more than three minutes away from the current time.
+        # 2. An archiver does not answer scrapes.
+        # 3. A job has fewer archivers than it had for some ten-minute period in the last day, for example because
+        #    a pod is gone. Archivers are counted rather than matched by name, so that one pod can replace another.
+        # 4. No archiver at all has reported in the last day.
         expr: |
           abs(time() - kvstore_archive_restorable_timestamp_seconds) > 180
           or up{job=~"kv-archive.*"} == 0
@@ -50,5 +54,5 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: Moments that could be restored two hours ago are lost, although they should still be kept.
+          summary: The archive can no longer restore some points in time that it could restore two hours ago, although they are still within its retention.
           runbook: docs/guides/point-in-time.md#alerts

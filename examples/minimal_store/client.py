@@ -1,4 +1,4 @@
-"""Put a value, or get it if none is given."""
+"""Set a key to a value. If no value is given, print the key's current value."""
 
 import argparse
 import itertools
@@ -20,7 +20,7 @@ class Client:
         self._timeout_s = timeout_s
         self._channels = [grpc.insecure_channel(address, CHANNEL_OPTIONS) for address in addresses]
         self._nodes = itertools.cycle([StoreStub(channel) for channel in self._channels])
-        self._leader = next(self._nodes)  # a guess
+        self._leader = next(self._nodes)  # a guess, which `_get_from_leader` corrects
 
     def get(self, key: str) -> str | None:
         """Return the value of `key`, or None if it has none."""
@@ -28,15 +28,17 @@ class Client:
         return response.value if response.HasField("value") else None
 
     def put(self, key: str, value: str) -> None:
-        """Set `key`. After a `grpc.RpcError`, the put may still take effect."""
+        """Set `key` to `value`. If this raises `grpc.RpcError`, the put may still take effect."""
         deadline = time.monotonic() + self._timeout_s
         while True:
-            self._get_from_leader(key, deadline=deadline)  # finds the leader with a call that is safe to repeat
+            # Find the leader with a get, because a get is safe to repeat on one node after another.
+            self._get_from_leader(key, deadline=deadline)
             try:
                 self._leader.Put(PutRequest(key=key, value=value), timeout=self._timeout_s)
                 return
             except grpc.RpcError as error:
-                # Only a refused put may be repeated. A second copy of any other could overwrite a later put.
+                # Repeat the put only if the node refused it. After any other error, the put may have taken effect, and
+                # a second copy of it could overwrite a later put.
                 if error.code() != grpc.StatusCode.FAILED_PRECONDITION:
                     raise
 

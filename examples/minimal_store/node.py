@@ -1,6 +1,7 @@
 """One replica: Paxos orders the puts in a log, and every node applies that log to its own dictionary.
 
-`Paxos` does no I/O. A node tells it what has happened, and then carries out the *effects* that it asks for.
+`Paxos` does no I/O. `Node` tells it what has happened, and then carries out the *effects* that `Paxos` returns, such as
+messages to send and records to write.
 """
 
 import asyncio
@@ -31,7 +32,8 @@ class Node:
     ) -> None:
         self._log = log
         self._send = send
-        # The dictionary does not survive a restart. Paxos gets its promise and votes back, and decides all slots again.
+        # The dictionary does not survive a restart. Paxos recovers its promise and votes from the log and decides all
+        # slots again, which refills the dictionary.
         self._data: dict[str, str] = {}
         self._applied_end = 0  # all slots below this one are applied
         stored = log.recover(from_slot=paxos.Slot(0))
@@ -42,7 +44,7 @@ class Node:
             accepted=stored.accepted,
         )
         self._paxos = paxos.Paxos(paxos.PaxosConfig(acceptor_id=own_id), recovered, rng=Random(), now=time.monotonic())
-        # Each waiting request is told whether it has succeeded.
+        # Each waiting request has a future, whose result says whether the request has succeeded.
         self._puts: dict[paxos.ProposalId, asyncio.Future[bool]] = {}
         self._gets: dict[paxos.ReadId, asyncio.Future[bool]] = {}
         self._has_input = asyncio.Event()
@@ -67,7 +69,8 @@ class Node:
         """Return the latest value, or None if there is none. Raises `Refused`."""
         if not self._paxos.is_leader:
             raise Refused
-        # Unknown to this node, another may have become leader and changed the key. So ask a majority first.
+        # Another node may have become leader and changed the key without this node knowing. So before reading, have a
+        # majority confirm that this node still leads.
         read_id = self._paxos.confirm_leadership(time.monotonic())
         self._gets[read_id] = asyncio.Future()
         await self._wait(self._gets[read_id])
@@ -75,14 +78,18 @@ class Node:
 
     async def _wait(self, outcome: asyncio.Future[bool]) -> None:
         self._has_input.set()
-        has_succeeded = await asyncio.shield(outcome)  # `run` sets the result even if the client has given up
+        # `run` sets the future's result even if the client has given up, so the future must not be cancelled.
+        has_succeeded = await asyncio.shield(outcome)
         if not has_succeeded:
             raise Refused
 
     # Effects
 
     async def run(self) -> None:
-        """Carry out the effects of inputs and timers for ever. If the disk fails, this raises and the node must end."""
+        """Carry out the effects of inputs and timers, forever.
+
+        If the disk fails, this raises an exception, and the process must then exit.
+        """
         while True:
             self._has_input.clear()
             self._paxos.tick(time.monotonic())  # elections and heartbeats
@@ -111,9 +118,10 @@ class Node:
             self._has_input.set()
 
     def _apply(self, effects: paxos.Effects) -> None:
-        """Apply the values that a majority has accepted. Every node gets the same ones, in the same order."""
+        """Apply the values that a majority has accepted. Every node gets the same values, in the same order."""
         for decided in effects.decided:
-            if isinstance(decided.value, paxos.Payload):  # otherwise a new leader has filled a gap with a no-op
+            # A value that is not a `Payload` is a no-op, with which a new leader has filled a gap in the log.
+            if isinstance(decided.value, paxos.Payload):
                 command = Command.FromString(decided.value.data)
                 self._data[command.key] = command.value
             self._applied_end = decided.slot + 1

@@ -17,7 +17,9 @@ from kvstore import paxos
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.peers.transport import paxos_codec
 
-PUT_BYTES_MAX = 64 << 10  # a put that did not fit into a gRPC message to the peers would block all later slots
+# Puts are limited in size. A put that did not fit into a gRPC message to the peers could never be chosen, and would
+# block all later slots.
+PUT_BYTES_MAX = 64 << 10
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 
 
@@ -49,7 +51,7 @@ class Service(StoreServicer):
 
 
 async def deliver(outbox: asyncio.Queue[Envelope], address: str) -> None:
-    """Send one peer its messages, in order. Those that fail are dropped, because Paxos repeats what it needs."""
+    """Send one peer its messages, in order. Drop a message that fails, because Paxos resends what it needs."""
     async with grpc.aio.insecure_channel(address, CHANNEL_OPTIONS) as channel:
         peer = StoreStub(channel)
         while True:

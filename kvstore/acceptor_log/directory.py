@@ -42,7 +42,7 @@ _OWN_PREFIXES = (
     "lock",
     "log-rolled-back",  # marks the acceptor log as an outdated copy
     "new-cluster",
-    "node.",  # the log and a lock of an embedded node
+    "node.",  # the log output and a lock file of an embedded node
     "old-cluster",  # the files that `kv-admin force-new-cluster` replaced
     "owners.lock",
     "reserve",  # disk space that is released when the disk is full
@@ -55,19 +55,27 @@ _OWN_PREFIXES = (
 _STATE_SWAP_LOCK = threading.Lock()
 
 DATA_FILES = ("acceptor.db", "high-water", "state.db")
-"""A directory without any of these holds no store."""
+"""The main files of a store. A directory that has none of them holds no store."""
 
 RESTORE_MARKER = "state-from-backup"
-"""The first file that a restore creates. It stays until the node has a cluster, in case `state.db` is lost."""
+"""The marker file that a restore creates before any other data.
+
+It stays until the node belongs to a cluster. If the restore fails or its `state.db` is lost, the marker keeps the node
+from starting as a new, empty store.
+"""
 
 RESTORED_MARKER = "state-was-restored"
-"""The name of `RESTORE_MARKER` from then on. A node that loses its data may rejoin, but still founds no cluster."""
+"""The name to which `RESTORE_MARKER` is renamed once the node belongs to a cluster.
+
+If the node later loses its data, this marker still keeps it from founding a new, empty cluster. Unlike
+`RESTORE_MARKER`, it lets the node rejoin its cluster with `--auto-join`.
+"""
 
 RESTORE_SCRATCH_PREFIX = "state.db.restoring-"
-"""Begins the name of the subdirectory in which a restore builds `state.db`."""
+"""The prefix of the name of the subdirectory in which a restore builds `state.db`."""
 
 INNER_DIRECTORY = "kvstore-member"
-"""Where `kvstore-etcd` keeps the files if it is given a directory of mode 1777."""
+"""The subdirectory in which `kvstore-etcd` keeps its files if the given data directory has mode 1777, like /tmp."""
 
 
 @contextmanager
@@ -84,9 +92,10 @@ class DataDirectory:
     """The data directory at `path`, which is created if missing.
 
     Raises:
-        DirectoryUnusable: If it cannot be created, is not a directory, or is open to any user (see `safe_paths`).
-            Also if the data of `kvstore-etcd` or etcd is in a subdirectory instead of in `path` itself.
-        OutdatedData: If it is from before the first supported cluster version.
+        DirectoryUnusable: If `path` cannot be created, is not a directory, or could be tampered with by other users
+            (see `safe_paths`). Also if the data of `kvstore-etcd` or etcd is in a subdirectory instead of in `path`
+            itself.
+        OutdatedData: If the data was written with a cluster version that is older than the first supported version.
     """
 
     def __init__(self, path: Path) -> None:
@@ -96,7 +105,7 @@ class DataDirectory:
         self.high_water = path / "high-water"
         self.state = path / "state.db"
         self.staged_new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
-        self.diverged_marker = path / "diverged"  # exists if the node is on another timeline than its cluster
+        self.diverged_marker = path / "diverged"  # exists if the node's history has diverged from its cluster's
         self._lock_file = path / "lock"
         # The files that a running node keeps open. `find_missing` expects the lock file to come first.
         self._open_files = tuple(map(str, (self._lock_file, self.acceptor_db, self.acceptor_db_wal)))
@@ -116,14 +125,17 @@ class DataDirectory:
         """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process.
 
         Args:
-            must_write: Whether to raise `DirectoryUnusable` if the pid cannot be written. Only messages need it.
+            must_write: Whether to raise `DirectoryUnusable` if the pid cannot be written to the lock file. The lock
+                works without the pid, which is used only in error messages.
         """
         assert self._lock_fd is None, "locked already"
         with translate_os_errors(self._lock_file):
             fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if not os.fstat(fd).st_nlink:  # its holder has just removed it, so another process can lock a new one
+            # The previous holder may have deleted the file since it was opened here. A lock on a deleted file is
+            # worthless, because another process can create and lock a new file.
+            if not os.fstat(fd).st_nlink:
                 raise BlockingIOError
             with nullcontext() if must_write else suppress(OSError):
                 os.ftruncate(fd, 0)
@@ -151,9 +163,10 @@ class DataDirectory:
         """
         try:
             lock_status, *_ = map(os.stat, self._open_files + others)
-        except OSError as error:  # a failing disk is reported by the writes themselves
+        # Only a missing file is reported here. Other errors, such as a failing disk, also make the writes fail.
+        except OSError as error:
             return Path(error.filename) if error.errno in (errno.ENOENT, errno.ENOTDIR) else None
-        # The path may now name a different file than the one that this process has locked.
+        # The lock file may have been replaced by a different file than the one that this process has locked.
         return None if os.path.samestat(lock_status, self._lock_identity) else self._lock_file
 
     def is_on_another_volume(self) -> bool:
@@ -164,7 +177,11 @@ class DataDirectory:
             return False
 
     def _make_files_private(self) -> None:
-        """Take away the access that Kubernetes grants to a pod's `fsGroup` each time it mounts the volume."""
+        """Remove all permissions of the group and of other users from kvstore's files.
+
+        This is needed at every start, because Kubernetes grants a pod's `fsGroup` access to the files each time it
+        mounts the volume.
+        """
         if self.path.stat().st_mode & stat.S_IWOTH:
             logger.warning("any user can replace files in the data directory; run chmod o-w", extra={"path": self.path})
         for path in self.path.iterdir():
@@ -203,7 +220,10 @@ def holds_log(directory: Path) -> bool:
 
 
 def is_state_lost(directory: Path) -> bool:
-    """Return whether `state.db` is missing, or so short that SQLite would take it for a new one and delete its WAL."""
+    """Return whether `state.db` is missing or empty.
+
+    A file of one byte counts as empty, because SQLite would treat it as a new database and delete its WAL.
+    """
     state_db = directory / "state.db"
     return not state_db.exists() or state_db.stat().st_size <= 1
 
@@ -211,7 +231,7 @@ def is_state_lost(directory: Path) -> bool:
 def _refuse_data_in_subdirectory(path: Path) -> None:
     """Raise `DirectoryUnusable` if the data is in a subdirectory of `path`.
 
-    A node would otherwise found a second, empty cluster beside that data, breaking the invariant *One cluster*.
+    A node would otherwise start a new, empty cluster beside that data, breaking the invariant *Never empty*.
     """
     if holds_store(path):
         return
@@ -244,7 +264,8 @@ def sync_directory(path: Path) -> None:
 def set_aside(file: Path) -> Path | None:
     """Durably rename a closed file, with its WAL if it has one, to `NAME.damaged`, `NAME.damaged.2` and so on.
 
-    Nothing is overwritten, because an earlier file may be the only one that has the data (*Last copy*).
+    The first unused name is taken. A file that was set aside earlier is never overwritten, because it may hold the only
+    copy of the data (the invariant *Last copy*).
 
     Returns:
         The new path, or None if `file` does not exist.
@@ -258,7 +279,9 @@ def set_aside(file: Path) -> Path | None:
     wal = Path(f"{file}-wal")
     if wal.exists():
         try:
-            os.link(wal, f"{kept}-wal")  # after a crash, the database has its WAL under either name
+            # Link the WAL instead of renaming it. After a crash, the database then has its WAL whether or not the
+            # database itself was already renamed.
+            os.link(wal, f"{kept}-wal")
         except OSError:  # the file system has no hard links
             wal.rename(f"{kept}-wal")
         sync_directory(file.parent)
@@ -266,28 +289,34 @@ def set_aside(file: Path) -> Path | None:
     if did_exist:
         file.rename(kept)
     wal.unlink(missing_ok=True)
-    # A reader of the old database keeps the old WAL index valid, and SQLite would use that index for the new WAL.
+    # Delete the WAL index (-shm) too. If a program still reads the old database, the index stays in use, and SQLite
+    # would use it for the WAL of a new database with the same name.
     Path(f"{file}-shm").unlink(missing_ok=True)
     sync_directory(file.parent)
     return kept if did_exist else None
 
 
 def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T:
-    """Replace `database` by the closed database `new`, atomically and durably, even while it has readers.
+    """Replace `database` by the closed database `new`, atomically and durably, even while `database` has readers.
 
-    Readers keep the old file and its WAL. SQLite notices that their file has moved, so closing never checkpoints or
-    deletes the new WAL. A connection whose first read comes after the swap does open the new WAL, and an explicit
-    checkpoint on it would move commits into the old file: see `kvstore.acceptor_log.schema.CheckpointLock`.
+    Existing readers keep the old file and the old WAL. When such a reader closes, SQLite notices that its file has
+    moved, and so neither checkpoints nor deletes the new WAL.
+
+    One danger remains. A connection that was opened before the swap, but first reads after it, pairs the old file with
+    the new WAL. An explicit checkpoint on that connection would move commits into the old file.
+    `kvstore.acceptor_log.schema.CheckpointLock` prevents that.
 
     `reopen` must open and read `database`, and its result is returned. The caller must close its old connection only
-    afterwards, and must not write to it again even if this raises `OSError` or `sqlite3.Error`.
+    afterwards. It must never write to the old connection again, even if this function raises `OSError` or
+    `sqlite3.Error`.
     """
     with closing(sqlite3.connect(new)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
     with new.open("rb") as file:
         platform.fsync(file.fileno())
-    # Keep a connection open, so that the new WAL index (-shm) is in use while it is moved into place. If the index were
-    # missing for a moment, a reader that had just opened the old WAL could rebuild the index from the old WAL.
+    # Keep a connection open, so that the new WAL index (-shm) exists and is in use while it is moved into place. If the
+    # index were missing even briefly, a reader that had just opened the old WAL could rebuild the index from the old
+    # WAL.
     with closing(sqlite3.connect(new)) as connection:
         connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
         new.rename(pending_replacement(database))  # after a crash, `DataDirectory.lock` continues from here
@@ -299,7 +328,10 @@ def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T
 
 
 def pending_replacement(database: Path) -> Path:
-    """Return the path of the replacement for `database`. A file there supersedes the database and its WAL."""
+    """Return the path at which a replacement waits to be renamed to `database`.
+
+    Once a file exists at that path, it holds the current data, and `database` and its WAL are obsolete.
+    """
     return database.with_name(f"{database.name}.next")
 
 
@@ -337,9 +369,12 @@ def open_state_read_only(state: Path) -> sqlite3.Connection:
 def block_new_state_readers() -> Iterator[None]:
     """Block `open_state_read_only` while the caller closes, replaces, reopens and first reads the state database.
 
-    SQLite opens the -wal and -shm files by name on the first read. A swap between open and first read would pair the
-    old database with the new WAL. Two databases would also share one -shm file; POSIX locks do not exclude connections
-    of the same process, so one could truncate the file while the other has it mapped, causing SIGBUS.
+    SQLite opens the -wal and -shm files by name on a connection's first read. If the database were replaced after a
+    reader had opened it but before its first read, two things would go wrong:
+
+    - The reader would pair the old database with the new WAL.
+    - The old and the new database would share one -shm file. POSIX locks do not exclude connections of the same
+      process, so one connection could truncate that file while the other has it mapped, causing SIGBUS.
     """
     with _STATE_SWAP_LOCK:
         yield

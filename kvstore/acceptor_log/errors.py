@@ -41,7 +41,7 @@ class MixedFiles(StorageError):
 
 
 class WrongCluster(StorageError):
-    """The result of cluster bootstrap contradicts the stored metadata."""
+    """The cluster that the node has just formed or joined does not match the metadata stored in its log."""
 
     def __init__(self, field: str, *, stored: str, given: str) -> None:
         super().__init__(f"cluster mismatch: the stored {field} is {stored}, not {given}")
@@ -94,7 +94,10 @@ class PragmaRejected(StorageError):
 
 
 class CorruptLog(StorageError):
-    """The log cannot be trusted. `problem` describes the damage, without the warning that the node must not vote."""
+    """The log cannot be trusted.
+
+    `problem` describes the damage. The exception's message is `problem` plus a warning that the node must not vote.
+    """
 
     is_corruption = True
 
@@ -178,7 +181,10 @@ class UnrecoverableLog(StorageError):
 
 
 class LogWriteFailed(StorageError):
-    """A write failed with an unknown effect. The process must exit, because a retried fsync can falsely succeed."""
+    """A write failed, and it is unknown what reached the disk.
+
+    The process must exit instead of retrying, because a second fsync can report success although the data was lost.
+    """
 
     def __init__(self, path: Path, *, reason: str) -> None:
         super().__init__(f"cannot write {path}: {reason}; stopping because durability cannot be guaranteed")

@@ -35,7 +35,8 @@ BLOCKS = 3
 BLOCK_BYTES = 4096
 CLUSTER_ID_BYTES_MAX = 32
 
-_SYNC_DELAY_S = 0.007  # leaves 3 of the 10 ms for acquiring the GIL and for the sync itself
+# A mark should be durable within 10 ms. This delay leaves 3 ms for acquiring the GIL and for the sync itself.
+_SYNC_DELAY_S = 0.007
 
 # A block holds a prefix, a body and a checksum of both.
 _MAGIC = b"KVHIGHWM"
@@ -67,8 +68,9 @@ class HighWaterFile:
     """Writes marks to an existing file and syncs them on a background thread.
 
     Attributes:
-        durable_sequence: The `sequence` of the last synced mark. A power failure can revert the file to that mark,
-            which is then checked against the log. The log must therefore not be truncated beyond this record.
+        durable_sequence: The `sequence` of the last synced mark. After a power failure, the file may hold only that
+            mark, and the next start verifies the log against it. Truncation must therefore not delete any record after
+            this sequence number.
     """
 
     def __init__(self, path: Path, *, fdatasync: Callable[[int], None] = platform.fdatasync) -> None:
@@ -80,14 +82,15 @@ class HighWaterFile:
         writes = [(write_number, block) for block, (write_number, _) in blocks.items()]
         self._write_number, newest_block = max(writes, default=(0, 0))
         self._active_block = newest_block  # block that takes writes
-        self._durable_block = newest_block  # block known to be durable; differs from _active_block after write_durably
+        # The block that is known to be durable. Once `write_durably` has run, this is never the active block.
+        self._durable_block = newest_block
         self._dirty = False  # whether a mark has been written since the last sync began
         self._last: HighWaterMark | None = None  # the mark that was written last
         self.durable_sequence = 0
         self._failure: OSError | None = None  # once this is set, every `write` fails
 
         self._lock = threading.Lock()
-        self._wakeups: SimpleQueue[bool] = SimpleQueue()  # True asks the thread for a sync, and False ends it
+        self._wakeups: SimpleQueue[bool] = SimpleQueue()  # True asks the thread for a sync, and False stops it
         self._thread = threading.Thread(target=self._sync_forever, name="high-water-sync", daemon=True)
 
     @staticmethod
@@ -140,7 +143,7 @@ class HighWaterFile:
                 self._wakeups.put(True)
 
     def sync(self) -> None:
-        """Make the latest mark durable. Concurrent writes go to the spare block."""
+        """Make the latest mark durable. Marks that are written during the sync go to the third, spare block."""
         with self._lock:
             if not self._dirty:
                 return
@@ -219,7 +222,6 @@ def read_mark(path: Path) -> HighWaterMark | None:
         magic, version = _PREFIX.unpack_from(content)
         if magic == _MAGIC and version != _VERSION:
             raise UnknownFormat(f"the high-water file {path}", found=version, supported=_VERSION)
-    # The error reports what was found in this file and in the log's database.
     raise LogIntegrityError(f"no block of {path} is intact", in_mark="unreadable", in_database="not checked")
 
 

@@ -28,7 +28,7 @@ class SlotIndex:
 
     def __init__(self, first_slot: Slot = Slot(0)) -> None:
         self._blocks: dict[int, array[int]] = {}
-        self.end = first_slot  # one past the highest recorded slot, and at least the start of the log
+        self.end = first_slot  # one past the highest recorded slot, but never below the log's first slot
 
     def set(self, slot: int, sequence: int) -> None:
         """Make `sequence` the latest record of `slot`."""
@@ -60,7 +60,7 @@ class SlotIndex:
             self._blocks[first_block][:offset] = _EMPTY_BLOCK[:offset]
 
     def oldest_sequence(self, *, from_slot: Slot) -> int | None:
-        """Return the lowest sequence that a slot ≥ `from_slot` refers to, if any."""
+        """Return the lowest sequence number among the latest records of the slots ≥ `from_slot`, or None."""
         return min((sequence for _, sequence in self.items(from_slot=from_slot)), default=None)
 
     def items(self, *, from_slot: int) -> Iterator[tuple[Slot, int]]:
@@ -114,11 +114,14 @@ class LogIndex:
     # Truncation
 
     def last_deletable_sequence(self, *, first_slot: Slot, durable_mark_sequence: int) -> int:
-        """Return the last sequence that can be deleted when the log is truncated to `first_slot`.
+        """Return the sequence number of the last record that can be deleted to truncate the log to `first_slot`.
 
-        The hash chain allows deleting only a prefix in append order. That prefix must not contain the latest record of
-        a retained slot, nor extend past `durable_mark_sequence`, the high-water mark on disk, because a restart
-        compares that mark with the log's chain hash at the same sequence.
+        Because of the hash chain, records can be deleted only from the start of the log, in append order. The deletion
+        has two limits:
+
+        - It must stop before the latest record of any slot that is kept.
+        - It must not go beyond `durable_mark_sequence`, the sequence number of the high-water mark on disk. A restart
+          compares that mark with the log's chain hash at the same sequence number.
         """
         assert first_slot >= self.truncated_prefix.first_slot, (
             f"the log begins at {self.truncated_prefix.first_slot}, not at {first_slot}"
@@ -128,7 +131,10 @@ class LogIndex:
         return max(self.truncated_prefix.sequence, min(end, durable_mark_sequence))
 
     def summarize_records_through(self, sequence: int, *, chain_hash: bytes, first_slot: Slot) -> TruncatedPrefix:
-        """Return the summary of the records up to `sequence`, whose last chain hash is `chain_hash`."""
+        """Return the summary that replaces the records up to `sequence` when truncation deletes them.
+
+        `chain_hash` is the chain hash of the last of those records.
+        """
         return TruncatedPrefix(
             sequence=sequence,
             chain_hash=chain_hash,

@@ -4,9 +4,9 @@ The log stores promises, votes and learned values in append order. Each record h
 distinct from its slot: a slot can have several records, and a promise has no slot. A *learned* value is one that a peer
 reported as decided, so storing it is not a vote.
 
-A *commit* is one atomic write to the operating system's cache, which survives the end of the process. A *sync* makes
-all earlier commits survive a power loss. The methods that write do both, unless they are called with `sync=False`. The
-caller must then run `sync`, on a thread of its choice, followed by `on_synced`.
+A *commit* is one atomic write to the operating system's cache, which survives a crash of the process. A *sync* makes
+all earlier commits survive a power loss. By default, a method that changes the log commits and then syncs. With
+`sync=False` it only commits, and the caller must then run `sync`, on a thread of its choice, followed by `on_synced`.
 """
 
 from abc import ABC, abstractmethod
@@ -35,7 +35,9 @@ class AcceptorLog(ABC):
         self._index = index
         self._peer_log_sequences = dict(meta.peer_log_sequences)  # may be newer than the copy in `_meta`
         self._commits = 0
-        self._synced_sequence = index.sequence  # opening syncs what an earlier process has left in the cache
+        # All existing records are durable, because opening the log syncs any commits that an earlier process left
+        # unsynced.
+        self._synced_sequence = index.sequence
         self._closed = False
 
     @property
@@ -116,7 +118,8 @@ class AcceptorLog(ABC):
     def read_decided(self, start: Slot, end: Slot, *, bytes_max: int) -> tuple[DecidedEntry, ...]:
         """Return the latest record of each slot in [start, end), which the caller must know to be decided.
 
-        Reading stops at a slot without a record or at `bytes_max`. The first entry is returned regardless of its size.
+        Reading stops at a slot without a record, or before the values would exceed `bytes_max`. The first entry is
+        returned regardless of its size.
         """
         entries: list[DecidedEntry] = []
         size = 0
@@ -132,7 +135,7 @@ class AcceptorLog(ABC):
         return tuple(entries)
 
     def truncate(self, *, first_slot: Slot, sync: bool = True) -> None:
-        """Discard the slots below `first_slot`, keeping the promise. Raises like `append`.
+        """Discard the slots below `first_slot`, keeping the promised ballot. This raises the same errors as `append`.
 
         The state machine must already contain those slots durably, since they cannot be replayed afterwards.
         """
@@ -141,7 +144,13 @@ class AcceptorLog(ABC):
             self._sync_and_wait()
 
     def store_cluster_info(self, cluster_info: ClusterInfo) -> None:
-        """Durably store the cluster that was formed or joined, or raise `WrongCluster` on a conflict. Idempotent."""
+        """Durably store the details of the cluster that the node has formed or joined.
+
+        Storing the same details again has no effect.
+
+        Raises:
+            WrongCluster: If different details are already stored, or the cluster knows this node by another storage id.
+        """
         assert cluster_info.reconfig_delay_slots > 0, "reconfig_delay_slots must be positive"
         assert cluster_info.cluster_id, "the cluster id is empty"
         stored = self.cluster_info
@@ -156,7 +165,10 @@ class AcceptorLog(ABC):
             raise WrongCluster("bootstrap configuration", stored=str(stored), given=str(cluster_info))
 
     def store_configuration(self, configuration: ClusterConfiguration, *, sync: bool = True) -> None:
-        """Store a decided configuration if it is newer than the one in `cluster_info`. Raises like `append`."""
+        """Store a decided configuration if it is newer than the configuration in `cluster_info`.
+
+        This raises the same errors as `append`.
+        """
         assert self.cluster_info is not None, "the node has not joined a cluster"
         if configuration.epoch > self.cluster_info.configuration.epoch:
             cluster_info = replace(self.cluster_info, latest_configuration=configuration)
@@ -204,7 +216,7 @@ class AcceptorLog(ABC):
 
     @abstractmethod
     def _commit_truncation(self, first_slot: Slot) -> None:
-        """Delete the records that the slots ≥ `first_slot` do not need.
+        """Delete records from the start of the log, stopping before any record that a slot ≥ `first_slot` needs.
 
         Also store the `TruncatedPrefix` that summarizes the deleted records, and update the index.
         """

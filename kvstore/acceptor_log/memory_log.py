@@ -32,7 +32,7 @@ class MemoryHighWater:
 
     @property
     def durable_sequence(self) -> int:
-        """Sequence of the oldest mark that a power failure could leave behind."""
+        """The sequence number of the last synced mark, to which a power failure could revert the file."""
         assert self.mark is not None, "nothing was written yet"
         return self.mark.sequence
 
@@ -110,7 +110,7 @@ class MemoryAcceptorLog(AcceptorLog):
 
         identity = replace(meta.identity, incarnation=meta.identity.incarnation + 1)
         disk.meta = replace(meta, identity=identity)
-        disk.unsynced.clear()  # syncs the commits of a process that was killed before their sync
+        disk.unsynced.clear()  # like the real log, sync any commits that a killed process left unsynced
         disk.high_water.write_durably(index.high_water_mark(identity))
         return cls(disk, disk.meta, index)
 
@@ -164,7 +164,12 @@ class MemoryAcceptorLog(AcceptorLog):
         self._end_commit()
 
     def _begin_commit(self) -> UnsyncedCommit:
-        """Start a commit, and return the undo record in which the caller lists its rows. May raise `DiskFull`."""
+        """Start a commit, or raise `DiskFull`.
+
+        Returns:
+            The entry with which a simulated power loss can undo the commit. The caller adds to it the rows that it
+            inserts or deletes.
+        """
         assert not self._closed, "the log is closed"
         assert self._disk.meta is self._meta, f"incarnation {self.identity.incarnation} wrote after a restart"
         if self._disk.full:

@@ -108,7 +108,7 @@ def write_cluster_info(connection: sqlite3.Connection, cluster_info: ClusterInfo
         "storage_ids": {str(node): storage_id.hex() for node, storage_id in cluster_info.storage_ids.items()},
         "peers": {str(node): address for node, address in cluster_info.peers.items()},
         "reconfig_delay_slots": cluster_info.reconfig_delay_slots,  # slots until a membership change takes effect
-        "version": cluster_info.version,  # the cluster's initial version of the message and command formats
+        "version": cluster_info.version,  # the cluster version at bootstrap
         "generation": cluster_info.generation,  # how many times this node's log has been replaced
         "latest_configuration": None if latest is None else configuration_to_json(latest),
     }

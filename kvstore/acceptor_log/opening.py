@@ -47,9 +47,14 @@ def load_or_create(
 ) -> LogMetadata:
     """Return the log's metadata, creating a node identity first if the directory is new.
 
-    Initialization has three durable steps: this function creates the database with incarnation 0, and the caller then
-    creates the high-water file and raises the incarnation to 1. Initialization can resume after a crash at any step,
-    because the identity is not used until the log is open.
+    Initialization has three durable steps:
+
+    1. This function creates the database with incarnation 0.
+    2. The caller creates the high-water file.
+    3. The caller raises the incarnation to 1.
+
+    After a crash at any step, the next start can safely continue, because the node does not use its identity until the
+    log is open.
 
     Raises:
         LogIntegrityError: If the database or the high-water file was lost.
@@ -195,8 +200,8 @@ def read_rows(
     connection: sqlite3.Connection, *, truncated_prefix: TruncatedPrefix, path: Path
 ) -> Generator[LogRow, None, None]:
     """Yield the unverified rows in order. Raise `UnreadableLog` if SQLite's own integrity check fails."""
-    # Reading the rows would miss two kinds of corruption. A corrupt freelist destroys records on the next write, and a
-    # corrupt index makes every write of the metadata fail.
+    # Run SQLite's integrity check first, because verifying the rows would miss two kinds of corruption. A corrupt list
+    # of free pages lets the next write destroy records, and a corrupt index makes every write of the metadata fail.
     page_error = find_page_error(connection, with_indexes=True)
     if page_error is not None:
         raise UnreadableLog(path, reason=" ".join(page_error.split()), is_corruption=True)
@@ -213,10 +218,11 @@ def read_rows(
 
 
 def reset_log(directory: Path, *, node_id: NodeId | None = None) -> bool:
-    """Replace the log with an empty one that has a new storage id. The old log is kept: see `set_aside`.
+    """Replace the log with an empty one that has a new storage id. `set_aside` renames and keeps the old files.
 
     Returns:
-        False, with nothing changed, if the remaining files do not identify a node or contradict `node_id`.
+        True if the log was reset. False, with nothing changed, if the old files do not show which node they belong to,
+        contradict each other, or belong to another node than `node_id`.
 
     Raises:
         StorageError: If the directory is in use or cannot be written.
@@ -287,7 +293,10 @@ def check_no_reset_pending(data: DataDirectory) -> None:
 def build_reset_meta(
     mark: HighWaterMark | None, meta: LogMetadata | None, *, node_id: NodeId | None, storage_id: bytes
 ) -> LogMetadata | None:
-    """Return the metadata of a reset log, or None if the old `mark` and `meta` do not identify this node.
+    """Return the metadata for the empty log that replaces a corrupt log.
+
+    `mark` and `meta` come from the corrupt log. The result is None if both are missing, if they contradict each other,
+    or if they belong to another node than `node_id`.
 
     The result's `replaced_log` keeps what the node needs from the old log to rejoin. `replaced_log.was_member` says
     whether the node had finished bootstrapping or joining a cluster.
@@ -304,10 +313,11 @@ def build_reset_meta(
     cluster = None if meta is None else meta.cluster_info
     earlier_log = None if meta is None else meta.replaced_log
     if earlier_log is not None and earlier_log.was_member and cluster is None:
-        # A second reset before the node has finished rejoining: the cluster may know it by either storage id.
+        # This is a second reset, before the node has finished rejoining after the first. The cluster may know the node
+        # by the storage id of any earlier log, so keep them all.
         replaced_log = replace(earlier_log, storage_ids=(*earlier_log.storage_ids, old_storage_id))
     else:
-        cluster_id = max(source.cluster_id or b"" for source in sources)  # empty only if no source has one
+        cluster_id = max(source.cluster_id or b"" for source in sources)  # empty only if neither file has a cluster id
         replaced_log = ReplacedLog(
             storage_ids=(old_storage_id,),
             cluster_id=cluster_id,
@@ -328,7 +338,7 @@ def _prepare_reset(data: DataDirectory, meta: LogMetadata) -> None:
 
 def _finish_reset(data: DataDirectory) -> None:
     """Move the new database into place. Opening it creates its high-water file, as for any new log."""
-    set_aside(data.high_water)  # without it, no tool could verify the old log
+    set_aside(data.high_water)  # keep the old mark too, because tools need it to verify the old log
     set_aside(data.acceptor_db)
     (data.path / _RESET_FILE).rename(data.acceptor_db)
     sync_directory(data.path)

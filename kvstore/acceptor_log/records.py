@@ -4,10 +4,11 @@ Each row has a CRC-32 over its content and sequence number, which detects corrup
 against faulty disks, not attackers, and is about four times faster than BLAKE2b on large values.
 
 A checksum cannot detect missing rows, so each row also has a *chain hash*: a hash of the row, keyed with the previous
-row's chain hash. If two logs have the same chain hash in some row, they are equal up to that row. The last chain hash
-is also kept in the high-water file. Comparing the log with that file reveals whether the log has lost its last rows, or
-was replaced by an older copy or by another node's log. The chain hash covers a row's checksum instead of its value, so
-each value is read only once.
+row's chain hash. If two logs have the same chain hash in some row, they are equal up to that row. The chain hash covers
+a row's checksum instead of its value, so each value is read only once.
+
+The last chain hash is also kept in the high-water file. Comparing the log with that file reveals whether the log has
+lost its last rows, or was replaced by an older copy or by another node's log.
 """
 
 import hashlib
@@ -44,7 +45,10 @@ _CONFIGURATION_HEADER = bytes((_VERSION, _CONFIGURATION))
 
 
 def encode_value(value: Value) -> bytes:
-    """Encode `value` canonically, and independently of the wire format, as version byte, kind byte and payload."""
+    """Encode `value` for storage: a version byte, a byte for the kind of value, and then the content.
+
+    Equal values always give the same bytes. The encoding is independent of the format that is used between nodes.
+    """
     match value:
         case Payload():
             return _PAYLOAD_HEADER + value.data
@@ -76,7 +80,8 @@ def decode_value(encoded: bytes) -> Value:
 def configuration_to_json(configuration: ClusterConfiguration) -> dict[str, Any]:
     """Return the stored form of a configuration.
 
-    All replicas must compute the same hash of this form, so it may change only with `configuration.version`.
+    This form is part of the state hash, which must be equal on all replicas. Any change to the form therefore needs a
+    new cluster version, and may apply only to configurations that have that `version`.
     """
     return {
         "epoch": configuration.epoch,  # increases with each configuration change
@@ -89,7 +94,7 @@ def configuration_to_json(configuration: ClusterConfiguration) -> dict[str, Any]
         "promoting": configuration.promoting,  # learners that become voters once they have caught up
         "leaving": configuration.leaving,  # former voters that are being removed
         "removed": configuration.removed,  # former members
-        "version": configuration.version,  # of the message and command formats that the cluster uses
+        "version": configuration.version,  # the cluster version
         "change_ids": configuration.change_ids,  # request ids of the most recent configuration changes
     }
 
@@ -129,14 +134,15 @@ class LogRow(NamedTuple):
 
     @property
     def implies_promise(self) -> bool:
-        """Whether this record commits the acceptor to its ballot."""
+        """Whether this record implies a promise of its ballot. Promises and votes do, and learned values do not."""
         return self.kind != LEARN
 
 
 def _record_fields(record: Record) -> tuple[int, int | None, Ballot, bytes | None]:
     """Return the kind, slot, ballot and encoded value of `record`. A promise has neither a slot nor a value."""
     match record:
-        case AcceptRecord():  # the usual record; capturing its fields in the pattern is slower
+        # This is the most common record. Its fields are not captured in the pattern, because that is slower.
+        case AcceptRecord():
             return ACCEPT, record.slot, record.ballot, encode_value(record.value)
         case PromiseRecord(ballot):
             return PROMISE, None, ballot, None
@@ -158,7 +164,7 @@ def verify_checksum(row: LogRow) -> None:
     """Raise `CorruptRecord` on a checksum mismatch, or `UnknownFormat` for an intact record of an unknown kind."""
     try:
         computed = compute_checksum(row.sequence, row.kind, row.slot, row.ballot, row.value)
-    except (struct.error, TypeError):  # a flipped bit in a row's header changes the types of its columns
+    except (struct.error, TypeError):  # a flipped bit in SQLite's row header can change the types of the columns
         raise CorruptRecord(row.sequence, stored=row.checksum, computed=None) from None
     if computed != row.checksum:
         raise CorruptRecord(row.sequence, stored=row.checksum, computed=computed)
@@ -176,7 +182,8 @@ class TruncatedPrefix:
     Attributes:
         sequence: The number of the last deleted record, or 0 if no record has been deleted.
         chain_hash: The hash from which the chain of the remaining records continues.
-        promised: The promised ballot at the time of the truncation, which may have deleted the promise's record.
+        promised: The promised ballot at the time of the truncation. It is kept here because the record of that promise
+            may be among the deleted records.
         first_slot: The oldest slot that the log still covers.
     """
 

@@ -1,8 +1,11 @@
 """SQLite specifics of the acceptor log (Paxos promises and votes): schema, durability settings and error translation.
 
-Other programs may read the database while the node runs, as `sqlite-utils rows acceptor.db accepts` does. The node's
-connection holds a shared lock for as long as it is open, so a reader that closes never checkpoints or deletes the WAL.
-That lock is a POSIX lock: the process loses it if it opens and closes the file other than through SQLite.
+Other programs may read the database while the node runs, as `sqlite-utils rows acceptor.db accepts` does. SQLite
+checkpoints and deletes the WAL when the last connection closes. The node's connection holds a shared lock for as long
+as it is open, so a reader is never the last connection.
+
+That lock is a POSIX lock, which a process loses when it closes any file descriptor of the file. The node must therefore
+never open and close the database file other than through SQLite.
 """
 
 import fcntl
@@ -25,14 +28,17 @@ from kvstore.system.sqlite import APPLICATION_ID, describe_additions, is_busy, i
 FORMAT_VERSION = 3
 # Page size of a new log. Large appends take a third less CPU time than with 4 KiB pages. Small appends are unaffected.
 PAGE_BYTES = 16384
-# WAL size that triggers a checkpoint. Each checkpoint costs three syncs, but a larger WAL delays appends for longer.
+# The WAL size that triggers a checkpoint. A smaller size would mean more checkpoints, each of which costs three syncs.
+# A larger size would make each checkpoint delay appends for longer.
 CHECKPOINT_BYTES = 4 << 20
-# A reader keeps the WAL from being reused. Once the WAL has grown by this much, the log moves to a new file.
+# Another program's open read transaction keeps SQLite from reusing the WAL, which then keeps growing. Once it has grown
+# by this much, the log continues in a copy of the database.
 BLOCKED_WAL_BYTES_MAX = 32 << 20
-# SQLite's error messages can quote corrupt bytes, which the sqlite3 module then fails to decode.
+# `UnicodeDecodeError` is included because SQLite's error messages can quote corrupt bytes, which the sqlite3 module
+# then fails to decode.
 SQLITE_READ_ERRORS: Final = (sqlite3.Error, UnicodeDecodeError)
 
-# A flipped bit in the schema shows up as SQLITE_ERROR ("no such column").
+# SQLITE_ERROR counts as corruption because a flipped bit in the schema shows up as that code ("no such column").
 _CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
 
 _RESERVED_FREE_PAGES_MIN = 512  # this many free pages may always stay in the file, for later appends
@@ -46,8 +52,9 @@ _WRITE_TIMEOUT_MS = 100  # a reader can hold the write lock for an instant
 
 # The views `promises` and `accepts` are for people who inspect the database. The server does not read them.
 _BALLOT: Final = f"round || '.' || (acceptor_id & {NODE_ID_MAX}) AS ballot"
-# A promise covers all slots, so the view shows `next_slot` instead: where the log ended when the promise was made. The
-# first SELECT of the union adds the highest promise of the truncated records, which the `meta` table keeps.
+# A promise applies to all slots and has no slot of its own. Instead, the view shows `next_slot`: the slot at which the
+# log ended when the promise was made. The first SELECT of the union adds a row for the promised ballot at the last
+# truncation, which the `meta` table keeps.
 _PROMISES: Final = f"""
     SELECT next_slot, {_BALLOT}, kind, sequence FROM (
         SELECT json_extract(value, '$.first_slot') AS next_slot, json_extract(value, '$.promised[0]') AS round,
@@ -76,7 +83,7 @@ def connect(path: Path) -> sqlite3.Connection:
     Automatic checkpoints are disabled because SQLite hides their errors, including a failed fsync.
 
     Raises:
-        PragmaRejected: If its commits would not be durable.
+        PragmaRejected: If SQLite ignores a setting that is needed to make commits durable.
     """
     is_empty = not path.exists() or path.stat().st_size == 0
     connection = sqlite3.connect(path, timeout=_OPEN_TIMEOUT_S, isolation_level=None, check_same_thread=False)
@@ -99,15 +106,19 @@ def connect(path: Path) -> sqlite3.Connection:
 
 
 def defer_syncs(connection: sqlite3.Connection) -> None:
-    """Let commits return before they are durable. The caller syncs the WAL; a checkpoint still does its own syncs."""
+    """Let commits return before they are durable, so that the caller must sync the WAL itself.
+
+    SQLite still syncs during a checkpoint.
+    """
     set_pragma(connection, "synchronous", value="NORMAL", expected="1")
 
 
 class CheckpointLock:
     """Keeps other programs from checkpointing `database`, without blocking their reads.
 
-    A connection that was opened before `replace_database` and first used afterwards pairs the old file with the new
-    WAL. A checkpoint on that connection would move commits into the old file.
+    Suppose that another program opens the database just before `replace_database` replaces the file, and first reads it
+    afterwards. Its connection then pairs the old file with the new WAL. A checkpoint on that connection would move the
+    node's commits into the old file, where they would be lost.
 
     Create this lock after opening the node's connection, and close the lock after closing that connection.
     """
@@ -116,7 +127,10 @@ class CheckpointLock:
         self._fd = os.open(f"{database}-shm", os.O_RDWR)
 
     def take(self) -> None:
-        """Take the lock unless a checkpoint is running. Call this again after each checkpoint, which drops the lock."""
+        """Take the lock, unless another program is running a checkpoint.
+
+        Call this again after each of the node's own checkpoints, because SQLite releases the lock when it finishes.
+        """
         with suppress(BlockingIOError, PermissionError):
             fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _CHECKPOINT_LOCK_OFFSET)
 
@@ -152,9 +166,12 @@ def is_new(connection: sqlite3.Connection) -> bool:
 
 
 def preallocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
-    """Preallocate and restart the WAL, because overwriting allocated blocks avoids file system journal commits.
+    """Grow the WAL to its initial size, and checkpoint it so that later commits overwrite it from the start.
 
-    This is best effort: a full disk or another program must not prevent startup.
+    Syncing an overwritten block is cheaper than syncing a new block, which also needs a commit of the file system's
+    journal.
+
+    This is best effort: a full disk or another program's lock must not prevent startup.
 
     Raises:
         sqlite3.OperationalError: If writing fails for another reason.
@@ -170,7 +187,10 @@ def preallocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
 
 
 def count_pages_to_release(connection: sqlite3.Connection) -> int:
-    """Return how many free pages to release now. Up to half of the file stays free, since appends will reuse it."""
+    """Return how many free pages to give back to the file system now.
+
+    Free pages may make up half of the file before any are given back, since later appends will reuse them.
+    """
     (free_pages,) = connection.execute("PRAGMA freelist_count").fetchone()
     (total_pages,) = connection.execute("PRAGMA page_count").fetchone()
     excess: int = free_pages - max(total_pages - free_pages, _RESERVED_FREE_PAGES_MIN)
@@ -209,7 +229,7 @@ def create(connection: sqlite3.Connection) -> None:
 
 
 def find_additions(connection: sqlite3.Connection) -> str | None:
-    """Return a message that names what other programs have added to the schema and how to remove it, or None.
+    """Return a message that lists what other programs have added to the schema and how to remove it, or None.
 
     Most additions do the log no harm, so this only serves to explain a failure.
     """
@@ -242,9 +262,14 @@ def format_sqlite_error(error: sqlite3.Error | UnicodeDecodeError) -> str:
 def close_if_unread(connection: sqlite3.Connection) -> bool:
     """Close the connection to a replaced database, unless the old file still has a reader. Return whether it closed.
 
-    When a reader closes, SQLite first checks that the reader's file has not moved. SQLite then tries to lock the file
-    exclusively, and on success deletes the WAL by name. If the replacement falls between those steps, only this
-    connection's lock keeps the reader from deleting the new WAL.
+    The connection must stay open to protect the new WAL from such a reader. When a reader closes, SQLite takes two
+    steps:
+
+    1. It checks that the reader's file has not moved.
+    2. It tries to lock the file exclusively, and on success deletes the WAL by name.
+
+    If the database is replaced between those steps, that name refers to the new WAL. Only this connection's shared lock
+    on the old file then makes step 2 fail.
     """
     try:
         connection.executescript("PRAGMA busy_timeout = 0; PRAGMA locking_mode = EXCLUSIVE; BEGIN IMMEDIATE")

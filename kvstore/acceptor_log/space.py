@@ -2,9 +2,10 @@
 
 A node goes through up to three stages as its disk fills:
 
-1. Below `--disk-free-min-mib`, the node is *low* on space. It reports an impairment, and keeps replicating.
-2. When the disk is full, the node deletes a preallocated *reserve* file. If the cluster needs this node, the freed
-   space lets it apply deletes and compaction.
+1. Below `--disk-free-min-mib`, the node is *low* on space. It reports an impairment (a reason why it should not lead),
+   and keeps replicating.
+2. When the disk is full, the node deletes a preallocated *reserve* file. The freed space lets it keep applying deletes
+   and compactions, which matters if the cluster has no quorum without this node.
 3. When a write fails nevertheless, the node closes its databases as a crash would. It opens them again once there is
    enough space for recovery.
 """
@@ -25,14 +26,15 @@ _RESERVE_BYTES_MAX: Final = 16 * _MIB  # enough to checkpoint the WALs of both d
 _FULL_BYTES: Final = _MIB  # with less free space, the disk counts as full
 _START_BYTES: Final = 2 * _MIB  # the least free space with which a node opens its databases
 _INODES_MIN: Final = 16  # a first start creates about a dozen files
-_HYSTERESIS: Final = 1.125  # a node is no longer low at this multiple of the minimum
+# A node that is low on space stays low until its free space reaches this multiple of the minimum.
+_HYSTERESIS: Final = 1.125
 _RETRY_S_MAX: Final = 60.0  # the longest pause before the node starts again after a failed write
 
 # The recommended size of a volume is a multiple of the database quota, plus a fixed amount.
 _VOLUME_QUOTAS: Final = 5
 _VOLUME_EXTRA_MIB: Final = 256
 VOLUME_ADVICE: Final = f"{_VOLUME_QUOTAS} times the quota plus {_VOLUME_EXTRA_MIB} MiB"
-"""`advised_volume_bytes` in words."""
+"""The formula of `advised_volume_bytes`, as text for messages."""
 
 
 def advised_volume_bytes(quota_bytes: int) -> int:
@@ -109,8 +111,8 @@ class DiskSpace:
         # The conditions for starting again, which `on_write_failed` sets.
         self._failed_at = -inf  # the time of the last failed write; -inf if no write has failed
         self._retry_s = 0.0  # the pause after that failure
-        self._start_bytes = _START_BYTES  # the free space that allows a start at once
-        self._retry_bytes: float = inf  # the free space that allows a start `_retry_s` after a failure
+        self._start_bytes = _START_BYTES  # with this much free space, the node may start at once
+        self._retry_bytes: float = inf  # with this much free space, it may start once the pause is over
 
     @property
     def available_bytes(self) -> int:
@@ -119,18 +121,22 @@ class DiskSpace:
         return usage.free_bytes + usage.reserve_bytes
 
     def spare_bytes(self) -> int:
-        """Return by how much the node's files can grow before it is low on space; negative if it is low already."""
+        """Return by how much the node's files can grow before the node is low on space. Negative if it is low now."""
         return self.available_bytes - self._free_min_bytes
 
     def check(self) -> str | None:
-        """Allocate or release the reserve, and return why the node is low on space, or None. Call this often."""
+        """Return why the node is low on space, or None if it is not. Call this often.
+
+        This also deletes the reserve file if the disk is full, and creates it if there is enough free space.
+        """
         usage = self._volume.usage()
         available_bytes = usage.free_bytes + usage.reserve_bytes
         needed_bytes = self._free_min_bytes * (_HYSTERESIS if self._is_low else 1)
         self._is_low = available_bytes < needed_bytes
 
         is_full = usage.free_bytes < _FULL_BYTES
-        # Wait for a second check. If another program is still filling the disk, it would take the freed space too.
+        # Release the reserve only if two checks in a row find the disk full. If another program is still filling the
+        # disk, it would take the freed space too.
         if is_full and self._was_full:
             self.release_reserve()
         self._was_full = is_full
@@ -159,9 +165,12 @@ class DiskSpace:
     def on_write_failed(self, now: float) -> None:
         """Record that the node has closed its databases because a write found the disk full.
 
-        Closing frees some space, and recovery repeats the write, so starting again on the same free space could loop.
-        The node therefore waits for more space, unless it has just released the reserve or the disk does not look full.
-        In those two cases the node tries again after a pause, which doubles with each failure.
+        Recovery repeats the failed write, so starting again with the same free space could fail in a loop. The node
+        therefore waits until there is `_START_BYTES` more free space than now.
+
+        In two cases it also tries again without more space: if this call has released the reserve, or if the disk does
+        not look full. The first such retry is immediate. If the failures repeat, the node pauses before each retry, and
+        the pause doubles each time.
         """
         is_repeated = now - self._failed_at < 2 * _RETRY_S_MAX
         self._retry_s = min(max(2 * self._retry_s, 1.0), _RETRY_S_MAX) if is_repeated else 0.0

@@ -59,7 +59,9 @@ _SELECT = "SELECT * FROM records WHERE sequence = ?"
 _ROW_OVERHEAD_BYTES = 64
 _TRUNCATION_PAGES = 16  # roughly how many SQLite pages a truncation rewrites
 
-_PEER_SEQUENCE_INTERVAL = 64  # in commits; storing the peers' sequences makes a commit about a sixth slower
+# The peer sequences are stored at most once in this many commits, because storing them makes a commit about a sixth
+# slower.
+_PEER_SEQUENCE_INTERVAL = 64
 
 
 class SqliteAcceptorLog(AcceptorLog):
@@ -82,7 +84,8 @@ class SqliteAcceptorLog(AcceptorLog):
         """
         with ExitStack() as undo:
             data = DataDirectory(directory)
-            check_mark_belongs_to_node(data, read_mark(data.high_water), node_id)  # before writing the lock file
+            # Check the owner before locking, so that not even the lock file is written in another node's directory.
+            check_mark_belongs_to_node(data, read_mark(data.high_water), node_id)
             data.lock()
             undo.callback(data.unlock)
             check_no_reset_pending(data)  # fails if replacing a damaged log was interrupted
@@ -128,18 +131,20 @@ class SqliteAcceptorLog(AcceptorLog):
         self._high_water = high_water
         self._peer_sequences_due_at = 0  # commit count at which the peer sequences are next stored
 
-        # Closing a descriptor drops the process's POSIX locks on the file. That is safe here: SQLite locks no WAL file.
+        # A descriptor of the WAL, for syncing it. Closing a descriptor drops all of the process's POSIX locks on that
+        # file, but that is harmless here, because SQLite takes no locks on the WAL file.
         self._wal_fd = os.open(data.acceptor_db_wal, os.O_RDWR)
         self._wal_bytes = 0  # estimated bytes written since the last attempt at a checkpoint
-        self._has_released_pages = False  # forces a checkpoint, because only a checkpoint shrinks the file
+        # Whether free pages were released. That forces a checkpoint, because only a checkpoint shrinks the file.
+        self._has_released_pages = False
         self._blocked_wal_bytes = 0  # estimated bytes that have piled up in the WAL because checkpoints were incomplete
 
         # Connections to the files that `_move_to_new_file` replaced. Each stays open while its file has readers.
         self._replaced_connections: list[sqlite3.Connection] = []
         self._checkpoint_locks: dict[sqlite3.Connection, schema.CheckpointLock] = {}
 
-        # No other thread may run a statement during `sync`: it would wait for the checkpoint, or make the checkpoint
-        # fail.
+        # Set while `sync` runs. No other thread may run an SQL statement meanwhile, because the statement would have to
+        # wait for the checkpoint in `sync`, or would make that checkpoint fail.
         self._is_syncing = False
         self._failure: str | None = None  # why a write failed; once this is set, all further writes are refused
 
@@ -164,7 +169,8 @@ class SqliteAcceptorLog(AcceptorLog):
         assert not self._is_syncing, "an append during a sync"
         self._insert(rows)
         size = sum(_ROW_OVERHEAD_BYTES + (0 if row.value is None else len(row.value)) for row in rows)
-        # An estimate: each commit rewrites the last page, and adding pages rewrites three more that refer to them.
+        # Estimate the growth of the WAL. Each commit rewrites the table's last page. A commit that adds pages also
+        # rewrites three pages that refer to the new pages.
         self._wal_bytes += schema.PAGE_BYTES + size + 3 * min(size, schema.PAGE_BYTES)
 
     def _commit_truncation(self, first_slot: Slot) -> None:
@@ -191,9 +197,10 @@ class SqliteAcceptorLog(AcceptorLog):
         with translate_errors(self.directory.acceptor_db):
             pages_to_release = schema.count_pages_to_release(self._connection)
         if pages_to_release:
-            with suppress(DiskFull), self._transaction():  # the next truncation tries again
+            with suppress(DiskFull), self._transaction():  # if the disk is full, the next truncation tries again
                 for _ in range(pages_to_release):
-                    self._connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases one page per call
+                    # Python's sqlite3 module releases only one page per call, whatever the argument.
+                    self._connection.execute("PRAGMA incremental_vacuum(1)")
             self._has_released_pages = True
 
     def stats(self) -> LogStats:
@@ -215,7 +222,9 @@ class SqliteAcceptorLog(AcceptorLog):
             if self._has_unstored_peer_sequences:
                 self._peer_sequences_due_at = self._commits
                 with suppress(DiskFull), self._transaction():
-                    pass  # The commit stores the peer sequences. Without them, a peer's data loss may go unnoticed.
+                    # An empty transaction is enough, because `_transaction` adds the peer sequences. Without them, a
+                    # peer's data loss may go unnoticed.
+                    pass
             self._sync_wal()
             self._high_water.write(self._index.high_water_mark(self._meta.identity))
 
@@ -250,7 +259,8 @@ class SqliteAcceptorLog(AcceptorLog):
         identity = replace(self.identity, incarnation=self.identity.incarnation + 1)
         self._meta = replace(self._meta, identity=identity)
         schema.preallocate_wal(self._connection, self.directory.acceptor_db_wal)
-        with self._transaction():  # this sync also covers the commits that a killed process left unsynced
+        # This commit is synced, which also makes durable any commits that a killed process left unsynced.
+        with self._transaction():
             write_identity(self._connection, self._meta.identity)
         schema.defer_syncs(self._connection)
         self._high_water.write_durably(self._index.high_water_mark(self._meta.identity))
@@ -276,7 +286,7 @@ class SqliteAcceptorLog(AcceptorLog):
                 self._commits += 1
                 return
         with self._transaction():
-            self._connection.executemany(_INSERT, map(tuple, rows))  # a fifth faster than named tuples
+            self._connection.executemany(_INSERT, map(tuple, rows))  # plain tuples are a fifth faster than named tuples
 
     @property
     def _peer_sequences_are_due(self) -> bool:
@@ -308,7 +318,7 @@ class SqliteAcceptorLog(AcceptorLog):
             self._peer_sequences_due_at = self._commits + _PEER_SEQUENCE_INTERVAL
 
     def _begin(self) -> None:
-        """Begin a write transaction, in a copy of the database if another program holds the write lock."""
+        """Begin a write transaction. If another program holds the write lock, first move to a copy of the database."""
         try:
             self._connection.execute("BEGIN IMMEDIATE")
         except sqlite3.OperationalError as error:
@@ -357,7 +367,8 @@ class SqliteAcceptorLog(AcceptorLog):
             return DiskFull(self.directory.acceptor_db, reason=str(error))
         self._failure = str(error)
         code = getattr(error, "sqlite_errorcode", 0) & 0xFF  # the low byte is the primary result code
-        if code in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_ERROR):  # as from a unique index, a trigger or a column
+        # These errors can come from a unique index, a trigger or a column that another program has added.
+        if code in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_ERROR):
             additions = schema.find_additions(self._connection)
             self._failure += f" ({additions})" if additions else ""
         return LogWriteFailed(self.directory.acceptor_db, reason=self._failure)
@@ -374,7 +385,7 @@ class SqliteAcceptorLog(AcceptorLog):
             raise
 
     def _close_unread_files(self) -> None:
-        """Close the connection and the lock of each former file that no other program reads any more."""
+        """Close the connection and the checkpoint lock of each replaced database file that has no readers left."""
         self._replaced_connections = [old for old in self._replaced_connections if not schema.close_if_unread(old)]
         still_open = {self._connection, *self._replaced_connections}
         for closed in self._checkpoint_locks.keys() - still_open:

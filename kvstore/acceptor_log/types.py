@@ -9,7 +9,10 @@ from kvstore.paxos.types import Ballot, NodeId, Slot, make_acceptor_id
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
 STORAGE_ID_TIME_BYTES = 6
-"""Like a ULID, a storage id starts with its Unix creation time in milliseconds; the other bytes are random."""
+"""The length of the creation time with which a storage id starts.
+
+As in a ULID, the time is in Unix milliseconds, and the remaining bytes are random.
+"""
 STORAGE_ID_BYTES = 16
 
 
@@ -76,7 +79,10 @@ class ClusterInfo:
 
     @property
     def created_at_ms(self) -> int:
-        """Unix time at which the last initial member first started; equal on all nodes."""
+        """The cluster's creation time in Unix milliseconds, which is equal on all nodes.
+
+        It is the time at which the newest of the initial members' logs was created.
+        """
         newest_storage_id = max(self.storage_ids.values())
         return int.from_bytes(newest_storage_id[:STORAGE_ID_TIME_BYTES], "big")
 

@@ -1,9 +1,10 @@
 """Defines the format of an archive, and restores from an archive. `kvstore.admin.archiver` writes archives.
 
 An archive has *bases*, which are ordinary backups, and *segments*, which hold the decided values of consecutive slots.
-Applying is deterministic, so replaying segments on a base rebuilds the whole state. These files never change, and their
-names are the only index. The *manifest*, `archive.json`, names the cluster and the current archiver, and records how
-much of the log has been copied. `retention.json` records how far back the archive must be able to restore.
+Applying is deterministic, so replaying segments on a base rebuilds the whole state. These files never change. There is
+no index file, because the file names say what each file holds. The *manifest*, `archive.json`, identifies the cluster
+and the current archiver, and records how much of the log has been copied. `retention.json` records how far back the
+archive must be able to restore.
 
 A file is named FIRST-END-REVISION-TIME.KIND (see `File`). For example, with the numbers shortened:
 
@@ -11,9 +12,9 @@ A file is named FIRST-END-REVISION-TIME.KIND (see `File`). For example, with the
     100-130-55-T2.log     slots 100 to 129, which lead to revision 55
     130-170-90-T3.log     slots 130 to 169, which lead to revision 90
 
-A base and the unbroken chain of segments after it form a *span*. This span can restore revisions 40 to 90. `Planner`
-chooses the files for a restore, and `Archive` reads and replays them. In both, the argument `to` is the moment to
-restore: a revision, a time, or None for the latest state.
+A base and the unbroken chain of segments after it form a *span*. The span in the example can restore revisions 40 to
+90. `Planner` chooses the files for a restore, and `Archive` reads and replays them. In both classes, the argument `to`
+is the point in the history to restore: a revision, a time, or None for the latest state.
 """
 
 import hashlib
@@ -52,7 +53,8 @@ from kvstore.state.transactions.put_batch import split_entry
 
 MANIFEST: Final = "archive.json"
 RETENTION: Final = "retention.json"
-CUT_OFF_SUFFIX: Final = "/cut-off"  # of the manifest's owner
+# Appended to the manifest's `owner` while that archiver cannot read the cluster's log.
+CUT_OFF_SUFFIX: Final = "/cut-off"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
 _GARBAGE_ROWS: Final = 10_000  # compacted rows to delete in one step
@@ -64,12 +66,14 @@ class Manifest(NamedTuple):
     cluster_id: int = 0
     owner: str = ""  # the id of the archiver that writes the archive; empty after a clean exit
     renewals: int = 0  # counts the rewrites, so that the manifest changes even while the cluster is idle
-    end: int = 0  # all slots below this were written, which reveals the loss of the newest segments
+    # All slots below this one have been archived. If the segments end earlier, the newest segments have been lost.
+    end: int = 0
     time_ms: int = 0  # the last time at which the archive was seen to hold the cluster's whole log
-    # The names of intact files from another history, separated by spaces. The archiver records them, because only a
-    # comparison with the running cluster reveals them.
+    # The names of *foreign* files, separated by spaces. These files are intact, but do not belong to the archived
+    # cluster's history. The archiver lists them here so that a restore can ignore them, because only a comparison with
+    # the running cluster reveals them.
     foreign: str = ""
-    drill_ms: int = 0  # the time of the state that the last successful drill (trial restore) produced
+    drill_ms: int = 0  # The point in time to which the last successful drill (trial restore) restored the archive.
 
     @classmethod
     def read(cls, location: Location) -> "Manifest | None":
@@ -86,7 +90,7 @@ class Manifest(NamedTuple):
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether the owner cannot read the log, and so offers the archive to another archiver."""
+        """Whether the owner has reported that it cannot read the log, so that another archiver may take over."""
         return self.owner.endswith(CUT_OFF_SUFFIX)
 
     def write(self, location: Location) -> None:
@@ -95,7 +99,7 @@ class Manifest(NamedTuple):
 
 
 def read_retention_s(location: Location) -> float | None:
-    """Return the archive's retention, or None if the record is missing or damaged."""
+    """Return the archive's retention, or None if `retention.json` is missing or damaged."""
     with suppress(ValueError, TypeError, KeyError):
         keep_s = json.loads(location.read(RETENTION) or b"")["keep_s"]
         if type(keep_s) in (int, float) and keep_s >= 0:
@@ -119,8 +123,8 @@ class File(NamedTuple):
     `kind` is "base", "log" for a segment, or "start". A *start file* marks where the archiver began to copy the log,
     either in a new archive or after it had missed slots. Bases and start files have `first == end`.
 
-    After the file's slots, the store's revision was at least `revision`. `time_ms` is on the cluster's clock, and no
-    timestamp in the file is later.
+    `revision` is a lower bound for the store's revision once all slots below `end` are applied. `time_ms` is an upper
+    bound for the timestamps in the file, measured on the cluster's clock.
     """
 
     first: int
@@ -140,20 +144,20 @@ class File(NamedTuple):
         return f"revision {self.revision} ({format_time(self.time_ms)})"
 
     def digest(self, content: bytes) -> bytes:
-        """Return the checksum that ends a segment. It covers the name too."""
+        """Return the checksum that is stored at the end of a segment. It covers the file's name and `content`."""
         checksum = hashlib.sha256(self.name.encode())
-        checksum.update(content)  # joining the two would copy several megabytes
+        checksum.update(content)  # concatenating the name and the content would copy several megabytes
         return checksum.digest()
 
 
 def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
-    """List the archive's files that begin at `first_slot` or later, by slot. Unrelated files are ignored."""
+    """List the archive's files that begin at `first_slot` or later, sorted by slot. Ignore unrelated files."""
     files = {}
     after = f"{first_slot:016}" if first_slot else ""
     for name, version in location.versions(after).items():
         if match := _NAME.fullmatch(name):
             file = File(int(match[1]), int(match[2]), int(match[3]), int(match[4]), match[5])
-            if file.name == name:  # otherwise a number has leading zeros
+            if file.name == name:  # skips a name whose revision or time has leading zeros
                 files[file] = version
     return dict(sorted(files.items()))
 
@@ -177,12 +181,12 @@ def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResp
 
 
 def runs_of(page: LogReadResponse) -> tuple[Run, ...]:
-    """Return the timeline in a segment or in a node's response. A `Run` is one entry of a timeline."""
+    """Return the timeline that a segment or a node's response contains. A `Run` is one entry of a timeline."""
     return tuple(Run(run.first_slot, run.digest) for run in page.runs)
 
 
 def check_base_name(location: Location, base: File, *, end: int, revision: int, time_ms: int) -> None:
-    """Raise `UnusableBackup` unless a base's name matches the given values from its contents.
+    """Raise `UnusableBackup` unless a base's name agrees with the values that were read from its contents.
 
     The check is needed because a base's checksum does not cover its name.
     """
@@ -198,7 +202,7 @@ class Span:
     """
 
     files: list[File]  # the first base, followed by the segments
-    missing: str = ""  # an error message if the span ends early because a segment was lost
+    missing: str = ""  # an error message if the span is cut short by a lost segment
     bases: list[File] = field(default_factory=list)  # the first base, and the later bases within the span
     since_ms: int = 0
     until_ms: int = 0
@@ -209,7 +213,7 @@ class Span:
 
 
 class Planner:
-    """Works out which moments an archive can restore, from its sorted file names alone."""
+    """Works out which revisions and times an archive can restore, from its sorted file names alone."""
 
     def __init__(self, url: str, files: Sequence[File], manifest: Manifest) -> None:
         self._url = url
@@ -224,8 +228,9 @@ class Planner:
             last = span.files[-1]
             span.since_ms = min(base.time_ms for base in span.bases)
             span.until_ms = max(span.since_ms, last.time_ms)
-            # An idle cluster adds no segments, so the manifest's time can extend a span. That time may be out of date,
-            # so it never shortens a span.
+            # An idle cluster adds no segments, but the manifest's time keeps advancing. Use that time to extend the
+            # span that contains the manifest's end. Never use it to shorten the span, because the manifest may be out
+            # of date.
             if span.files[0].end <= manifest.end <= last.end:
                 span.until_ms = max(span.until_ms, manifest.time_ms)
 
@@ -237,7 +242,8 @@ class Planner:
             if file.end <= end or file.kind == "base":
                 continue
             if file.first > end:
-                # The archiver missed slots here and then saved a new base, so no file has been lost.
+                # A start file after a gap means that the archiver missed these slots. If it has saved a new base since
+                # then, the span simply ends here, and no segment is reported as missing.
                 if file.kind == "start" and file.end <= self.bases[-1].end:
                     return span
                 break
@@ -250,10 +256,10 @@ class Planner:
         return span
 
     def describe(self) -> str:
-        """Return the spans in words, or raise `AdminError` if there is none."""
+        """Describe the spans for a message, or raise `AdminError` if the archive has no span."""
         if not self.spans:
             raise AdminError(
-                f"{self._url} has no usable *.base file; is it an archive, and has the archiver saved one?"
+                f"{self._url} has no usable *.base file; is it an archive, and has the archiver saved a base yet?"
             )
         return "; ".join(f"from {span.files[0].moment} to {span.files[-1].moment}" for span in self.spans)
 
@@ -268,7 +274,7 @@ class Planner:
                 if needed := _files_needed(files, span, to):
                     return needed
                 if span.missing and not error:
-                    error = f"{span.missing}; the last moment that can be restored is {files[-1].moment}"
+                    error = f"{span.missing}; the latest point that can be restored is {files[-1].moment}"
                 if to is None:
                     raise AdminError(error)  # an older span would not give the latest state
         moment = format_time(_unix_ms(to)) if isinstance(to, datetime) else f"revision {to}"
@@ -276,7 +282,7 @@ class Planner:
 
 
 def _is_after(base: File, to: int | datetime | None) -> bool:
-    """Return whether `base` is newer than the moment `to`, and therefore cannot restore it."""
+    """Return whether `base` is newer than the revision or time `to`, and therefore cannot be used to restore it."""
     if isinstance(to, datetime):
         return base.time_ms > _unix_ms(to)
     return to is not None and base.revision > to
@@ -295,8 +301,9 @@ def _files_needed(files: list[File], span: Span, to: int | datetime | None) -> l
 
 
 def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]:
-    # If `time_ms` is exactly a segment's time, like the times that are shown to the user, that segment is the last file
-    # needed. Otherwise all files are returned, and the replay finds out where to stop.
+    # The times that are shown to the user are those in the file names. If `time_ms` is exactly the time in a segment's
+    # name, that segment is the last file needed. For any other time that the span covers, all files are returned, and
+    # the replay finds out where to stop.
     for index, file in reversed(list(enumerate(files))):
         if file.kind == "log" and file.time_ms == time_ms:
             return files[: index + 1]
@@ -324,7 +331,8 @@ class _Unreplayable(AdminError):
 class Archive:
     """An archive to restore from. Its files are listed once, by the constructor. Methods raise `AdminError`.
 
-    If the storage is unreachable, methods raise `StorageUnavailable`. They never conclude that a file is unusable.
+    If the storage is unreachable, methods raise `StorageUnavailable`. An outage of the storage never causes a file to
+    be treated as unusable.
 
     Args:
         warn: Receives a message about each file that turns out to be unusable. That file is then ignored.
@@ -335,7 +343,8 @@ class Archive:
         self._location = location
         self._warn = warn
         self.ignored: list[File] = []
-        # Read the manifest first, so that the listing includes every file that the manifest implies.
+        # Read the manifest before listing the files. Otherwise the manifest could count a segment that was written
+        # after the listing, and that segment would seem to be lost.
         manifest = Manifest.read(location)
         self._versions = list_files(location)
         self._files = [file for file in self._versions if end is None or file.end <= end]
@@ -351,8 +360,8 @@ class Archive:
         """Ignore files that are empty or from another history, and damaged segments whose names look suspicious."""
         location = self._location
         segments = [file for file in self._files if file.kind != "base"]
-        # The planner sees only names. So a segment that overlaps another segment, or that goes beyond the manifest's
-        # end, is verified before planning.
+        # The planner sees only file names, so a damaged file with a wrong name could mislead it. A segment is therefore
+        # verified before planning if it overlaps another segment, or goes beyond the manifest's end.
         overlapping = set()
         for earlier, later in pairwise(segments):
             if later.first < earlier.end:
@@ -386,24 +395,28 @@ class Archive:
         progress: Callable[[int, int], None] = lambda _done, _total: None,
         **options: Any,
     ) -> tuple[RestoreSummary, File]:
-        """Create a data directory with the state at a revision, at a time, or else the latest.
+        """Create a data directory with the state at the revision or time `to`, or the latest state if `to` is None.
 
-        For a time, the replay stops before the first batch with a later stamp. If a file is unusable, the restore
-        begins again without that file, for example from an older base. It never restores a different moment instead.
+        If `to` is a time, the replay stops before the first batch with a later timestamp. If a file is unusable, the
+        restore begins again without that file, for example from an older base. If the remaining files cannot reach
+        `to`, the restore fails. It never falls back to a different revision or time.
 
         Args:
             progress: Called with the number of files replayed, and their total.
             options: Passed to `kvstore.admin.restore.restore`.
 
         Returns:
-            The summary, and the last file that could be needed.
+            The summary, and the last file that was planned for the restore. The replay may have stopped before that
+            file.
         """
         refusal = None
         while True:
             try:
                 files = self.planner().plan(to)
             except AdminError as error:
-                raise refusal or error from None  # report a refusal first, since the refused base may be intact
+                # If the storage refused to serve a base, report that instead of the planner's error, since the base may
+                # be intact.
+                raise refusal or error from None
             try:
                 return self._build(files, to, data_dir, progress, options), files[-1]
             except _UnusableFile as error:
@@ -465,7 +478,7 @@ class Archive:
         progress: Callable[[int, int], None],
         options: dict[str, Any],
     ) -> RestoreSummary:
-        """Restore the base `files[0]` and replay the other files on it. `_UnusableFile` names the file at fault."""
+        """Restore the base `files[0]` and replay the other files on it. Raise `_UnusableFile` if a file is unusable."""
         base = files[0]
         location = self._location
         replay = _Replay(location, files, to, progress)
@@ -491,12 +504,15 @@ class Archive:
         except UnusableBackup as error:
             raise _UnusableFile(replay.suspect, error) from error
         except OutdatedData:
-            raise OutdatedData(location.describe(base.name)) from None  # instead of the path of a downloaded copy
+            # Report the base's URL, instead of the path of its downloaded copy.
+            raise OutdatedData(location.describe(base.name)) from None
 
     def _warn_of_omitted_auth_change(self, revision: int, end: int, read: Callable[[File], LogReadResponse]) -> None:
-        """Warn if access control changed after slot `end`, where the replay stopped, up to the next revision's segment.
+        """Warn if the restored store lacks a change to users, roles or authentication that followed `revision`.
 
-        Such a change has no revision, so `revision` can name the states before and after it, and either may be meant.
+        These changes get no revision of their own. The states before and after a change therefore have the same
+        revision, and the user may have meant either state. The search begins at slot `end`, where the replay stopped,
+        and continues to the end of the segment that contains the next revision.
         """
         files, files_end, needed_end = [], end, self._manifest.end
         for file in self._files:
@@ -513,8 +529,9 @@ class Archive:
                     if change := _find_auth_change(encoded):
                         self._warn(
                             f"access control changed after the write of revision {revision}, first at "
-                            f"{format_time(batch_time_ms(encoded))} ({change}). The restored store lacks such "
-                            "changes: repeat them there or, if they precede the next write, give --to a time"
+                            f"{format_time(batch_time_ms(encoded))} ({change}). The restored store lacks these "
+                            "changes. Repeat them in the restored store or, if they were made before the next write, "
+                            "restore again with a time instead of a revision as --to"
                         )
                         return
             if files_end < needed_end:
@@ -527,7 +544,7 @@ class Archive:
 
 
 class _Replay:
-    """Applies the segments `files[1:]` to the state of the base `files[0]`, up to the moment `to`.
+    """Applies the segments `files[1:]` to the state of the base `files[0]`, up to the revision or time `to`.
 
     Attributes:
         suspect: The file to blame if the restore raises `UnusableBackup` now.
@@ -541,12 +558,13 @@ class _Replay:
         self._progress = progress
         self._revision = None if isinstance(to, datetime) else to
         self._time_ms = _unix_ms(to) if isinstance(to, datetime) else inf
-        # The slots below `_earlier_end` were decided by `_time_ms`, even if a wrong clock gave them later stamps.
+        # The file names show that the slots below `_earlier_end` were decided no later than `_time_ms`. These slots are
+        # always replayed, even if a wrong clock gave their batches later timestamps.
         self._earlier_end = max((file.end for file in files if file.time_ms <= self._time_ms), default=0)
         self.suspect = self._base
 
     def run(self, store: Store, segments: Iterator[LogReadResponse]) -> None:
-        """Replay on `store`, which holds the base. `segments` reads the contents of the other files, in order."""
+        """Apply the segments to `store`, which holds the base. `segments` yields their contents, in order."""
         epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
         is_base_confirmed = False
         for done, file in enumerate(self._segment_files, 1):
@@ -571,7 +589,7 @@ class _Replay:
         store.checkpoint()
 
     def _apply_segment(self, store: Store, file: File, segment: LogReadResponse, epoch: int) -> int:
-        """Apply a segment's slots up to the moment to restore. Return the epoch of the newest configuration."""
+        """Apply a segment's slots up to the target revision or time. Return the epoch of the newest configuration."""
         for encoded in segment.values[store.applied_end - file.first :]:
             is_later = store.applied_end >= self._earlier_end and batch_time_ms(encoded) > self._time_ms
             if is_later or store.revision == self._revision:
@@ -603,13 +621,13 @@ def _unix_ms(time: datetime) -> int:
 
 
 def batch_time_ms(encoded: bytes) -> int:
-    """Return the time in a slot's batch, or 0 if it has no batch."""
+    """Return the timestamp of the batch in an encoded slot value, or 0 if the value is not a batch."""
     value = decode_value(encoded)
     return decode_batch(value.data).origin.time_ms if isinstance(value, Payload) else 0
 
 
 def _find_auth_change(encoded: bytes) -> str | None:
-    """Name the first change to users, roles or authentication in a slot, such as "user delete"."""
+    """Return the kind of a slot's first change to users, roles or authentication, such as "user delete", or None."""
     value = decode_value(encoded)
     for entry in decode_batch(value.data).entries if isinstance(value, Payload) else ():
         change = entry.auth.WhichOneof("change")
@@ -619,10 +637,11 @@ def _find_auth_change(encoded: bytes) -> str | None:
 
 
 def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> int:
-    """Apply the next slot, but nothing after `revision`. Return the epoch of the newest configuration."""
+    """Apply the next slot, stopping midway if `revision` is reached. Return the epoch of the newest configuration."""
     value = decode_value(encoded)
     batch = None
-    # A configuration without a higher epoch is a no-op.
+    # A configuration takes effect only if its epoch is higher than the current epoch. Otherwise it is applied as a
+    # no-op.
     if isinstance(value, ClusterConfiguration) and value.epoch > epoch:
         store.apply(store.applied_end, None, configuration=encoded, members=member_set(value))
         return value.epoch
@@ -635,7 +654,7 @@ def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> in
 
 
 def _entries_up_to(batch: CommandBatch, store: Store, revision: int) -> Iterator[Entry]:
-    """Yield the entries of `batch`, which end as soon as `store` reaches `revision`.
+    """Yield the entries of `batch` while the caller applies them, and stop as soon as `store` reaches `revision`.
 
     The batch cannot be cut in advance, because only applying an entry reveals whether it creates a revision.
     """
@@ -647,7 +666,9 @@ def _entries_up_to(batch: CommandBatch, store: Store, revision: int) -> Iterator
         if len(entry.put_batch.keys) > revision - store.revision:
             yield from takewhile(is_early, split_entry(entry))
         elif entry.update_leases.expire:
-            # One entry per lease would give another state hash, because each entry records its author.
+            # An entry that expires several leases can create several revisions, so stop within its list of leases once
+            # `revision` is reached. Splitting the entry into one entry per lease would give a different state hash,
+            # because each entry records its author.
             command = _StandIn(entry.update_leases, expire=takewhile(is_early, entry.update_leases.expire))
             yield cast("Entry", _StandIn(entry, update_leases=command))
         else:
@@ -655,7 +676,7 @@ def _entries_up_to(batch: CommandBatch, store: Store, revision: int) -> Iterator
 
 
 class _StandIn:
-    """A stand-in for a message, with other values for some fields. A repeated field may be an iterator."""
+    """A proxy for a protobuf message that overrides some fields. A repeated field may be overridden by an iterator."""
 
     def __init__(self, message: object, **fields: object) -> None:
         self._message = message

@@ -1,22 +1,28 @@
 """The archiver: copies a cluster's log and periodic backups into an archive (see `kvstore.admin.archive`).
 
 An archive holds *bases* (backups), *segments* (pieces of the log) and a *manifest* (its owner and progress). A *page*
-is one response to a read of the cluster's log. Besides slots, a page has the node's current position, time and
-timeline. A page that is read only for those is called `present`.
+is one response to a read of the cluster's log. Besides slots, a page has the node's current position in the log, its
+time and its timeline. The variable name `present` is used for a page that is read only to get these three values. The
+*tip* is the end of the archived log (see `_Tip`).
 
 The archiver has three steps, which run in separate threads so that a slow step does not hold up the others:
 
-- `follow` polls the log like any client, so the cluster retains no slots for the archiver. If every node has truncated
-  the next slot to copy, the archive has a *gap*, and copying resumes at the current end of the log.
+- `follow` copies new slots into segments. It polls the log like any client, so the cluster retains no slots for the
+  archiver. If every node has truncated the next slot to copy, the archive has a *gap*, and copying resumes at the
+  current end of the log.
 - `reconcile` lists the archive, reads back the files that are new or changed, compares them with the cluster's history,
   and asks `Planner` what they can restore. The metrics and all decisions come from the resulting `Report`. A file thus
   counts as archived only once it has been read back, even if this archiver wrote it.
 - `maintain` runs the jobs that the report lists as due: a new base, pruning, or a *drill*, which is a trial restore.
 
-Only the archiver that has *claimed* an archive, by naming itself in the manifest, writes to it. A new archiver takes
-over once the manifest has stopped changing, and an archiver exits if it finds another owner there. While a new archiver
-waits, it copies the log into a temporary directory, before the cluster truncates it. An archiver that cannot read the
-log says so in the manifest, and one that can takes over at once, unless its node may be a copy (`_may_replace`).
+An archiver must *claim* an archive before it writes to it, by recording itself as the owner in the manifest. It then
+keeps rewriting the manifest to show that it is alive, and exits if it finds another owner there. Another archiver can
+take over in two cases:
+
+- The manifest has stopped changing. While the new archiver waits to be sure of that, it copies the log into a temporary
+  directory, so that it misses no slots that the cluster truncates meanwhile.
+- The owner has recorded in the manifest that it is *cut off*, which means that it cannot read the log. An archiver that
+  can read the log then takes over at once, unless it may be reading from a clone of the node (see `_may_replace`).
 """
 
 import logging
@@ -66,10 +72,10 @@ from kvstore.system.threads import start_in_own_thread
 
 logger = logging.getLogger(__name__)
 
-_SEGMENT_BYTES: Final = 8 << 20  # a segment ends with the page that reaches this size
+_SEGMENT_BYTES: Final = 8 << 20  # pages are added to a segment until it has at least this size
 _PRESENT: Final = 2**63  # a slot beyond the log, to ask only for the node's position
 _NEW_ARCHIVE_KEEP_S: Final = 48 * 3600.0
-_DENIALS: Final = (Unauthenticated, PermissionDenied)  # retrying cannot help
+_DENIALS: Final = (Unauthenticated, PermissionDenied)  # the errors that are not retried, because retrying cannot help
 
 # The bounds of the pause between two reconciliations.
 _RECONCILE_MIN_S = 5.0
@@ -78,13 +84,15 @@ _RECONCILE_MAX_S = 60.0
 _RETRY_MIN_S = 5.0
 _RETRY_MAX_S = 900.0
 
-_CLOCK_TOLERANCE_MS: Final = 60_000  # a base from further in the future does not count as recent
-_RELEASE_WAIT_S: Final = 2.0  # how long an archiver that must stop waits for the storage
-_RECENT_SLOTS: Final = (1_000, 30_000)  # `_find_tip` lists the files of this many recent slots before it lists all
+# A base whose time is further ahead of the cluster's clock than this does not count as a recent base.
+_CLOCK_TOLERANCE_MS: Final = 60_000
+_RELEASE_WAIT_S: Final = 2.0  # After an error, how long the archiver tries to give up its claim before it exits anyway.
+# `_find_tip` lists the files of the last 1,000 slots, then of the last 30,000 slots, and only then all files.
+_RECENT_SLOTS: Final = (1_000, 30_000)
 
 
 class _NoClaim(AdminError):
-    """This archiver may not write, but no other has the archive either, so it may claim the archive again."""
+    """This archiver has lost its claim and may not write. No other archiver has a claim, so a retry may succeed."""
 
     def __init__(self, location: Location) -> None:
         super().__init__(f"this archiver no longer has the claim on {location.url}")
@@ -111,13 +119,13 @@ class _Verdict(NamedTuple):
 
 
 class _Tip(NamedTuple):
-    """The end of the archived log: the newest segment or start file, and the last log page that was read for it."""
+    """The end of the archived log: the newest segment or start file, and the latest page that the copying has read."""
 
     file: File
     page: LogReadResponse
 
     def contradicts(self, present: LogReadResponse) -> bool:
-        """Return whether the cluster, as of the page `present`, has another history than the archived log."""
+        """Return whether the cluster's history, as the page `present` reports it, differs from the archived log."""
         if not _is_in_history(self.file.end, runs_of(self.page), present):
             return True
         return self.page.applied_end == present.applied_end and self.page.state_hash != present.state_hash
@@ -129,11 +137,13 @@ class Archiver(Collector):
     Args:
         interval_s: Time between two segments.
         base_interval_s: Time between two bases.
-        keep_s: How far back the archive must be able to restore, which it then records. With None, the archive keeps
-            its retention, and a new one gets 48 hours. Nothing is deleted from an archive that has no record of it.
-        drill_interval_s: Time between two drills; 0 for none.
+        keep_s: The retention: how far back the archive must be able to restore. It is recorded in the archive. If None,
+            the retention that is already recorded applies, and a new archive gets 48 hours. If None and an existing
+            archive has no recorded retention, nothing is deleted.
+        drill_interval_s: Time between two drills. 0 disables drills.
         takeover_s: How long the manifest must stay unchanged before its owner counts as dead.
-        clock: Monotonic seconds, for waits and retries. Bases, pruning and drills follow the cluster's clock.
+        clock: Returns monotonic seconds, for waits and retries. Bases, pruning and drills are scheduled by the
+            cluster's clock instead.
     """
 
     def __init__(
@@ -162,7 +172,7 @@ class Archiver(Collector):
         # Ownership of the archive.
         self._id = f"{socket.gethostname()}/{secrets.token_hex(4)}"
         self._has_claim = False
-        self._manifest = Manifest()  # as this archiver last wrote it, or tried to
+        self._manifest = Manifest()  # the manifest that this archiver last wrote, or tried to write
         self._claimed_at_renewal = 0  # the manifest's `renewals` when this archiver became the owner
         self._manifest_lock = Lock()
         self._is_stopping = False
@@ -170,18 +180,20 @@ class Archiver(Collector):
         # The state of the three steps.
         self._tip: _Tip | None = None  # None while the archive has no intact segment or start file
         self._verdicts: dict[File, _Verdict] = {}
-        self._reconcile_at = -inf  # when the next reconciliation is due, on `clock`; -inf for at once
+        self._reconcile_at = -inf  # When the next reconciliation is due, measured by `clock`. -inf means immediately.
         self._reconcile_lock = Lock()
-        self._retries: dict[str, tuple[float, float]] = {}  # by job: the earliest next attempt, and the wait after it
+        # For each job, the earliest time of its next attempt, and how long to wait after that attempt.
+        self._retries: dict[str, tuple[float, float]] = {}
         self.report = Report()
 
     def run(self, stop: Event, *, once: bool = False) -> None:
-        """Archive until `stop` is set or, with `once`, until the archive is up to date and nothing is due.
+        """Archive until `stop` is set. With `once`, return as soon as the archive is up to date and no job is due.
 
         Raises:
-            AdminError: If the archive belongs to another cluster, history or archiver, or with `once` if a job other
+            AdminError: If the archive belongs to another cluster, history or archiver. With `once`, also if a job other
                 than pruning fails.
-            KvError: If the cluster denies access. Other failures are retried, except at the start or with `once`.
+            KvError: If the cluster denies access. Any other failure of the cluster is raised only at the start or with
+                `once`, and is otherwise retried.
             StorageUnavailable: If the archive's storage fails at the start, or at any time with `once`.
         """
         try:
@@ -196,12 +208,12 @@ class Archiver(Collector):
         self._release()
 
     def _release(self) -> None:
-        """Give up the claim for good. Background steps end at their next `_check_running`."""
+        """Give up the claim permanently. The background steps stop when they next call `_check_running`."""
         self._is_stopping = True
         self._give_up_claim()
 
     def _run_once(self) -> None:
-        for _ in range(2):  # the second round copies the slots up to a new base
+        for _ in range(2):  # After a new base was taken, a second round copies the log up to that base.
             while not self.follow():
                 pass
             was_due = self.reconcile().due
@@ -228,7 +240,8 @@ class Archiver(Collector):
 
         def claim_and_follow() -> bool:
             if not self._has_claim:
-                self._read_log(_PRESENT)  # leave the storage alone until the cluster answers
+                # While the cluster is unreachable, fail here, before `claim` accesses the storage.
+                self._read_log(_PRESENT)
                 self.claim(stop)
             return self.follow()
 
@@ -243,7 +256,7 @@ class Archiver(Collector):
         def run_in_background(step: Callable[[], object], *, is_due: bool) -> None:
             """Start `step` in a thread if it is due, unless it is still running."""
             if step in running and running[step].done():
-                running.pop(step).result()  # raises an error that `attempt` does not retry
+                running.pop(step).result()  # re-raises any error that `attempt` did not catch
             if is_due and step not in running:
                 running[step] = start_in_own_thread(attempt, step)
 
@@ -278,7 +291,7 @@ class Archiver(Collector):
     # Owning the archive
 
     def claim(self, stop: Event) -> None:
-        """Become the archive's owner, and find where its log ends. This precedes all other steps."""
+        """Become the archive's owner, and find where the archived log ends. Call this before any other step."""
         stored = Manifest.read(self._location)
         renewals = self._manifest.renewals
         self._manifest = stored or Manifest(cluster_id=self._manifest.cluster_id)
@@ -300,18 +313,27 @@ class Archiver(Collector):
                 self._record_retention()
                 self._upload(pending)
             except Exception:
-                self._give_up_claim()  # the tip may be ahead of the archive
+                # `_tip` may refer to a file that was not uploaded. The next `claim` finds the real tip again.
+                self._give_up_claim()
                 raise
-        if is_first_claim:  # later, such a file may be a base that this archiver is writing
+        # Clean up only at the first claim. Later, an unfinished file may be a base that this archiver is still writing.
+        if is_first_claim:
             self._delete_unfinished_files()
 
     def _may_replace(self, stored: Manifest, *, term: int) -> bool:
-        """Return whether the archive is free, or its owner is cut off from the cluster that this archiver reaches."""
+        """Return whether this archiver may claim the archive without waiting.
+
+        It may if the archive has no other owner, or if the owner is cut off from the cluster that this archiver
+        reaches.
+        """
         if not stored.owner or self._is_owner(stored):
             return True
         if not stored.is_cut_off:
             return False
-        # Whoever copies a sole node stops it, which cuts off its archiver. The copy looks like the restarted node.
+        # A cluster of one node needs care. To clone that node, an operator stops it, which cuts off its archiver. The
+        # clone then looks the same as the original node after a restart, and the clone's archiver must not take over.
+        # So with one node, take over only if the term is the same as in the archive, which shows that the node has not
+        # restarted.
         has_same_leader = self._tip is not None and self._tip.page.header.raft_term == term
         return has_same_leader or len(self._client.members()) > 1
 
@@ -319,10 +341,11 @@ class Archiver(Collector):
         return stored.owner.removesuffix(CUT_OFF_SUFFIX) == self._id
 
     def _write_claim(self, stored: Manifest | None, *, cluster_id: int, renewals: int) -> None:
-        """Name this archiver in the manifest, or raise `AdminError` if another has written since it was `stored`."""
+        """Record this archiver as the owner. Raise `AdminError` if another archiver wrote since `stored` was read."""
         with self._manifest_lock:
-            # An owner that is cut off goes on renewing until it sees this claim. Skip so far ahead of it that
-            # `_check_claim` takes those renewals for late writes.
+            # An owner that is cut off keeps rewriting the manifest until it sees this claim, and so may overwrite the
+            # claim. When replacing such an owner, advance `renewals` by 1000. The old owner's writes then have a lower
+            # count, so `_check_claim` ignores them as late writes.
             may_renew = stored is not None and stored.is_cut_off
             current = self._read_unchanged_manifest(stored, may_renew=may_renew)
             self._claimed_at_renewal = max(renewals, current.renewals if current else 0) + (1000 if may_renew else 1)
@@ -339,7 +362,7 @@ class Archiver(Collector):
         self._has_claim = False
 
     def _adopt_retention(self) -> None:
-        """Use the archive's own retention, unless this archiver was given one."""
+        """Use the retention that is recorded in the archive, unless this archiver was given `keep_s`."""
         if self._requested_keep_s is not None:
             return
         keep_s = read_retention_s(self._location)
@@ -348,7 +371,8 @@ class Archiver(Collector):
         if keep_s not in (None, self._keep_s):
             with self._reconcile_lock:
                 self._keep_s = keep_s
-                self.report = Report()  # its expired files were chosen by the previous retention
+                # Discard the report, because its list of expired files is based on the previous retention.
+                self.report = Report()
 
     def _record_retention(self) -> None:
         if self._keep_s is not None and read_retention_s(self._location) != self._keep_s:
@@ -357,7 +381,7 @@ class Archiver(Collector):
             logger.info("the retention of %s is now %g hours", self._location.url, self._keep_s / 3600)
 
     def _upload(self, pending: Location) -> None:
-        """Copy the files from the wait for the takeover into the archive, in order."""
+        """Upload, in order, the files that were written to `pending` while this archiver waited to take over."""
         for file in list_files(pending):
             self._renew()
             self._location.write(file.name, pending.read(file.name) or b"")
@@ -387,7 +411,11 @@ class Archiver(Collector):
         return None
 
     def _wait_for_takeover(self, stored: Manifest, stop: Event, pending: Location) -> None:
-        """Copy the log to `pending` until the owner gives up or counts as dead. Raise `AdminError` if it goes on."""
+        """Copy the log to `pending` until the owner gives up its claim, or has been silent for `takeover_s`.
+
+        Raises:
+            AdminError: If the owner is still writing the manifest, or `stop` is set.
+        """
         logger.info("taking over in %g s, unless %s still runs", self._takeover_s, stored.owner)
         deadline = self._clock() + self._takeover_s
         while self._clock() < deadline:
@@ -406,7 +434,11 @@ class Archiver(Collector):
                 return
 
     def _read_unchanged_manifest(self, stored: Manifest | None, *, may_renew: bool = False) -> Manifest | None:
-        """Read the manifest. Raise `AdminError` unless it is still `stored`, was given up, or `may_renew` and has."""
+        """Read the manifest again and return it. Raise `AdminError` if it has changed since `stored` was read.
+
+        Two changes are allowed. The owner may have given up its claim. With `may_renew`, the owner may also have
+        rewritten the manifest with no change except to `renewals`.
+        """
         current = Manifest.read(self._location)
         if current == stored:
             return current
@@ -419,7 +451,8 @@ class Archiver(Collector):
     def _renew(self, **changes: Any) -> None:
         """Write the manifest with `changes`, or raise `AdminError` if another archiver or cluster has the archive.
 
-        If the stored manifest differs from the last write, other files may be lost too, so a reconciliation is due.
+        If the stored manifest is not the one that this archiver last wrote, other files may have been lost too. A
+        reconciliation then becomes due at once.
         """
         with self._manifest_lock:
             if not self._has_claim:
@@ -437,7 +470,9 @@ class Archiver(Collector):
             raise _NoClaim(self._location)
         if stored is not None:
             self._check_cluster(stored.cluster_id, self._manifest.cluster_id)
-            # A previous archiver's write of the manifest may have timed out, and still take effect now.
+            # A previous archiver's write of the manifest can time out and still take effect later, after this
+            # archiver's claim. That write has a lower `renewals` than the claim, and does not mean that the claim is
+            # lost.
             is_late_write = stored.renewals < self._claimed_at_renewal
             if not self._is_owner(stored) and not is_late_write:
                 self._has_claim = False
@@ -463,7 +498,8 @@ class Archiver(Collector):
 
     def _read_log(self, first_slot: int) -> LogReadResponse:
         """Return a log page, or raise `AdminError` unless the cluster's history includes everything copied so far."""
-        # Take the tip and the manifest before the linearizable call, so that neither is ahead of its answer.
+        # Read the tip and the manifest before making the call, which is linearizable. Another thread may advance them
+        # during the call, and they would then wrongly seem to be ahead of the cluster.
         tip = self._tip
         manifest = self._manifest
         page = self._client.maintenance.read_log(first_slot)
@@ -485,7 +521,9 @@ class Archiver(Collector):
         try:
             tip = self._tip = self._copy_log(self._write_as_owner)
         except KvError:
-            with suppress(AdminError):  # a replacement may have finished by the time that the cluster answers again
+            # Report in the manifest that this archiver is cut off. Do not exit if another archiver has taken over. That
+            # archiver may have finished by the time that the cluster answers again, and this archiver can then resume.
+            with suppress(AdminError):
                 self._renew(owner=self._id + CUT_OFF_SUFFIX)
             raise
         except StorageUnavailable:
@@ -523,25 +561,31 @@ class Archiver(Collector):
         if end >= page.applied_end:
             file = File(first, end, page.header.revision, page.time_ms, "log")
         else:
-            # The page's revision and time belong to the end of the log, which this segment does not reach.
+            # The page's revision and time describe the end of the cluster's log, which this segment does not reach, so
+            # they cannot be used in the segment's name.
             time_ms = max(last.time_ms, *map(batch_time_ms, segment.values))
             file = File(first, end, last.revision, time_ms, "log")
         write(file.name, _encode(file, segment))
-        return _Tip(file, page)  # not `segment`, which would then stay in memory while the next one is built
+        # Keep only the last page in the tip. Keeping `segment` would hold it in memory while the next segment is built.
+        return _Tip(file, page)
 
     # Reconciling
 
     def reconcile(self) -> Report:
-        """Find out what the archive can restore and what is due, log new problems, and publish that as `report`."""
+        """Find out what the archive can restore and which jobs are due, and log new problems.
+
+        The result is returned, and also stored in `report`.
+        """
         with self._reconcile_lock:
             began = self._clock()
             self._reconcile_at = inf  # `follow` may lower this meanwhile, to ask for another reconciliation
-            report = Report()  # published if the survey fails
+            report = Report()  # this empty report is used if `_survey` raises
             wait_s = _RECONCILE_MIN_S
             try:
                 report = self._survey()
                 took_s = self._clock() - began
-                wait_s = min(max(10 * took_s, _RECONCILE_MIN_S), _RECONCILE_MAX_S)  # a long listing is costly
+                # Listing a large archive is costly, so wait longer after a slow survey.
+                wait_s = min(max(10 * took_s, _RECONCILE_MIN_S), _RECONCILE_MAX_S)
             finally:
                 previous = self.report
                 self.report = report
@@ -559,8 +603,9 @@ class Archiver(Collector):
 
     def _survey(self) -> Report:
         """List and verify the archive's files, and build a report from them."""
-        # The order of these reads matters: the listing must include every file that the manifest implies, and `present`
-        # must be at least as new as every listed file.
+        # The order of these reads matters. List the files after reading the manifest, so that the listing includes
+        # every segment that the manifest counts. Read `present` after the listing, so that no listed file is ahead of
+        # `present`.
         written_end = self._manifest.end
         manifest = Manifest.read(self._location)
         versions = list_files(self._location)
@@ -568,22 +613,25 @@ class Archiver(Collector):
         if manifest is None or manifest.cluster_id != present.header.cluster_id:
             return Report(problems=(f"{self._location.url} has lost its {MANIFEST}; was it emptied or unmounted?",))
         if manifest.end < written_end:
-            # A write of the manifest has failed, or a delayed write has put an older manifest back. The files beyond
-            # its end are still usable, but only their names tell a restore which times they cover.
+            # The stored manifest is out of date, because a write of it failed, or a delayed write put an older version
+            # back. The files beyond its end are still usable, so use the end that this archiver has reached. Ignore the
+            # manifest's time, because a restore can tell which times those files cover only from their names.
             manifest = manifest._replace(end=written_end, time_ms=0)
 
         verdicts = self._read_back(versions, present, manifest)
         foreign = " ".join(file.name for file in versions if file in verdicts and verdicts[file].is_foreign)
         if foreign != manifest.foreign:
             self._renew(foreign=foreign)
-        with suppress(StorageRefused, _NoClaim):  # without the record, the next archiver merely deletes nothing
-            self._record_retention()  # again, if the archive was emptied
+        # A failure here is harmless. If the retention is not recorded, the next archiver merely deletes nothing.
+        with suppress(StorageRefused, _NoClaim):
+            self._record_retention()  # records it again if someone has emptied the archive
 
         report = self._report_coverage(list(versions), verdicts, manifest, now_ms=present.time_ms)
         if report.oldest_kept is not None:
             expired = [file for file in _files_before(report.oldest_kept, versions) if file.name not in foreign]
             report = report._replace(expired=tuple(expired))
-        # These bases are ahead of the copied log. The next segment will reach them.
+        # A base that was just taken can be ahead of the copied log, and so is in no span yet. Count it anyway when
+        # deciding whether a base is due, because the next segment will reach it.
         new_bases = [file for file in _intact_bases(verdicts) if file.end > manifest.end]
         return report._replace(due=self._find_due_jobs(report, new_bases, now_ms=present.time_ms))
 
@@ -592,7 +640,8 @@ class Archiver(Collector):
     ) -> Report:
         """Report which period the listed files can restore, and which files are damaged or missing."""
         problems = {file: f"{verdict.problem}; ignoring it" for file, verdict in verdicts.items() if verdict.problem}
-        # Files beyond `manifest.end` were written during the listing, or are bases ahead of the copied log.
+        # Leave out the files beyond `manifest.end`. They are segments that were written during the listing, or bases
+        # that the copied log has not reached yet.
         usable = [file for file in listed if file not in problems and file.end <= manifest.end]
         planner = Planner(self._location.url, usable, manifest)
         verified = Planner(self._location.url, [file for file in usable if file in verdicts], manifest)
@@ -615,7 +664,8 @@ class Archiver(Collector):
         since_drill_ms = abs(now_ms - self._manifest.drill_ms)
         due = {
             "base": not has_recent_base,
-            "prune": bool(report.expired) or self._keep_s is None,  # which fails, so that the operator learns of it
+            # If the retention is unknown, report pruning as due. The job then fails, which alerts the operator.
+            "prune": bool(report.expired) or self._keep_s is None,
             "drill": report.is_whole and 0 < self._drill_interval_ms <= since_drill_ms,
         }
         return frozenset(job for job, is_due in due.items() if is_due)
@@ -625,15 +675,16 @@ class Archiver(Collector):
     ) -> dict[File, _Verdict]:
         """Verify the files that are new or changed, newest first. Return the verdicts on all files read so far.
 
-        Each call reads one intact base further into the past than the previous call, so that a starting archiver can
-        report without reading the whole archive.
+        One call does not read the whole archive, so that an archiver that has just started can report soon. The first
+        call goes back as far as the newest intact base. Each later call goes back by one more intact base.
         """
         verdicts = {
             file: verdict
             for file, verdict in self._verdicts.items()
             if file in versions and verdict.version == versions[file]
         }
-        self._verdicts = verdicts  # so that what has been read is kept if the storage fails halfway
+        # Store the dictionary now, so that the verdicts are kept even if the storage fails halfway through.
+        self._verdicts = verdicts
         oldest_read_end = min((base.end for base in _intact_bases(verdicts)), default=inf)
 
         def judge(file: File) -> _Verdict:
@@ -681,9 +732,10 @@ class Archiver(Collector):
     def _choose_oldest_kept(self, bases: Sequence[File], now_ms: int) -> File | None:
         """Return the newest base that is at least `keep_s` old, or None if there is none.
 
-        A jump of the cluster's clock must not make bases expire early. So the base must be old enough by two measures:
-        by the clock, and by the sum of the intervals between it and the successive later bases. A jump makes one
-        interval look long. Each interval therefore counts for at most `base_interval_s`, and the longest is left out.
+        A forward jump of the cluster's clock must not make bases expire early. So a base must be old enough by two
+        measures. The first measure is `now_ms` minus the base's time. The second is the sum of the intervals between
+        consecutive bases, from this base to the newest. A clock jump makes one of those intervals look long. Each
+        interval therefore counts for at most `base_interval_s`, and the longest interval is left out of the sum.
         """
         if self._keep_s is None:
             return None
@@ -702,9 +754,9 @@ class Archiver(Collector):
     # Running the jobs
 
     def maintain(self) -> set[str]:
-        """Run the jobs that are due, reconcile after each, and return the names of those that failed.
+        """Run the jobs that are due, reconcile after each job, and return the names of the jobs that failed.
 
-        A job that stays due, whether or not it seemed to succeed, is repeated less and less often.
+        If a job stays due, it is repeated with exponential backoff, even if it seemed to succeed.
         """
         failed = set()
         for name, job in self._jobs.items():
@@ -722,7 +774,8 @@ class Archiver(Collector):
     def _take_base(self) -> None:
         with temporary_file() as path:
             self._client.maintenance.snapshot(path)
-            present = self._read_log(_PRESENT)  # which also checks that the endpoints still lead to our cluster
+            # This call also checks that the endpoints still lead to the archived cluster.
+            present = self._read_log(_PRESENT)
             state = verify_backup(path).progress
             time_ms = max(present.time_ms, state.time_ms)
             base = File(state.applied_end, state.applied_end, state.revision, time_ms, "base")
@@ -782,7 +835,7 @@ class Archiver(Collector):
         self._renew(drill_ms=tip.page.time_ms)
 
     def _read_again(self, files: Iterable[File]) -> None:
-        """Make the next reconciliation verify `files` again. Damage to a file need not show in the listing."""
+        """Make the next reconciliation verify `files` again, even if the listing shows no change to them."""
         with self._reconcile_lock:
             for file in files:
                 self._verdicts.pop(file, None)
@@ -797,7 +850,7 @@ def _write_start(present: LogReadResponse, write: Callable[[str, bytes], None]) 
 
 
 def _encode(file: File, segment: LogReadResponse) -> bytes:
-    """Return the contents of a segment or a start file. This removes all but one run from `segment`."""
+    """Return the contents of a segment or a start file. As a side effect, cut `segment`'s timeline down to one run."""
     run = last_run_below(runs_of(segment), file.end)  # the last run is enough to identify the history
     segment.ClearField("runs")
     if run is not None:
@@ -815,16 +868,18 @@ def _base_and_later_segments(base: File, files: Iterable[File]) -> list[File]:
 
 
 def _files_before(base: File, files: Collection[File]) -> list[File]:
-    """Return the older bases and segments, which a restore from `base` does not need."""
+    """Return the bases and segments that are older than `base`. A restore from `base` does not need them."""
     bases = [file for file in files if file.kind == "base" and file < base]
     segments = [file for file in files if file.kind != "base" and file.end < base.end]
     return bases + segments
 
 
 def _is_in_history(end: int, runs: Sequence[Run], present: LogReadResponse) -> bool:
-    """Return whether the archived slots below `end`, which `runs` identify, belong to the cluster's history.
+    """Return whether the archived slots below `end` belong to the cluster's history.
 
-    If the archive or the cluster has no run for slot `end - 1`, it is enough that the cluster has applied that slot.
+    `runs` is the timeline of the archived slots, and is compared with the cluster's timeline in `present`. If either
+    timeline has no run for slot `end - 1`, they cannot be compared. It is then enough that the cluster has applied that
+    slot.
     """
     archived_run = last_run_below(runs, end)
     cluster_run = last_run_below(runs_of(present), end)

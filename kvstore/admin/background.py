@@ -22,7 +22,8 @@ def map_ahead(
 ) -> Generator[T, None, None]:
     """Like `map`, but start the next calls early, which hides the latency of object storage.
 
-    At most `CONCURRENCY` calls are ahead of the consumer, for items of 16 MiB in total. A larger item runs alone.
+    At most `CONCURRENCY` calls are started ahead of the consumer, and their items total at most 16 MiB. The call for an
+    item that is larger than 16 MiB runs alone.
     """
     started: deque[tuple[Future[T], int]] = deque()  # each call, and the size of its item
 

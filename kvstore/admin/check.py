@@ -1,8 +1,8 @@
 """Read-only verification of a data directory or a backup, for `kv-admin check`.
 
-The acceptor log is verified on a copy, because SQLite would checkpoint the original, and thus change it even if it is
-corrupt. A running node may checkpoint while the files are copied, which can make the copy inconsistent. In that case
-verification fails, so it is retried on a new copy as long as the node is running.
+The acceptor log is verified on a copy. If the original were opened, SQLite would checkpoint it, and thus change it even
+if it is corrupt. A running node may checkpoint while the files are being copied, which can make the copy inconsistent.
+So if verification fails while the node is running, it is repeated on a new copy, up to `_COPY_ATTEMPTS` times in all.
 """
 
 import errno
@@ -42,7 +42,10 @@ _COPY_ATTEMPTS: Final = 10
 _PID_MAX: Final = 2**31 - 1
 _ROWS_PER_STEP: Final = 10_000
 _LOG_FILES: Final = ("high-water", "acceptor.db", "acceptor.db-wal")
-"""The high-water mark is copied first, because a valid log may be ahead of its mark but never behind it."""
+"""The log's files, in the order of copying.
+
+The high-water mark is copied first, because a valid log may be ahead of its mark but never behind it.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,9 +63,9 @@ class BackupStatus(CheckResult):
 
     revision: int
     keys: int
-    size_bytes: int  # of the file
+    size_bytes: int  # the size of the backup file
     hash: str
-    cluster_id: str | None  # in hexadecimal; None if the file does not say
+    cluster_id: str | None  # in hexadecimal; None if the backup does not record it
 
 
 def check_backup(backup: Path, *, progress: Callable[[int], None] = lambda _bytes: None) -> BackupStatus:
@@ -119,7 +122,7 @@ def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, LogMetadata | Ad
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                     raise
-                problem = "no room for a copy of the acceptor log; free some space there, or set TMPDIR"
+                problem = "not enough disk space for a copy of the acceptor log; free some space there, or set TMPDIR"
                 raise OSError(error.errno, problem, tempfile.gettempdir()) from error
             if isinstance(meta_or_error, LogMetadata) or not _is_running(data_dir):
                 break
@@ -133,7 +136,8 @@ def _copy_log(data_dir: Path, copy: Path) -> None:
         original = data_dir / name
         if original.exists():
             (copy / name).write_bytes(original.read_bytes())
-    with suppress(FileNotFoundError):  # the node may have crashed while moving its log to a new file
+    # If the node crashed while moving its log to a new file, that new file supersedes `acceptor.db` and its WAL.
+    with suppress(FileNotFoundError):
         shutil.copyfile(pending_replacement(data_dir / "acceptor.db"), copy / "acceptor.db")
         (copy / "acceptor.db-wal").unlink()
 
@@ -223,7 +227,8 @@ def check_state(
         remedy = f"; {_advise_on_damage(data_dir)}" if needs_rebuild else ""
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
 
-    # The state is also empty before a new node's first commit, but then its log has everything.
+    # An empty state is normal before a new node's first commit, because the log then still has every slot. It is an
+    # error only if the log has lost slots, or if the directory shows traces of earlier data.
     if counters.applied_end == 0 and (_has_log_lost_slots(data_dir) or _describe_refusal_to_found(data_dir)):
         detail = f"the state is empty; {_advise_on_loss(data_dir)}"
         return [integrity, CheckResult(name="state", ok=False, detail=detail)]
@@ -242,12 +247,13 @@ def can_log_rebuild_state(data_dir: Path) -> bool:
     with suppress(AdminError, StorageError), open_verified_log(data_dir) as (log, meta):
         lowest_slot, highest_slot = log.execute("SELECT min(slot), max(slot) FROM records").fetchone()
         if lowest_slot == meta.truncated_prefix.first_slot == 0:
-            return bool(highest_slot + 1 >= _try_read_applied_end(data_dir))  # the log may be from an older copy
+            # The log may come from an older copy of the directory, and so lack slots that the state has applied.
+            return bool(highest_slot + 1 >= _try_read_applied_end(data_dir))
     return False
 
 
 def _try_read_applied_end(data_dir: Path) -> int:
-    """Return how many slots the state has applied, or 0 if that is unreadable."""
+    """Return how many slots the state has applied, or 0 if the state is missing or unreadable."""
     with suppress(OSError, *SQLITE_READ_ERRORS, StateUnusable):
         if not is_state_lost(data_dir):
             with closing(open_state_read_only(data_dir / "state.db")) as connection:
@@ -266,7 +272,10 @@ def _advise_on_damage(data_dir: Path) -> str:
 
 
 def _describe_refusal_to_found(data_dir: Path) -> str | None:
-    """Return why a node would refuse to found a cluster on an empty state here, unless it already has a cluster."""
+    """Return why a node would refuse to found a new cluster in `data_dir` with an empty state.
+
+    Return None if it would not refuse, or if its log shows that it already belongs to a cluster.
+    """
     meta = try_read_log_metadata(data_dir)
     if meta is not None and (meta.cluster_info or meta.replaced_log):
         return None
@@ -294,7 +303,10 @@ def _has_log_lost_slots(data_dir: Path) -> bool:
 
 
 def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | StorageError:
-    """Verify the log in the directory `copy`, and return its metadata or the error. Errors name `data_dir`."""
+    """Verify the log in the directory `copy`, and return its metadata or the error.
+
+    Error messages refer to the original, `data_dir`, rather than to the copy.
+    """
     try:
         with closing(sqlite3.connect(copy / "acceptor.db", isolation_level=None)) as connection:
             mark = read_mark(copy / "high-water")
@@ -304,7 +316,8 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
             if mark is None:
                 return AdminError(f"{data_dir} has no high-water file, so its acceptor log cannot be verified")
             check_files_belong_to_same_log(data_dir, mark, meta.identity)
-            # The mark also stores the cluster id and a count of the node's starts, which exposes an old acceptor.db.
+            # The mark also stores the cluster id and a count of the node's starts. Comparing them detects an
+            # `acceptor.db` that was replaced by an old copy.
             verify_identity_against_mark(meta.identity, mark)
             rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data_dir / "acceptor.db")
             verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)
@@ -312,13 +325,13 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
     except StorageError as error:
         return error
     except SQLITE_READ_ERRORS as error:
-        if is_disk_full(error):  # even a reader creates the WAL's index
+        if is_disk_full(error):  # Even reading needs free disk space, because SQLite creates an index file for the WAL.
             raise OSError(errno.ENOSPC, str(error)) from error
         return AdminError(f"the acceptor log of {data_dir} cannot be read: {format_sqlite_error(error)}")
 
 
 def _is_running(data_dir: Path) -> bool:
-    """Return whether the process named in the directory's lock file exists."""
+    """Return whether the process whose id is in the directory's lock file exists."""
     lock = data_dir / "lock"
     if not lock.exists():
         return False

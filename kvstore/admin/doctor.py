@@ -1,10 +1,11 @@
 """`kv-admin doctor`: checks a running cluster through the status, member list and metrics of its nodes.
 
-`find_other_members` extends the given endpoints to the whole cluster. `examine` collects a `NodeReport` for each node,
-and `diagnose` turns the reports into findings. `check_links` adds those that take more than one look.
+`find_other_members` finds the members that are not among the given endpoints. `examine` collects a `NodeReport` for
+each node, and `diagnose` turns the reports into findings. `check_links` adds findings about broken links between nodes,
+for which it must examine the nodes repeatedly.
 
-The reports can be saved as a *bundle* to share with others, so they contain no keys, values or secrets. The metrics
-about callers name users and hosts, and are therefore dropped.
+The reports can be saved as a *bundle* to share with others, so they contain no keys, values or secrets. The per-caller
+metrics are dropped too, because they contain the names of users and hosts.
 """
 
 import time
@@ -32,10 +33,14 @@ from kvstore.replica.leadership.member_state import Impairment
 # The thresholds beyond which a problem is reported.
 _SYNC_MEAN_MAX_S: Final = 0.05
 _QUOTA_FRACTION_MAX: Final = 0.8
-_VOLUME_FRACTION_MIN: Final = 0.9  # of the advised size; the metrics omit the WAL and file system overhead
+# A volume counts as too small if it has less than this fraction of the advised size. The fraction is below 1 because a
+# volume's size is estimated from metrics that omit the WAL and the file system's overhead.
+_VOLUME_FRACTION_MIN: Final = 0.9
 _EXPIRY_MIN_S: Final = 30 * 86400  # the remaining life of a certificate
 _CLOCK_OFFSET_MAX_S: Final = 1.0
-_LINK_DOWN_MAX_S: Final = 8  # twice what a node can take to give up one attempt to connect, and make another
+# How long a link between nodes may stay down. This is twice the time that a node can take to give up one attempt to
+# connect and start the next.
+_LINK_DOWN_MAX_S: Final = 8
 
 
 class Finding(NamedTuple):
@@ -50,7 +55,9 @@ class Finding(NamedTuple):
 class NodeReport:
     """The status and metrics of one endpoint.
 
-    `clock_offset_s` is how far the node's clock is at least ahead of this machine's clock, or behind if negative.
+    `clock_offset_s` is positive if the node's clock is ahead of this machine's clock, and negative if it is behind. It
+    is the smallest offset that fits the measurement, so the true offset may be larger.
+
     `member_id`, `leader` and `cluster_id` are 0 if unknown.
     """
 
@@ -81,12 +88,13 @@ def find_other_members(
     *,
     fetch_statuses: Callable[[Sequence[str]], Sequence[EndpointStatus]],
 ) -> Iterator[EndpointStatus]:
-    """Yield the status of each member that `statuses` lacks, from an address that the member advertises.
+    """Yield the status of each member that is not in `statuses`, by calling the addresses that the member advertises.
 
-    From this machine, such an address may lead to another node, even of another cluster. Its answer is left out.
+    From this machine, an advertised address may lead to a different node, even to a node of another cluster. That
+    node's answer is ignored.
 
     Args:
-        fetch_statuses: Asks the nodes at some URLs for their status.
+        fetch_statuses: Asks the nodes at the given URLs for their status.
     """
     given = [NodeReport(status.endpoint, status.member_id) for status in statuses]
     cluster_ids = {status.cluster_id for status in statuses}
@@ -100,7 +108,7 @@ def find_other_members(
 
 
 def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float) -> NodeReport:
-    """Add a node's metrics to its status. A failure is recorded in the report."""
+    """Fetch a node's metrics, and return a report with them and its status. On failure, set the report's `error`."""
     report = NodeReport(status.endpoint, status.member_id, status.leader, status.cluster_id, release=status.release)
     if status.error is not None:
         report.error = status.error.message or status.error.code.phrase
@@ -112,7 +120,9 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
     try:
         with opener.open(f"{scheme}://{status.endpoint}/metrics", timeout=timeout_s) as response:
             families = list(text_string_to_metric_families(response.read().decode()))
-    except BadStatusLine:  # `Client` can find the client port from a peer port, but plain HTTP cannot
+    # The endpoint may be a peer port. The status call still succeeds there, because `Client` finds the node's client
+    # port by itself, but a plain HTTP request fails.
+    except BadStatusLine:
         report.error = "cannot read /metrics: no HTTP response; this may be a peer port, not a client port"
         return report
     except (OSError, HTTPException, ValueError) as error:
@@ -123,20 +133,22 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
         if "caller" not in family.name:
             report.samples += family.samples
     if node_time := report.value("kvstore_time_seconds"):
-        # The node read its clock at some moment during the request.
+        # The node read its clock at an unknown time during the request. Assume the time that gives the smallest offset.
         nearest_local_time = min(max(node_time, sent_at), time.time())
         report.clock_offset_s = node_time - nearest_local_time
     return report
 
 
 def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
-    """Yield the problems of the cluster, then those of each node."""
+    """Yield the problems of the cluster as a whole, and then the problems of each node."""
     clusters = {node.endpoint: node.cluster_id for node in nodes if node.cluster_id}
-    if len(set(clusters.values())) > 1:  # comparing these nodes would lead to remedies that destroy data
+    # Stop here. Comparing nodes of different clusters would suggest remedies that destroy data.
+    if len(set(clusters.values())) > 1:
         listing = ", ".join(f"{cluster_id:016x} at {endpoint}" for endpoint, cluster_id in clusters.items())
         yield Finding(
             f"the nodes belong to different clusters: {listing}",
-            "check one cluster at a time; if they should be one, back up each before you stop or replace any node",
+            "check one cluster at a time; if these nodes should be in the same cluster, back up each cluster "
+            "before you stop or replace any node",
         )
         return
     yield from _compare_state_hashes(nodes)
@@ -156,9 +168,10 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
 
 
 def check_links(nodes: Sequence[NodeReport], *, examine_again: Callable[[], Sequence[NodeReport]]) -> Iterator[Finding]:
-    """Yield the links that stay down between running nodes. Between followers, nothing else shows them.
+    """Yield a finding for each link that stays down between two running nodes.
 
-    Links are also down for a moment when a node starts or stops, so this waits some seconds for each to come up.
+    No other check reveals a broken link between two followers. Links are also down briefly when a node starts or stops,
+    so a link is reported only if it is still down after `_LINK_DOWN_MAX_S`.
     """
     links = _find_down_links(nodes)
     for _ in range(_LINK_DOWN_MAX_S):
@@ -174,8 +187,9 @@ def check_links(nodes: Sequence[NodeReport], *, examine_again: Callable[[], Sequ
 
 
 def _find_down_links(nodes: Sequence[NodeReport]) -> set[tuple[int, int]]:
-    """Return the ids of the dialing and the dialed node of each link that is down although both nodes run."""
-    # A starting node has no metrics about its peers until it dials them, and it accepts none of them before that.
+    """Return (dialing node id, dialed node id) for each link that is down although both nodes are running."""
+    # A node counts as running once it has metrics about its peers. A starting node gets these metrics when it first
+    # dials its peers, and it accepts no connections from peers before then.
     running = set()
     down = set()
     for node in nodes:
@@ -210,8 +224,8 @@ def _find_copies(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
     for peer, address, origin in sorted({itemgetter("peer", "address", "origin")(each.labels) for each in samples}):
         yield Finding(
             f"a process at {origin} calls as node {peer}, but does not answer at that node's address, {address}",
-            f"if it is a copy, stop it; if node {peer} has moved, see docs/guides/membership.md#move-a-node; "
-            "otherwise open the way to its peer port",
+            f"if the process is a clone of node {peer}, stop it; if node {peer} has moved, see "
+            "docs/guides/membership.md#move-a-node; otherwise let the other nodes reach its peer port",
         )
 
 
@@ -223,7 +237,7 @@ def _compare_releases(nodes: Sequence[NodeReport], members: Sequence[Member]) ->
 
 
 def _settings_by_flag(nodes: Sequence[NodeReport]) -> dict[str, dict[int, str]]:
-    """Return each flag's value by node id."""
+    """Return the nodes' settings, as a mapping from flag to node id to value."""
     settings: dict[str, dict[int, str]] = defaultdict(dict)
     for node in nodes:
         for sample in node.samples:
@@ -238,7 +252,7 @@ def _check_peer_tls(nodes: Sequence[NodeReport], modes: dict[int, str]) -> Itera
     if lenient_modes:
         yield Finding(
             f"peers are not authenticated: --peer-tls-mode is {_list_by_node(lenient_modes)}",
-            "move all nodes to prefer, and then to require",
+            "set --peer-tls-mode to prefer on all nodes, and then to require",
         )
     is_plaintext = "off" in modes.values()
     if is_plaintext and any(node.value("kvstore_auth_enabled") for node in nodes):
@@ -249,7 +263,7 @@ def _check_peer_tls(nodes: Sequence[NodeReport], modes: dict[int, str]) -> Itera
 
 
 def describe_largest_prefixes(client: Client) -> str:
-    """Name the keys that take the most space. This is for the terminal only, since a bundle holds no keys."""
+    """Describe the key prefixes that take the most space. Only print the text: a bundle must not contain keys."""
     try:
         largest = client.maintenance.usage()[:3]
     except KvError as error:
@@ -280,7 +294,7 @@ def _compare_state_hashes(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
 
 
 def _is_endpoint_of(member: Member, node: NodeReport) -> bool:
-    """Return whether `node` is the report on `member`: by id, or by address if the node reported no id."""
+    """Return whether the report `node` is about `member`. Match by id, or by address if the report has no id."""
     if node.member_id:
         return node.member_id == member.member_id
     return any(url.endswith(f"//{node.endpoint}") for url in member.client_urls)
@@ -298,9 +312,9 @@ def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
         yield Finding("it has no leader", "start a majority of the voters, and check the peer ports")
     if node.impairments:
         problem = f"it is impaired: {', '.join(map(str, node.impairments))}"
-        yield Finding(problem, "remove the cause that the node's log names, and it returns by itself")
+        yield Finding(problem, "fix the cause, which is in the node's log; the node then recovers by itself")
     if abs(node.clock_offset_s) > _CLOCK_OFFSET_MAX_S:
-        yield Finding(f"its clock is {node.clock_offset_s:+.1f} s from this machine's", "run NTP on both")
+        yield Finding(f"its clock is {node.clock_offset_s:+.1f} s off from this machine's", "run NTP on both machines")
     yield from _diagnose_sync_latency(node)
     yield from _diagnose_quotas(node)
     yield from _diagnose_volume(node)
@@ -331,20 +345,21 @@ def _diagnose_alarms_and_certificates(node: NodeReport) -> Iterator[Finding]:
         labels = sample.labels
         left_s = sample.value - time.time()
         if sample.name == "kvstore_alarm_active" and sample.value:
-            remedy = "remove the cause that the node's log names, then disarm it"
+            remedy = "fix the cause, which is in the node's log, and then disarm the alarm"
             yield Finding(f"the {labels['alarm']} alarm is active", remedy, is_about_space=labels["alarm"] == "NOSPACE")
         elif sample.name == "kvstore_tls_certificate_expiry_timestamp_seconds" and left_s < _EXPIRY_MIN_S:
             name = f"the {labels['certificate']} certificate of the {labels['port']} port"
             yield Finding(f"{name} has {max(0, left_s) / 86400:.0f} days left", "replace the file; the node reloads it")
         elif sample.name == "kvstore_tls_expiring_clients" and sample.value:
-            remedy = "renew those that the node's log names, and have their clients connect again"
+            remedy = "renew the certificates that are listed in the node's log, and have their clients connect again"
             yield Finding(f"client certificates that expire soon: {sample.value:.0f}", remedy)
 
 
 def _diagnose_volume(node: NodeReport) -> Iterator[Finding]:
-    """Find a volume that has barely room for a snapshot, or is too small for the data in the store.
+    """Report a volume that has barely enough free space for a snapshot, or is too small for the data in the store.
 
-    The volume is not compared with the quota, because most stores stay far below their quota.
+    The required size is computed from the current data rather than from the quota, because most stores stay far below
+    their quota.
     """
     free_bytes = node.value("kvstore_disk_free_bytes")
     database_bytes = node.value("etcd_mvcc_db_total_size_in_bytes")

@@ -29,7 +29,7 @@ def require_suitable_sqlite() -> None:
 
 
 def describe_kept_states(data_dir: Path) -> str:
-    """Return the end of a message that names the state databases that were set aside, or "" if there are none."""
+    """Return a suffix for an error message that lists the state databases that were set aside as damaged, or ""."""
     files = sorted(str(file) for file in data_dir.glob("state.db.damaged*") if not file.name.endswith(("-wal", "-shm")))
     if not files:
         return ""

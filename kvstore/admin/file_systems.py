@@ -1,8 +1,8 @@
 """`Directory`, the interface to backup storage, and its implementations for fsspec and local disks.
 
-`kvstore.admin.s3` has a third implementation. The caller is `kvstore.admin.object_store.Location`. It passes a `retry`
-function to every method, so that the caller decides when to retry, and the implementation decides which part of an
-operation is repeated.
+`kvstore.admin.s3` has a third implementation. The caller is `kvstore.admin.object_store.Location`, which passes a
+`retry` function to every method. The caller thus decides when to retry, while the implementation decides which part of
+an operation is repeated.
 """
 
 import shutil
@@ -21,13 +21,14 @@ from kvstore.system import platform
 T = TypeVar("T")
 
 Transferred: TypeAlias = Callable[[int, int | None], None]
-"""Receives the bytes that have been transferred, and the total if it is known."""
+"""A progress callback. It receives the number of bytes transferred so far, and the total or None if that is unknown."""
 
-_TAG_KEYS: Final = ("mtime", "ETag", "etag")  # fields of a listing that change with a file; they vary by file system
+# The fields of a listing that change when a file is written. Different file systems provide different fields.
+_TAG_KEYS: Final = ("mtime", "ETag", "etag")
 
 
 class Retry(Protocol):
-    """Calls `attempt` until it succeeds, or raises its error."""
+    """Calls `attempt` repeatedly until it succeeds. If the caller gives up first, raises the last attempt's error."""
 
     def __call__(self, attempt: Callable[[], T], /) -> T:
         """Return the result of the attempt that succeeded."""
@@ -69,7 +70,7 @@ class FsspecDirectory:
         self._root = root
 
     def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, int, str]]:
-        """List the whole directory, since fsspec cannot start after a name."""
+        """List the whole directory and filter it, since fsspec cannot start a listing after a given name."""
         for info in retry(self._list):
             name = info["name"].rpartition("/")[2]
             if info["type"] == "file" and name > after:
@@ -111,7 +112,9 @@ class LocalDirectory(FsspecDirectory):
     def _list(self) -> list[dict[str, Any]]:
         entries = []
         for path in self._file_system.ls(self._root, detail=False):
-            with suppress(FileNotFoundError):  # older versions of fsspec give up if a file vanishes meanwhile
+            # Skip a file that is deleted during the listing. With `detail=True`, older versions of fsspec would fail
+            # instead.
+            with suppress(FileNotFoundError):
                 entries.append(self._file_system.info(path))
         return entries
 
@@ -122,7 +125,7 @@ class LocalDirectory(FsspecDirectory):
         return path
 
     def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:  # noqa: ARG002
-        """Write a private `.part` file, sync it and rename it. A write by fsspec is neither atomic nor durable."""
+        """Write a private `.part` file, sync it and rename it. fsspec's own writes are neither atomic nor durable."""
         path = Path(self._root, name)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with PartialFile(path) as part:

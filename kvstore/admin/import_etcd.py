@@ -46,10 +46,13 @@ NOT_IMPORTED: Final = (
 Progress = Callable[[str, int, int], None]
 """Receives the name of the current stage, the number of items done, and their total."""
 
-_ATTEMPTS: Final = 5  # copying starts again if etcd compacts events that the watch still needs
+# The number of attempts to copy the keys. Copying starts again if etcd compacts events that the watch still needs.
+_ATTEMPTS: Final = 5
 _EVENT_TIMEOUT_S: Final = 60.0
 _PAGE_BYTES: Final = 4 << 20
-_PAGE_KEYS_MAX: Final = 256  # etcd cannot limit a page by size, so this bounds memory when values suddenly grow
+# In etcd, a page can be limited only by its number of keys, not by bytes. This maximum bounds the memory for a page
+# whose values are much larger than the values of the previous page.
+_PAGE_KEYS_MAX: Final = 256
 _FIRST_KEY: Final = b"\0"  # the smallest possible key
 _COLUMNS: Final = ("key", "value", "create_revision", "mod_revision", "version", "lease")
 _SCHEMA: Final = """
@@ -73,11 +76,11 @@ class ImportSummary:
 
 
 def import_etcd(source: Client, backup: Path, *, progress: Progress = lambda *_: None) -> ImportSummary:
-    """Write etcd's keys at one revision, and its leases, users and roles, to a new file. A failure leaves no file.
+    """Create a backup with etcd's keys at one revision, and its leases, users and roles. A failure leaves no file.
 
     Args:
         source: A client of etcd that may read all keys.
-        backup: The file to create. Its directory temporarily needs twice the size of the data.
+        backup: The file to create. Its directory temporarily needs free space for twice the size of the data.
         progress: Called as the work advances.
 
     Raises:
@@ -124,12 +127,15 @@ def _copy_auth(source: Client, state_db: Path) -> bool:
     for role in roles:
         commands.append(AuthCommand(role_add={"name": role}))
         if role == ROOT:
-            continue  # it allows everything, which a source may report as a range that is not valid in a grant
+            # The root role allows everything, so it needs no grants. The source may also report its permission as a key
+            # range that a grant would reject.
+            continue
         for permission in source.auth.role_permissions(role):
             grant = {"permType": permission.access.upper(), "key": permission.key, "range_end": permission.range_end}
             commands.append(AuthCommand(role_grant_permission={"name": role, "perm": grant}))
     for user, granted_roles in users.items():
-        commands.append(AuthCommand(user_add={"name": user}))  # no password matches an empty hash, but one can be set
+        # The user gets an empty password hash, which no password matches. A password can be set later.
+        commands.append(AuthCommand(user_add={"name": user}))
         commands += [AuthCommand(user_grant_role={"user": user, "role": role}) for role in granted_roles]
     if is_enabled:
         commands.append(AuthCommand(enable={}))
@@ -157,7 +163,7 @@ def _copy_keys(source: Client, copy: sqlite3.Connection, progress: Progress) -> 
                     _compare_page(copy, keys, page)
                 return page.revision
         except Compacted:
-            continue  # the watch fell behind, and the events that it lacks are gone
+            continue  # the watch fell behind, and etcd has compacted the events that it missed
     raise AdminError(f"etcd compacted changes before they were copied, {_ATTEMPTS} times; stop its writers and retry")
 
 
@@ -173,7 +179,7 @@ def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[Key
         yield keys, page
 
         pager.advance(page)
-        if end is None:  # `page.count` then counts all remaining keys
+        if end is None:  # for a range without an end, `page.count` counts all remaining keys
             total = done + page.count
         done += len(page.kvs)
         progress(stage, done, max(done, total))
@@ -197,7 +203,8 @@ def _apply_events(watch: Watch, copy: sqlite3.Connection, *, until: int) -> None
 
 def _compare_page(copy: sqlite3.Connection, keys: KeyRange, page: RangeResult) -> None:
     """Raise `AdminError` unless `copy` has the same pairs as `page`, which etcd returned for the range `keys`."""
-    limit = len(page.kvs) if page.more else len(page.kvs) + 1  # the copy must have no further key in the range
+    # On the last page of a range, read one more row, to detect a key that only the copy has.
+    limit = len(page.kvs) if page.more else len(page.kvs) + 1
     rows = copy.execute("SELECT * FROM pairs WHERE key >= ? ORDER BY key LIMIT ?", (keys.key, limit)).fetchall()
     rows = [row for row in rows if keys.range_end == NO_END or row[0] < keys.range_end]
     if rows != [_row(pair) for pair in page]:
@@ -210,8 +217,8 @@ def _compare_page(copy: sqlite3.Connection, keys: KeyRange, page: RangeResult) -
 def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -> list[Lease]:
     """Return etcd's leases.
 
-    A lease may have ended since its keys were copied. Such a lease gets the shortest TTL, so that the new cluster soon
-    deletes those keys, as etcd already has.
+    A lease may have expired or been revoked since its keys were copied. That lease is imported with the shortest TTL,
+    so that the new cluster soon deletes its keys, as etcd already has.
     """
     in_use = {lease_id for (lease_id,) in copy.execute("SELECT DISTINCT lease FROM pairs WHERE lease != 0")}
     ids = sorted(in_use.union(source.list_leases()))

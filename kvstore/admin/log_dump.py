@@ -1,8 +1,8 @@
 """Decodes the acceptor log into JSON-compatible records, for `kv-admin dump-log`.
 
-A corrupt log is dumped as far as it is readable. Each record is verified against its checksum and its predecessor's
-chain hash, a running hash of all records so far. The chain check is skipped after a corrupt record, so that one error
-is reported only once.
+A corrupt log is dumped as far as it is readable. Each record is verified against its own checksum, and against the
+*chain hash* of the preceding record, which is a running hash of all records up to that point. The second check is
+skipped for the record after a corrupt record, so that each error is reported only once.
 """
 
 import sqlite3
@@ -37,10 +37,10 @@ _SEQUENCE_MAX: Final = (1 << 63) - 1
 
 
 def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> Iterator[dict[str, Any]]:
-    """Yield the log's records in write order, optionally only those of the slots in [from_slot, to_slot).
+    """Yield the log's records in write order, optionally only the records for the slots in [from_slot, to_slot).
 
-    Errors are reported regardless of the bounds, in a `corruption` field. A missing or unreadable record yields a
-    dictionary with only that field.
+    A corrupt record is yielded even if it is outside these bounds, and has a `corruption` field that describes the
+    error. For a missing or unreadable record, a dictionary with only that field is yielded.
     """
     meta = try_read_meta(log)
     # The preceding record, or None if it is corrupt or unknown. For the first row, `TruncatedPrefix` supplies the
@@ -70,7 +70,7 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
 
 def _format_if_selected(row: LogRow, *, from_slot: int | None, to_slot: int | None) -> Iterator[dict[str, Any]]:
     """Yield the formatted record if its slot is within the bounds, and otherwise nothing."""
-    if row.slot is None or row.value is None:  # a promise, which belongs to no range of slots
+    if row.slot is None or row.value is None:  # a promise has no slot, so it is shown only if no bounds are given
         if from_slot is None and to_slot is None:
             yield _format_header(row)
         return
@@ -119,7 +119,7 @@ def _fetch_row(connection: sqlite3.Connection, query: str, sequence: int) -> Log
     columns = connection.execute(query, (sequence,)).fetchone()
     if columns is None:
         return None
-    if len(columns) != len(LogRow._fields):  # SQLite accepts a damaged definition if it still parses
+    if len(columns) != len(LogRow._fields):  # SQLite accepts a damaged table definition as long as it still parses.
         raise sqlite3.DatabaseError(f"its table has {len(columns)} columns instead of {len(LogRow._fields)}")
     return LogRow._make(columns)
 
@@ -150,7 +150,7 @@ def _format_value(value: Value) -> dict[str, Any]:
 
 
 def _format_payload(data: bytes) -> dict[str, Any]:
-    """Decode a batch of the server's commands. A payload from another user of the Paxos library is shown undecoded."""
+    """Decode a batch of the server's commands. Show any other payload, such as that of another application, as is."""
     with suppress(DecodeError):
         batch = decode_batch(data)
         # Protobuf may parse unrelated bytes as unknown fields, so look for a field that a real batch has.

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 Warn: TypeAlias = Callable[[str], None]
 Progress: TypeAlias = Callable[[str, int, int | None], None]
-"""Receives an activity in words, the amount that is done, and the total if it is known."""
+"""A progress callback. It receives a description of the activity, the amount done, and the total if it is known."""
 
 _BUCKET_SCHEMES: Final = ("s3", "s3a", "gs", "gcs", "az", "abfs")
 PATIENCE_S = 120.0  # how long a failing request is retried
@@ -49,7 +49,7 @@ _REFUSALS: Final = (PermissionError, FileNotFoundError, ValueError, TypeError, N
 _REFUSAL_NAMES: Final = ("NoCredentialsError", "ParamValidationError", "ClientConnectorCertificateError")
 _REFUSAL_ERRNOS: Final = (errno.EINVAL, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EISDIR, errno.ENOTDIR)
 
-# Matches a URL's password, between a colon and an @, and its query.
+# Matches the secrets in a URL: the password, which is between a colon and an @, and the query string.
 _SECRET: Final = re.compile(r"(?<=:)(?!//|:\w+://).*(?=@)|(?<=\?).*", re.DOTALL)
 _WORD: Final = re.compile(r"[^\W_]+")
 
@@ -78,8 +78,9 @@ class Location:
     Args:
         warn: Called every few seconds while requests are being repeated.
         progress: Called during listings and transfers of large files.
-        is_private: If the URL names a local directory, create it, and refuse it if another user created or can change
-            it. The check is repeated at each access, since the directory may have been deleted meanwhile.
+        is_private: If true and `url` is a local directory, create the directory if it is missing, and refuse it if
+            another user created it or can change it. Both steps are repeated at each access, since the directory may
+            have been deleted meanwhile.
 
     Attributes:
         url: The URL for messages, without its secrets.
@@ -103,7 +104,7 @@ class Location:
         try:
             file_system, self._root = fsspec.url_to_fs(self._url, use_listings_cache=False)
             self._directory = _open_directory(self._url, file_system, self._root)
-        except Exception as error:  # some libraries connect here
+        except Exception as error:  # Some storage libraries already connect at this point, so any error is possible.
             remedy = "; for S3, install paxos-kvstore[s3]" if isinstance(error, ImportError) else ""
             raise AdminError(f"cannot use {self.url}: {self._explain(error)}{remedy}") from None
         self._is_on_disk = isinstance(self._directory, LocalDirectory)
@@ -145,11 +146,11 @@ class Location:
 
     @contextmanager
     def fetched(self, name: str) -> Iterator[Path]:
-        """Yield a local file with the contents of a backup of any size.
+        """Yield the path of a local file with the contents of the backup `name`, downloading it if necessary.
 
         Raises:
             UnusableBackup: If the backup is missing.
-            OSError: If the temporary directory has no room for the download.
+            OSError: If the temporary directory has too little free space for the download.
         """
         with _temporary_copy(self.describe(name)) as copy:
             path = None
@@ -172,7 +173,7 @@ class Location:
             self._directory.delete(partial(self._retry, name), name)
 
     def unfinished_files(self) -> list[str]:
-        """List the partial files of interrupted writes. Object storage never has any."""
+        """List the partial files that interrupted writes have left. Only a local directory can have such files."""
         if not self._is_on_disk:
             return []
         return [name for name in self.versions() if name.endswith(".part")]
@@ -199,7 +200,7 @@ class Location:
             wait_s = min(2 * wait_s, _RETRY_MAX_S)
 
     def _is_refusal(self, error: Exception) -> bool:
-        """Return whether `error` is final. Errors of a local disk are never retried."""
+        """Return whether `error` must not be retried. Errors of a local disk are never retried."""
         if self._is_on_disk or isinstance(error, _REFUSALS):
             return True
         if getattr(error, "errno", None) in _REFUSAL_ERRNOS:
@@ -214,7 +215,7 @@ class Location:
             yield
         except Exception as error:  # each storage library has exception types of its own
             if copy is not None and getattr(error, "errno", None) == errno.ENOSPC:
-                raise OSError(errno.ENOSPC, "no room for the download; set TMPDIR", str(copy)) from None
+                raise OSError(errno.ENOSPC, "not enough disk space for the download; set TMPDIR", str(copy)) from None
             if self._is_refusal(error):
                 raise StorageRefused(self._failure(name, error)) from None
             remedy = f"gave up after {PATIENCE_S:g} s; try again when the storage answers"
@@ -224,7 +225,10 @@ class Location:
         return f"cannot access {self.describe(name)}: {self._explain(error, name)}"
 
     def _explain(self, error: Exception, name: str = "") -> str:
-        """Describe a library's error, masking each word of the URL's secrets. The error may quote parts of the URL."""
+        """Describe a storage library's error without revealing secrets.
+
+        The error may quote parts of the URL, so every word that occurs in the URL's password or query is masked.
+        """
         secrets = "" if is_local(self._url) else " ".join(_SECRET.findall(f"{self._url}/{name}"))
         secret_words = set(_WORD.findall(f"{secrets} {unquote(secrets)}".lower()))
 
@@ -243,7 +247,10 @@ def _open_directory(url: str, file_system: fsspec.AbstractFileSystem, root: str)
 
 
 def _find_local_path(files: fsspec.AbstractFileSystem, path: str) -> Path | None:
-    """Return where `path` is if `files` is the local file system or a layer on top of it, such as a cache."""
+    """Return the local path that `path` refers to in the file system `files`, or None if the file system is remote.
+
+    A layer on top of the local file system, such as a cache, counts as local.
+    """
     if isinstance(files, LocalFileSystem):
         return Path(fsspec.core.strip_protocol(path))
     if isinstance(files, DirFileSystem):
@@ -271,11 +278,11 @@ def temporary_file() -> Iterator[Path]:
 
 @contextmanager
 def saving_to(target: str, warn: Warn, progress: Progress) -> Iterator[Path]:
-    """Yield a path to write to. If `target` is a URL or `-`, send the finished file there.
+    """Yield a path to write a backup to. If `target` is a URL or `-` (standard output), send the file there afterwards.
 
     Raises:
-        AdminError: If `target` is a database.
-        PermissionError: If `target` is another file of a node.
+        AdminError: If `target` is an existing database, which the backup would overwrite.
+        PermissionError: If `target` is a name that is reserved for a node's files in its data directory.
     """
     if is_local(target):
         _check_replaceable(Path(target))
@@ -302,7 +309,10 @@ def _check_replaceable(path: Path) -> None:
 
 
 def check_url(url: str) -> None:
-    """Raise `AdminError` if a slip or an unset variable would make a path or URL name another place."""
+    """Raise `AdminError` for a path or URL that a typo or an unset shell variable has made point to the wrong place.
+
+    Examples are an empty path, `s3:/bucket` with only one slash, and `s3:///prefix` without a bucket.
+    """
     if not url.strip():
         raise AdminError("the path is empty; give a path or a URL")
     scheme, _, rest = url.partition(":")
@@ -314,7 +324,7 @@ def check_url(url: str) -> None:
 
 @contextmanager
 def fetched(source: str, warn: Warn, progress: Progress) -> Iterator[Path]:
-    """Yield a local file with the contents of a path, a URL or, for `-`, standard input."""
+    """Yield the path of a local file with the contents of `source`, which is a path, a URL or `-` (standard input)."""
     if is_local(source):
         yield Path(source)
     elif source == "-":
@@ -331,16 +341,22 @@ def fetched(source: str, warn: Warn, progress: Progress) -> Iterator[Path]:
 def _split(url: str, warn: Warn, progress: Progress) -> tuple[Location, str]:
     """Split the URL of a file into its directory and its name."""
     directory, _, name = url.rpartition("/")
-    if "@" in name and hide_secrets(url) != f"{hide_secrets(directory)}/{name}":  # the slash is in the password
+    # The last slash is inside the password, so the URL has no file name.
+    if "@" in name and hide_secrets(url) != f"{hide_secrets(directory)}/{name}":
         raise AdminError(f"{hide_secrets(url)} must end with a file name")
-    if directory.endswith((":/", "://")):  # fsspec would take the rest for a local directory, such as ./s3:
+    # Refuse a URL such as `s3://backup.db`. fsspec would treat the part before the file name as the local directory
+    # `./s3:`.
+    if directory.endswith((":/", "://")):
         raise AdminError(f"{hide_secrets(url)} must name a bucket, host or directory, and then a file")
     return Location(directory, warn, progress), name
 
 
 @contextmanager
 def _temporary_copy(source: str) -> Iterator[Path]:
-    """Yield a temporary path for a copy of `source`. In an `AdminError`, that path is replaced by `source`."""
+    """Yield a temporary path for a copy of `source`.
+
+    If the block raises an `AdminError` that mentions the temporary path, the message is changed to show `source`.
+    """
     with temporary_file() as path:
         try:
             yield path

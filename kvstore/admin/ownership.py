@@ -12,19 +12,22 @@ from kvstore.system.safe_paths import resolve_directory
 
 @contextmanager
 def keeping_owner(directory: Path) -> Iterator[None]:
-    """Give the files that root creates in `directory` to the directory's owner, even if the block fails.
+    """When the block exits, give the files that root has created in `directory` to the directory's owner.
 
-    A directory that does not exist yet goes to the owner of its nearest existing ancestor.
+    This also happens if the block fails. If the directory does not exist yet, it and its files are given to the owner
+    of its nearest existing ancestor.
 
     Raises:
-        AdminError: If the path is unusable, or if any user could have created it in order to receive the files.
+        AdminError: If the path is unusable. Also if the directory is in a place where any user could have created it,
+            because that user would then be given the files.
     """
     try:
         top = resolve_directory(directory)
     except OSError as error:
         raise AdminError(f"cannot use {directory}: {error.strerror}") from error
 
-    # If several levels of the path are missing, root will create them all, so start from the highest.
+    # If several levels of the path are missing, root will create them all. Find the highest missing level, so that all
+    # of them get the new owner.
     while not top.parent.exists():
         top = top.parent
     nearest_existing = top if top.exists() else top.parent
@@ -43,10 +46,10 @@ def keeping_owner(directory: Path) -> Iterator[None]:
 
 
 def _open_files_of_root(top: Path) -> Iterator[int]:
-    """Yield a descriptor of each directory and file under `top` that the user root owns.
+    """Yield a file descriptor for each directory and file under `top` that the user root owns.
 
-    Symbolic and hard links are skipped. The directory's owner could create a link to one of root's files elsewhere, in
-    order to be given that file.
+    Symbolic and hard links are skipped. Otherwise the directory's owner could link to one of root's files elsewhere,
+    and would be made the owner of that file.
     """
     if not top.exists():
         return
@@ -54,7 +57,7 @@ def _open_files_of_root(top: Path) -> Iterator[int]:
         if os.fstat(directory_fd).st_uid == 0:
             yield directory_fd
         for name in names:
-            with suppress(OSError):  # a symbolic link or a socket
+            with suppress(OSError):  # opening fails for a symbolic link or a socket
                 fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=directory_fd)
                 try:
                     status = os.fstat(fd)

@@ -90,7 +90,8 @@ def _copy_state(state_db: Path, copy: Path) -> None:
         with closing(open_state_read_only(state_db)) as connection:
             connection.execute("PRAGMA synchronous = OFF")  # the copy need not survive a power loss
             connection.execute("VACUUM INTO ?", (str(copy),))
-    except UnicodeDecodeError as error:  # SQLite's message quotes a corrupt schema
+    # Raised if SQLite's error message quotes a corrupt schema that is not valid UTF-8.
+    except UnicodeDecodeError as error:
         raise StateCorrupt(error) from error
     except sqlite3.Error as error:
         raise AdminError(f"cannot copy the state database {state_db}: {error}; nothing in it was changed") from error
@@ -126,12 +127,13 @@ def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
 def _replay_log(log: sqlite3.Connection, store: Store) -> int:
     """Apply the log's last value for each unapplied slot, up to the first gap. Return the number of slots applied.
 
-    No quorum is left to determine which values were decided, so the result has all the writes that this node
-    accepted, including some that may never have been acknowledged.
+    Without a quorum, there is no way to tell which of these values were decided. The result therefore has all the
+    writes that this node accepted, including some that may never have been acknowledged to a client.
     """
     first_slot = store.applied_end
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first_slot,)))
-    # A configuration whose epoch is not above the current one is a no-op.
+    # Track the current epoch, because a configuration takes effect only if its epoch is higher. Otherwise it is a
+    # no-op.
     epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
     while (encoded := values.get(store.applied_end)) is not None:
         value = decode_value(encoded)
@@ -186,7 +188,7 @@ def force_new_cluster(data_dir: Path, *, confirm: Callable[[NodeId, SalvageSumma
 
 
 def _create_log(directory: Path, node_id: NodeId, configurations: tuple[ClusterConfiguration, ...]) -> None:
-    """Create the log of an already bootstrapped cluster, so that the node ignores its `--peers` flag."""
+    """Create an acceptor log that already records the new one-node cluster, so that the node ignores its `--peers`."""
     memberships = []  # each configuration that includes this node, with the node's acceptor id in it
     for configuration in configurations:
         acceptor_id = configuration.acceptor_id_of(node_id)
@@ -207,14 +209,16 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[ClusterC
             reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
         )
         log.store_cluster_info(cluster)
-        log.truncate(first_slot=Slot(1))  # the state was restored, so the log must not claim that it could rebuild it
+        # The state comes from a backup, so this log cannot rebuild it. A log that began at slot 0 would seem able to.
+        log.truncate(first_slot=Slot(1))
 
 
 def _swap_files(staged: Path, data_dir: Path) -> None:
     """Move the old files of `data_dir` to `old-cluster-N`, and the new files from `staged` to `data_dir`.
 
-    This can be repeated after a crash. The old files are first collected in a subdirectory of `staged`, which is moved
-    out once it is complete. If that subdirectory is gone, the files in `data_dir` are therefore new files.
+    This can be repeated after a crash. The old files are first collected in `staged/old-cluster`. Once that
+    subdirectory has all of them, it is moved to `data_dir/old-cluster-N`. So if a repeated run finds no
+    `staged/old-cluster`, it knows that any files in `data_dir` are new files.
     """
     archive = staged / _ARCHIVE
     if archive.exists():

@@ -30,7 +30,7 @@ def prepare_rebuild(data_dir: Path, *, resets_log: bool) -> Path | None:
     directory.lock()
     try:
         if directory.diverged_marker.exists() and not resets_log:
-            raise AdminError(f"the history in {data_dir} has diverged, so its acceptor log must go too; add --log")
+            raise AdminError(f"the history in {data_dir} has diverged, so its log must be reset too; add --log")
         old_file = set_state_aside(directory)
         directory.diverged_marker.unlink(missing_ok=True)
         sync_directory(data_dir)

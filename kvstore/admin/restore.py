@@ -63,7 +63,8 @@ _DIGEST_BYTES: Final = 32
 _BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's database format
 _BBOLT_MAGIC_OFFSET: Final = 16
 _CHUNK_BYTES: Final = 1 << 20
-_REVISION_MAX: Final = 1 << 62  # the limit for --bump-revision's result; leaves half of int64 for later writes
+# The highest revision that `--bump-revision` may produce. It leaves half of the int64 range for later writes.
+_REVISION_MAX: Final = 1 << 62
 # The errors that a damaged backup can cause. `UnicodeDecodeError` arises if SQLite's message quotes a corrupt schema.
 _DAMAGE: Final = (InvalidSnapshot, StateUnusable, sqlite3.Error, UnicodeDecodeError)
 
@@ -74,7 +75,9 @@ class RestoreSummary:
 
     revision: int
     keys: int
-    sha256_prefix: str  # 16 hex digits of the SHA-256 of the backup or, after a replay, of the revision and state hash
+    # The first 16 hex digits of the backup's SHA-256. If segments of an archive were replayed on the backup, the
+    # SHA-256 is computed from the resulting revision and state hash instead.
+    sha256_prefix: str
     state_hash: bytes
 
 
@@ -84,10 +87,10 @@ class BackupIdentity(NamedTuple):
     progress: Progress  # the state's counters, such as `applied_end` and the revision
     runs: tuple[Run, ...]  # the timeline
     restored_from: str  # identifies the backup from which the cluster itself was restored, if any
-    cluster_id: int  # 0 if the backup does not say
+    cluster_id: int  # 0 if the backup does not record it
 
     def continues(self, older: "BackupIdentity") -> bool:
-        """Return whether `older` is known to be an earlier or equal state in this backup's history."""
+        """Return whether `older` is known to hold the same state as this backup, or an earlier state of its history."""
         if self.cluster_id and older.cluster_id and self.cluster_id != older.cluster_id:
             return False
         end = older.progress.applied_end
@@ -104,7 +107,9 @@ def verify_backup(backup: Path) -> BackupIdentity:
             for frame in _read_frames(source, hashlib.sha256(), lambda _bytes: None):
                 if frame.kind is FrameKind.TABLES:
                     with closing(open_frame(frame.payload)) as tables:
-                        if is_outdated_state(tables):  # so that an archiver takes a new base, and pruning skips it
+                        # Treat a backup from an unsupported cluster version as unusable. An archiver then takes a new
+                        # base, and `backup --keep` neither counts nor deletes the file.
+                        if is_outdated_state(tables):
                             raise UnusableBackup(describe_refusal(backup))
                         runs = tuple(Run(slot, digest) for slot, _, digest in RUNS.read(tables, "ORDER BY first_slot"))
                         restored_from = describe_restored_backup(tables)
@@ -117,7 +122,7 @@ def verify_backup(backup: Path) -> BackupIdentity:
 
 
 def read_cluster_id(backup: Path) -> int:
-    """Return the id of the cluster that a backup is from, or 0 if it does not say. This verifies nothing."""
+    """Return the cluster id that a backup records, or 0 if it records none. The backup is not verified."""
     with backup.open("rb") as source:
         return _read_cluster_id(source)
 
@@ -131,23 +136,28 @@ def _read_cluster_id(source: BinaryIO) -> int:
 
 @contextmanager
 def hold_for_restore(data_dir: Path) -> Iterator[None]:
-    """Lock and mark a directory, so that no node starts on it until `restore` has succeeded (*Never empty*).
+    """Lock a directory and put a marker file in it, so that no node starts on it until `restore` has succeeded.
 
-    Enter this before anything that can fail. The mark stays after every failure, because a supervisor may start the
-    node next. An error gets a note that says what a node would now do with the directory.
+    This upholds the invariant *Never empty* (docs/internals/protocol.md): a failed restore must not lead to a node that
+    serves a new, empty store. Enter this context before any step of a restore that can fail. The marker stays after
+    every failure, because a supervisor may start the node next. If the block raises, the exception gets a note that
+    says what a node would now do with the directory.
 
     Args:
         data_dir: A missing or empty directory, the root of an empty volume, or what an unfinished restore has left.
 
     Raises:
         AdminError: If the directory has other files.
-        StorageError: If it is unusable or locked.
+        StorageError: If the directory is unusable or locked.
     """
     with _noting_what_is_left(data_dir), ExitStack() as cleanup:
-        _require_empty(data_dir)  # before a lock file is put among someone's files
-        with keeping_owner(data_dir):  # at once, because a restore that is killed hands nothing over
+        _require_empty(data_dir)  # Check before locking too, so that no lock file is created among unrelated files.
+        # If this runs as root, change the owner of the new files as soon as they exist. A restore that is killed could
+        # not do that at its end.
+        with keeping_owner(data_dir):
             directory = DataDirectory(data_dir)
-            directory.lock(must_write=False)  # a full volume must get the mark too
+            # Continue even if the volume is too full to write the process id, because the marker is still needed.
+            directory.lock(must_write=False)
             cleanup.callback(directory.remove_lock)
             _require_empty(data_dir)
             os.close(os.open(data_dir / RESTORE_MARKER, os.O_RDONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600))
@@ -161,7 +171,7 @@ def hold_for_restore(data_dir: Path) -> Iterator[None]:
 
 @contextmanager
 def _noting_what_is_left(data_dir: Path) -> Iterator[None]:
-    """Add to a restore's error how to go on, unless the directory holds a store or belongs to another process."""
+    """Add a note on how to proceed to a restore's exception, unless the directory holds a store or is locked."""
     try:
         yield
     except Exception as error:
@@ -198,10 +208,11 @@ def restore(
     """Create the data directory of one node of a new cluster, atomically.
 
     Args:
-        data_dir: A directory under `hold_for_restore`, or a temporary one. A failure leaves its scratch files there.
+        data_dir: A directory that the caller holds with `hold_for_restore`, or a temporary directory. After a failure,
+            this function leaves its scratch files there.
         bump_revision: Amount to add to the revision. If None, the new cluster derives its revision from the time of its
-            first start. With a correct clock, that revision exceeds all revisions of the old cluster.
-            Unless `bump_revision` is 0, all history is marked compacted.
+            first start. With a correct clock, that revision exceeds all revisions of the old cluster. Unless
+            `bump_revision` is 0, all history is marked compacted.
         progress: Called with the size in bytes of each copied chunk.
         replay: Applies later slots to the verified backup, and commits them.
 
@@ -217,7 +228,8 @@ def restore(
     try:
         with backup.open("rb") as source:
             _refuse_wrong_file(source, backup)
-            _remove_scratch(data_dir)  # of an attempt with another base of an archive
+            # A restore from an archive may have left scratch files when it tried another base.
+            _remove_scratch(data_dir)
             scratch.mkdir(mode=0o700)
             sha256_prefix, index = _extract_database(source, new_state_db, backup, progress)
 
@@ -248,7 +260,7 @@ def restore(
     except OSError as error:
         raise AdminError(f"cannot restore {backup} into {data_dir}: {error.strerror or error}") from error
     except _DAMAGE as error:
-        if _is_disk_failure(error):  # another backup would fare no better
+        if _is_disk_failure(error):  # not an `UnusableBackup`, since trying another backup would not help
             raise AdminError(f"cannot restore into {data_dir}: {error}") from error
         reason = StateCorrupt(error) if isinstance(error, UnicodeDecodeError) else error
         raise UnusableBackup(f"{backup} is not a valid backup: {reason}") from error
@@ -265,7 +277,7 @@ def _is_disk_failure(error: Exception) -> bool:
 
 
 def _refuse_wrong_file(source: BinaryIO, backup: Path) -> None:
-    """Refuse what its first bytes show to be neither a backup nor the database of a stopped node."""
+    """Raise an error unless the file begins like a backup, or is the database of a node that stopped cleanly."""
     if os.pread(source.fileno(), len(_BBOLT_MAGIC), _BBOLT_MAGIC_OFFSET) == _BBOLT_MAGIC:
         raise UnusableBackup(
             f"{backup} is an etcd snapshot, which kvstore cannot read; restore it with etcdutl, start etcd on the "
@@ -304,9 +316,10 @@ def _refuse_outdated_state(connection: sqlite3.Connection, backup: Path) -> None
 
 
 def _check_cluster_version(store: Store) -> None:
-    """Refuse the data of a later release.
+    """Refuse a backup whose cluster version is newer than this release supports.
 
-    A node could not make this check later: the cluster version is in the configurations, which a restore drops.
+    The node cannot make this check when it starts. The cluster version is stored in the configurations, and a restore
+    deletes them.
     """
     versions = [ClusterConfiguration.of(stored.configuration).version for stored in load_configurations(store)]
     version = max(versions, default=0)
@@ -372,7 +385,9 @@ def _extract_database(
         with closing(create_scratch_state(target)) as connection:
             writer = SnapshotWriter(connection, StateLimits(), verifies_history=True)
             for frame in _read_frames(source, digest, progress):
-                if frame.kind is FrameKind.TABLES:  # before the writer verifies rows by this release's rules
+                # Refuse outdated data before `writer` sees it, because `writer` verifies rows by the rules of this
+                # release.
+                if frame.kind is FrameKind.TABLES:
                     if writer.next_row:
                         raise InvalidSnapshot("its tables follow its history")
                     with closing(open_frame(frame.payload)) as tables:
@@ -407,9 +422,9 @@ def _read_chunks(
 
 
 def _read_frames(source: BinaryIO, digest: "hashlib._Hash", progress: Callable[[int], None]) -> Iterator[Frame]:
-    """Yield a backup's frames, and then check its SHA-256. Raises one of `_DAMAGE`.
+    """Yield a backup's frames, and then check its SHA-256. A damaged backup raises one of the errors in `_DAMAGE`.
 
-    A frame that holds a SQLite database passes `_check_database` before it is yielded.
+    If a frame holds a SQLite database, `_check_database` checks it before the frame is yielded.
     """
     decoder = FrameDecoder()
     for chunk in _read_chunks(source, digest, progress, trailer_bytes=_DIGEST_BYTES):
@@ -432,7 +447,8 @@ def _check_database(connection: sqlite3.Connection) -> None:
 
     In a crafted file, rows could share pages, so that reading it would yield far more data than the file holds.
     """
-    if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():  # `Store` accepts an empty file
+    # Checked here because `Store` would accept an empty file.
+    if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():
         raise StateCorrupt("it is empty")
     check_untrusted_schema(connection)
     page_error = find_page_error(connection, with_indexes=True)

@@ -1,11 +1,11 @@
-"""Names and prunes the backups in a directory, for `kv-admin backup --keep`.
+"""Chooses names for the backups in a directory, and deletes old backups, for `kv-admin backup --keep`.
 
-A backup is named by its time in UTC, its cluster's id and a random number, as in
-`kvstore-20250131T120000Z-5f1c0d9e8b7a6543-9f3a01bc.db`. The id, or both it and the number, may be absent. Files with
-other names are never touched.
+A backup's name has its time in UTC, its cluster's id and a random number, as in
+`kvstore-20250131T120000Z-5f1c0d9e8b7a6543-9f3a01bc.db`. A name may lack the cluster id, or both the cluster id and the
+random number. Files with other names are never touched.
 
-Several runs may use one directory at once, without a lock. Each deletes only backups that were there before it began,
-so no two runs delete each other's.
+Several runs may use one directory at once, without a lock. Each run deletes only backups that existed before it began,
+so two runs never delete each other's new backups.
 """
 
 import re
@@ -28,14 +28,15 @@ _TIME: Final = "%Y%m%dT%H%M%SZ"
 
 
 def list_backups(directory: Path) -> list[Path]:
-    """Return the backups of all clusters, by name."""
+    """Return the backups in `directory`, whichever cluster they are from, sorted by name."""
     return sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
 
 
 def refuse_folder_of_backups(directory: Path) -> None:
-    """Raise `AdminError`, naming each cluster's newest backup, if `directory` holds backups and is no node's.
+    """Raise `AdminError` if `directory` holds backups and is not a node's data directory.
 
-    It is not chosen for the user, since every node must be restored from the same file, and a newer one can appear.
+    The message lists the newest backup of each cluster. The restore does not pick that backup by itself, because every
+    node must be restored from the same file, and a newer backup can appear between two restores.
     """
     if holds_store(directory):
         return
@@ -43,11 +44,14 @@ def refuse_folder_of_backups(directory: Path) -> None:
     if newest:
         which = "the newest is" if len(newest) == 1 else "the newest of each cluster are"
         paths = ", ".join(map(str, newest.values()))
-        raise AdminError(f"{directory} is a folder of backups, so name one of its files; {which} {paths}")
+        raise AdminError(f"{directory} is a folder of backups, so specify one of its files; {which} {paths}")
 
 
 def _dated_backups(directory: Path) -> Iterator[tuple[str, int, Path]]:
-    """Yield the time, the cluster id and the path of each backup. A copy has a new mtime, so a name's time wins."""
+    """Yield the time, the cluster id and the path of each backup.
+
+    The time comes from the file's name if possible, because copying a file changes its modification time.
+    """
     for path in directory.glob("*.db"):
         with suppress(OSError):
             if match := _NAME.fullmatch(path.name):
@@ -60,13 +64,16 @@ def _dated_backups(directory: Path) -> Iterator[tuple[str, int, Path]]:
 
 
 def prepare_backup_path(directory: Path) -> Path:
-    """Delete the partial downloads of killed runs, and return the path for a new backup, whose cluster is not known."""
+    """Delete the partial downloads of killed runs, and return the path for a new backup.
+
+    The name has no cluster id, which is not known before the download. `add_cluster_to_name` adds it.
+    """
     remove_abandoned(directory, _NAME.pattern)
     return directory / f"kvstore-{datetime.now(UTC):{_TIME}}-{secrets.token_hex(4)}.db"
 
 
 def add_cluster_to_name(saved: Path) -> Path:
-    """Rename a backup that was saved at the path from `prepare_backup_path`, and return its new path."""
+    """Add the cluster id to the name of a backup that was saved at `prepare_backup_path`, and return the new path."""
     cluster_id = read_cluster_id(saved)
     if not cluster_id:
         return saved
@@ -75,11 +82,11 @@ def add_cluster_to_name(saved: Path) -> Path:
 
 
 def prune_backups(saved: Path, earlier: Iterable[Path], *, keep: int, warn: Callable[[str], None]) -> list[Path]:
-    """Delete the oldest of `earlier` until `keep` backups remain, the new backup `saved` among them.
+    """Delete the oldest backups in `earlier` until `keep` backups remain, counting the new backup `saved`.
 
-    Only intact backups of earlier states in the history of `saved` are counted or deleted. A cluster that was emptied
-    or rolled back therefore never displaces the backups that could repair it. Backups are ordered by their position in
-    the log, since a clock can be wrong.
+    A backup is counted or deleted only if it is intact and holds an earlier state of the same history as `saved`. So if
+    a cluster is emptied or rolled back, its new backups never cause the deletion of the backups that could repair it.
+    Backups are ordered by their position in the log, since a clock can be wrong.
 
     Args:
         earlier: The result of `list_backups` from before the download of `saved` began.
@@ -96,7 +103,7 @@ def prune_backups(saved: Path, earlier: Iterable[Path], *, keep: int, warn: Call
             if newest.continues(older):
                 ancestors.append((older.progress.applied_end, path))
             else:
-                warn(f"{path} is from another cluster, or from a history that this one has lost; this run leaves it")
+                warn(f"{path} is from another cluster, or has writes that this cluster has lost; this run keeps it")
         except FileNotFoundError:
             continue  # another run has deleted it
         except (UnusableBackup, OSError) as error:

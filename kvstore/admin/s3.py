@@ -1,11 +1,12 @@
-"""Transfers to and from S3, one request at a time.
+"""Transfers files to and from S3, with a separate timeout and separate retries for each request.
 
-s3fs provides the settings, the credentials and the connections. Its transfers are not used: they repeat failed requests
-silently in three nested loops, can wait for ever on an upload, and start a large file again if one of its parts fails.
-Here each request has a timeout, and the caller decides how to repeat it.
+s3fs provides the settings, the credentials and the connections, but its transfer methods are not used. They repeat
+failed requests silently in three nested loops, can wait forever on an upload, and restart a large file if one of its
+parts fails. Here each request has a timeout, and the caller decides how to repeat it.
 
 The timeout adapts to the storage's speed. It is `TIMEOUT_MIN_S` plus a multiple of the duration of the last request in
-the same *size class*. Class 0 has the requests that send little or nothing, and each further class doubles the size.
+the same *size class*. Class 0 has the requests that send less than 200 kB, class 1 less than 400 kB, class 2 less than
+800 kB, and so on.
 """
 
 import io
@@ -28,17 +29,21 @@ from kvstore.admin.file_systems import Retry, Transferred
 T = TypeVar("T")
 
 TIMEOUT_MIN_S = 5.0
-_TOOK_MAX_S: Final = 10.0  # the most that a timed-out request of class 0 counts for; doubles with each class
-_TIMEOUT_FACTOR: Final = 4  # a request may take this many times as long as the last request of similar size
+# The longest duration that is recorded for a request that timed out. This is the limit for size class 0, and it doubles
+# with each class.
+_TOOK_MAX_S: Final = 10.0
+# The timeout is `TIMEOUT_MIN_S` plus this many times the duration of the last request of similar size.
+_TIMEOUT_FACTOR: Final = 4
 _UNMEASURED_BYTES_PER_S: Final = 200_000  # the speed assumed for the first request of a size class
 
-_PART_BYTES: Final = 8 << 20  # of a multipart upload
+_PART_BYTES: Final = 8 << 20  # the size of one part of a multipart upload
 _PARTS_MAX: Final = 10_000  # S3's limit
-_CHUNK_BYTES: Final = 1 << 20  # of a download
+_CHUNK_BYTES: Final = 1 << 20  # the most that one read of a download returns
 _ABORT_TIMEOUT_S: Final = 1.0
 
-# botocore accepts any response with status 200, such as a proxy's sign-in page. Without these fields, that would pass
-# for an empty archive or a saved backup.
+# For each method, a field that every real response of S3 has. botocore accepts any response with status 200, such as a
+# proxy's sign-in page. Without a check for these fields, that page would look like an empty listing or a successful
+# upload.
 _REQUIRED_FIELDS: Final = {
     "list_objects_v2": "IsTruncated",
     "put_object": "ETag",
@@ -67,7 +72,7 @@ class Bucket:
         self._took_s: dict[int, float] = {}  # the duration of the last request, by size class
 
     def files(self, retry: Retry, *, after: str = "", page_size: int = 1000) -> Iterator[tuple[str, int, str]]:
-        """Yield the name, size and ETag of each object directly below the prefix, by name."""
+        """Yield the name, size and ETag of each object directly below the prefix, sorted by name."""
         position = {"StartAfter": self._prefix + after} if after else {}
 
         def read_page() -> Any:
@@ -132,7 +137,11 @@ class Bucket:
             pass
 
     def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:
-        """Create or replace an object, holding one part in memory. After a failure, only that part is sent again."""
+        """Create or replace an object.
+
+        A large file is uploaded in parts, with one part in memory at a time. If a part fails, only that part is sent
+        again.
+        """
         with io.BytesIO(content) if isinstance(content, bytes) else content.open("rb") as file:
             self._upload(retry, name, file, progress)
 
@@ -147,7 +156,8 @@ class Bucket:
             return
 
         part_bytes = max(_PART_BYTES, ceil(size_bytes / _PARTS_MAX))
-        token = secrets.token_hex()  # tells this object from the one that it replaces, which often has the same size
+        # The token distinguishes the new object from the object that it replaces, which often has the same size.
+        token = secrets.token_hex()
         upload_id = call("create_multipart_upload", Metadata={"upload": token})["UploadId"]
         parts: list[dict[str, Any]] = []
         try:
@@ -158,11 +168,14 @@ class Bucket:
                 parts.append({"PartNumber": number, "ETag": response["ETag"]})
             try:
                 call("complete_multipart_upload", UploadId=upload_id, MultipartUpload={"Parts": parts})
-            except FileNotFoundError:  # an earlier attempt may have completed the upload, and lost its answer
+            # An earlier attempt may have completed the upload, even though its response was lost. If so, the object has
+            # the token.
+            except FileNotFoundError:
                 if token not in call("head_object").get("Metadata", {}).values():
                     raise
         except BaseException:
-            with suppress(Exception):  # S3 charges for the parts of an unfinished upload
+            # Abort the upload, because S3 charges for storing the parts of an unfinished upload.
+            with suppress(Exception):
                 arguments = {"Bucket": self._name, "Key": self._prefix + name, "UploadId": upload_id}
                 self._files.call_s3("abort_multipart_upload", timeout=_ABORT_TIMEOUT_S, **arguments)
             raise
@@ -192,7 +205,10 @@ class Bucket:
         return response
 
     def _read_chunk(self, body: Any) -> bytes:
-        """Return as much of a body as has arrived, so that the timeout ends only a download that stands still."""
+        """Return the next bytes of `body` as soon as any have arrived.
+
+        The timeout therefore stops a download that has stalled, but not a download that is merely slow.
+        """
         read = partial(sync, self._files.loop, body.read, _CHUNK_BYTES)
         timeout_s = TIMEOUT_MIN_S + _TIMEOUT_FACTOR * self._took_s.get(0, 0.0)
         chunk = _wait(read, timeout_s)

@@ -1,10 +1,11 @@
 """The client API: etcd's v3 services and the session stream, as async handlers over protobuf messages.
 
 Handlers reach the replica through `Backend` and report failures by raising `ApiError`. They do not depend on a
-transport: `kvstore.api.frontend` serves the table from `all_methods` over gRPC and JSON. Every read and write of keys
-goes through `kvstore.api.pipeline`, which is the place to start.
+transport. `all_methods` returns a table of all RPC methods, and `kvstore.api.frontend` serves those methods over gRPC
+and JSON. Every read and write of keys goes through `kvstore.api.pipeline`, so start reading there.
 
-The *session stream* is an extra RPC through which kvclient pipelines requests and retries writes safely.
+The *session stream* is an RPC that etcd does not have. kvclient uses it to pipeline requests and to retry writes
+safely.
 """
 
 from kvstore.api.errors import ApiError

@@ -29,7 +29,7 @@ class HeaderFields(NamedTuple):
     cluster_id: int
     member_id: int
     raft_term: int
-    """The round of the durably promised ballot. It never decreases."""
+    """The round of the ballot that this node has promised and synced to disk. It never decreases."""
 
 
 class NodeLimits(NamedTuple):
@@ -57,11 +57,11 @@ class NodeStatus:
     peer_releases: Mapping[int, str] = field(default_factory=dict)
     """The release that each peer ran when it last connected, by acceptor id."""
     election_grace_s: float = 0.0
-    """The seconds left until the current lack of a leader counts as an outage rather than an ordinary election."""
+    """While there is no leader, the seconds left until the node stops expecting an election and assumes an outage."""
     round_trip_timeout_s: float = 0.0
     """The retransmission timeout for a round trip from the leader to a quorum; 0 until it is measured."""
     step_aside_reason: str = ""
-    """Why the node has stepped aside, if it has."""
+    """Why the node has stepped aside (for example, its disk is full), or empty if it has not."""
 
 
 class Listeners:
@@ -102,7 +102,7 @@ class Backend(StateBackend, Protocol):
 
     limits: NodeLimits
     store_maintainer: StoreMaintainer
-    """The store, for the few calls that delete rows or need to know whether a slot is partly applied."""
+    """The store's maintenance interface, for the few calls that delete rows or check for a partly applied slot."""
     has_caught_up: bool
     """Whether `wait_for_read_index` has succeeded since the node started."""
     cannot_apply: str
@@ -126,23 +126,24 @@ class Backend(StateBackend, Protocol):
         """Write several entries like `write`, but return rejections among the results instead of raising them."""
 
     def after_abandoned_writes(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once all writes that have been abandoned so far are applied or lost.
+        """Call `callback` once every write that has been abandoned so far has been applied or lost.
 
-        A write is abandoned when its call is cancelled or its session is detached.
+        A write is *abandoned* when nobody waits for its result any more, because its call was cancelled or its session
+        was detached.
         """
 
     async def wait_for_read_index(self) -> None:
         """Wait until `store` reflects all writes completed before this call, so that a read of it is linearizable."""
 
     def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Awaitable[Mapping[int, int]]:
-        """Renew leases through the leader. Each then lasts at least its TTL from the start of this call.
+        """Renew leases through the leader. Each lease then lasts at least its TTL from the start of this call.
 
         Unless `is_urgent` is set, the renewal may wait briefly to share a slot with other renewals.
 
         Returns:
-            The TTL in seconds by lease id, or -1 for a lease that does not exist. The result has at least one lease.
-            It omits a lease whose outcome is not known yet, for example because a revocation may be waiting to be
-            applied. Call this method again for the omitted leases.
+            The TTL in seconds by lease id, or -1 for a lease that does not exist. The result has at least one lease. It
+            omits a lease whose outcome is not known yet, for example because a revocation may be waiting to be applied.
+            Call this method again for the omitted leases.
         """
 
     async def open_session(self, token_hash: bytes, *, is_transient: bool = False, replaces: int = 0) -> int:
@@ -194,12 +195,16 @@ class Backend(StateBackend, Protocol):
         """
 
     def lease_remaining_s(self, lease_id: int) -> int:
-        """Return the whole seconds that are left of an existing lease's TTL; if it is delegated, a lower bound."""
+        """Return the whole seconds that are left of an existing lease's TTL.
+
+        For a delegated lease, which the leader renews in its memory, the result is only a lower bound.
+        """
 
     async def lease_age_ms(self, lease_id: int) -> int | None:
-        """Ask the leader how long ago it renewed a delegated lease.
+        """Ask the leader how long ago it last renewed a delegated lease, which is a lease that it renews in memory.
 
-        Return 0 if the lease is about to be inherited, and None if it has been recalled, inherited or revoked.
+        Return 0 if a new leader is about to *inherit* the lease, which gives the lease a full TTL. Return None if the
+        lease is no longer delegated, because it has been revoked or has a deadline in the log again.
         """
 
     def time_ms(self) -> int:
@@ -209,4 +214,4 @@ class Backend(StateBackend, Protocol):
         """Return a page of applied slots from `first_slot` on. The response's header contains only the revision."""
 
     def snapshot(self) -> AsyncGenerator[bytes, None]:
-        """Stream the state, with at least the slots applied so far, in chunks of at most 256 KiB."""
+        """Stream a snapshot that includes at least the slots applied so far. Each chunk has at most 256 KiB."""

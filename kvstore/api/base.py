@@ -33,7 +33,7 @@ class Service:
     """Base class of the API services.
 
     Args:
-        waits: Sets the timeout of the service's calls. A service that has a write path shares this with it.
+        waits: Enforces the timeout of the service's calls. If the service has a `WritePath`, pass that path's `waits`.
     """
 
     def __init__(self, backend: Backend, waits: ConsensusWaits | None = None) -> None:
@@ -44,14 +44,14 @@ class Service:
 
     @cached_property
     def _no_leader_monitor(self) -> NoLeaderMonitor:
-        """The monitor that ends the streams that were opened with etcd's require-leader option."""
+        """The monitor that detects a lost leader, to fail the streams that use etcd's require-leader option."""
         return NoLeaderMonitor(self._backend, waits_for_election=True)
 
     async def authorize(self, request: Message, context: Context) -> None:
         """Check the caller's permissions for the keys and leases of a request.
 
-        Call this before anything that depends on stored data or that others could notice. Only validation, which looks
-        at nothing but the request, may come earlier.
+        Call this before any step that depends on stored data, or whose effects other clients could notice. Only
+        validation, which looks at nothing but the request, may come earlier.
 
         Raises:
             ApiError: If access is denied, or this node cannot catch up with the leader to confirm a denial.
@@ -88,11 +88,12 @@ class Service:
             try:
                 await self._waits.catch_up(context)
             except BaseException:
-                context.audit_denial(denial)  # otherwise a client could avoid the audit record by hanging up
+                # Record the first check's denial. Otherwise a client could avoid the audit record by disconnecting.
+                context.audit_denial(denial)
                 raise
 
     async def _delete_compacted_rows(self, context: Context, *, and_vacuum: bool = False) -> None:
-        """Delete all compacted rows, yielding to other requests and waiting for the reads that need those rows."""
+        """Delete all compacted rows, pausing for other requests. If a read still needs some rows, wait for it."""
         store = self._backend.store_maintainer
 
         def try_to_delete_all() -> Resumable[bool]:
@@ -113,7 +114,10 @@ class Service:
             await asyncio.sleep(_GC_RETRY_S)
 
     async def _build_response(self, build: Callable[[], ResponseT], context: Context) -> ResponseT:
-        """Return the result of `build` with a header. If memory is short, a large response is built again later."""
+        """Call `build`, add a header to the response, and return the response.
+
+        If memory is short, a large response is discarded, and `build` is called again later.
+        """
 
         def steps() -> Resumable[ResponseT]:
             context.check_policy(self._backend.store.auth)

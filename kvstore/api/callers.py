@@ -18,8 +18,8 @@ _METRICS: Final = (
     (CounterMetricFamily, "kvstore_caller_time_seconds", "used_s", "Event loop time used by a caller."),
     (CounterMetricFamily, "kvstore_caller_wait_seconds", "waited_s", "Time that a caller has waited for its turn."),
     (CounterMetricFamily, "kvstore_caller_cut_offs", "cut_offs", "A caller's connections closed to free memory."),
-    (GaugeMetricFamily, "kvstore_caller_memory_bytes", "held_bytes", "Memory that a caller makes the node hold."),
-    (GaugeMetricFamily, "kvstore_caller_slowed", "is_slowed", "Whether a caller has had to wait recently."),
+    (GaugeMetricFamily, "kvstore_caller_memory_bytes", "held_bytes", "Memory that the node holds for a caller."),
+    (GaugeMetricFamily, "kvstore_caller_slowed", "is_slowed", "1 if a caller recently waited for time or memory."),
 )
 
 
@@ -33,8 +33,9 @@ async def list_callers(_request: CallerListRequest, context: Context) -> CallerL
 class CallerMetrics(Collector):
     """Exports only the heaviest callers, so that the number of series does not grow with the users and hosts.
 
-    A caller is exported if it is among the `TOP_CALLERS` by memory held now, or by time used or time spent waiting
-    since the previous scrape.
+    The callers are ranked in three ways: by the memory that they hold now, by the time that they have used since the
+    previous scrape, and by the time that they have waited since then. The first `TOP_CALLERS` of each ranking are
+    exported.
     """
 
     def __init__(self, scheduler: Scheduler) -> None:
@@ -49,7 +50,7 @@ class CallerMetrics(Collector):
         self._previous = current
 
         def top(field: str, *, is_total: bool) -> list[tuple[str, str]]:
-            """Return the heaviest callers. A running total is ranked by its increase since the last scrape."""
+            """Return the top callers by `field`. If `is_total`, rank by the field's increase since the last scrape."""
 
             def rank(labels: tuple[str, str]) -> tuple[float, float]:
                 value = getattr(current[labels], field)
@@ -65,4 +66,6 @@ class CallerMetrics(Collector):
                 metric.add_metric(labels, float(getattr(current[labels], field)))
             yield metric
         yield GaugeMetricFamily("kvstore_client_memory_bytes", "Memory held by all callers.", scheduler.held_bytes)
-        yield GaugeMetricFamily("kvstore_client_memory_max_bytes", "The limit on that memory.", scheduler.memory_max)
+        yield GaugeMetricFamily(
+            "kvstore_client_memory_max_bytes", "Limit on the memory held by all callers.", scheduler.memory_max
+        )

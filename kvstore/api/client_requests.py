@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 
 class _PendingRequests(dict[Hashable, "asyncio.Future[T]"]):
-    """The futures of waiting calls, by request id or by `Write`. A result that has no waiter is dropped."""
+    """The futures of waiting calls, by request id or by `Write`. A result is dropped if no call waits for it."""
 
     async def wait(self, request_id: int, *, cancel: Callable[[int], object] = lambda _request_id: None) -> T:
         """Wait for the result of a request. If the wait fails or is cancelled, call `cancel` with the request's id."""
@@ -69,10 +69,12 @@ class _PendingRequests(dict[Hashable, "asyncio.Future[T]"]):
 
 
 class ClientRequests:
-    """The request methods of `kvstore.api.backend.Backend`. The server and the simulator each add the rest.
+    """The methods of `kvstore.api.backend.Backend` that send requests to the replica.
+
+    The server and the simulator each have a subclass that implements the rest of `Backend`.
 
     Args:
-        replica: Queues the requests until the node loop runs it.
+        replica: Holds the requests in its queues until the next iteration of the node loop.
         wake_loop: Called with the number of requests that have just been queued.
 
     Attributes:
@@ -97,7 +99,7 @@ class ClientRequests:
 
         self._may_have_write_capacity = asyncio.Event()  # makes `submit_writes` try again
 
-    # Writes without a session of the client's, such as etcdctl's
+    # Writes from clients that have no session, such as etcdctl
 
     async def write(self, entry: Entry) -> Response:
         """Replicate `entry` and return its etcd response, or raise `ApiError`."""
@@ -112,8 +114,9 @@ class ClientRequests:
 
         Raises:
             TooManyRequests: If the node is overloaded.
-            asyncio.CancelledError: If the call is cancelled after an entry may have been proposed.
-            NotProposed: If the call is cancelled earlier. This tells a client that timed out that a retry is safe.
+            asyncio.CancelledError: If the call is cancelled, and an entry may already have been proposed.
+            NotProposed: If the call is cancelled before any entry was proposed. This tells a client that timed out that
+                a retry is safe.
             NoLeader: In place of `NotProposed`, if the node knows no leader.
         """
         tracker = self.replica.writes
@@ -144,7 +147,7 @@ class ClientRequests:
         """Call `callback` once the writes that were cancelled or detached so far have been applied or lost."""
         self.replica.writes.abandoned.when_settled(callback)
 
-    # Writes in a client's session, such as kvclient's
+    # Writes from clients that have their own session, such as kvclient
 
     async def open_session(self, token_hash: bytes, *, is_transient: bool = False, replaces: int = 0) -> int:
         """Replicate a new session and return its id. The arguments are those of the command `OpenRetrySession`."""
@@ -202,7 +205,8 @@ class ClientRequests:
     def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Awaitable[Mapping[int, int]]:
         """Renew leases. The result is described at `Backend.keep_alive`.
 
-        A node with many clients mostly serves renewals. This method returns a future, so that a renewal needs no task.
+        On a node with many clients, most requests are renewals. This method therefore returns a future instead of being
+        a coroutine, so that a renewal needs no asyncio task.
 
         Raises:
             TooManyRequests: If the node is overloaded.
@@ -260,7 +264,8 @@ class ClientRequests:
                 # The two most frequent responses capture no fields in their patterns, because capturing is slower.
                 case WriteApplied():
                     result = response.result
-                    if type(result) is Rejection and result.outcome_unknown:  # etcd's clients know only etcd's errors
+                    # etcd's clients recognize only etcd's errors, so report an unknown outcome as `LeadershipLost`.
+                    if type(result) is Rejection and result.outcome_unknown:
                         self.failed_writes += 1
                         lost = LeadershipLost()
                         result = Rejection(lost.code, lost.message, outcome_unknown=True)

@@ -1,10 +1,11 @@
 """etcd's Cluster service, which lists, adds, removes, updates and promotes members.
 
-The members come from the Paxos configuration. Names and client URLs come from the state, to which each member
-*publishes* its own.
+The members come from the Paxos configuration. Their names and client URLs come from the replicated state, where each
+member writes (*publishes*) its own name and URLs.
 
-Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then
-etcd's clients see it as an unstarted voter, so a tool that waits for a member to start also waits for it to vote.
+Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then,
+etcd's clients see it as an unstarted voter. So if a tool waits until the member is listed as started, it can rely on
+the member to vote.
 
 The member id that clients see is the node id, the node's `--id`. The configuration lists acceptor ids instead.
 """
@@ -51,8 +52,8 @@ from kvstore.replica.membership.changes import (
 )
 from kvstore.system.release import RELEASE
 
-_DETAILS_TIMEOUT_S: Final = 2.0  # how long a member list waits for the leader to report reachability and lag
-_CATCH_UP_TIMEOUT_S: Final = 1.0  # how long a member list waits to catch up when a member's name is missing
+_DETAILS_TIMEOUT_S: Final = 2.0  # how long `MemberList` waits for the leader to report reachability and lag
+_CATCH_UP_TIMEOUT_S: Final = 1.0  # how long `MemberList` waits to catch up when a member's name is missing
 _PEER_URL: Final = re.compile(r"https?://(\[[0-9a-fA-F:.]{2,45}\]|[\w.-]{1,253}):(\d{1,5})", re.ASCII)
 _WILDCARD_PREFIXES: Final = ("0.0.0.0:", "[::]:")  # addresses that a node can listen on, but a peer cannot dial
 
@@ -87,7 +88,8 @@ class ClusterService(Service):
         if request.linearizable:
             await self._waits.wait_for_read_index(context)
         elif self._may_lack_names():
-            # Once a member has reported that it is ready, even a lagging node must list its name.
+            # Once a member has reported that it is ready, every node must list the member's name. This node may lack a
+            # name only because it is lagging, so it briefly tries to catch up.
             with suppress(ApiError):
                 timeout_s = min(context.timeout_s / 2, _CATCH_UP_TIMEOUT_S)
                 await self._waits.wait_for_read_index(replace(context, timeout_s=timeout_s))
@@ -133,9 +135,9 @@ class ClusterService(Service):
         return fill_header(self._backend, MemberPromoteResponse(members=members))
 
     async def finalize_upgrade(self, _request: UpgradeFinalizeRequest, context: Context) -> UpgradeFinalizeResponse:
-        """Raise the cluster version to the newest that any member supports.
+        """Raise the cluster version to the newest version that at least one member supports.
 
-        If some members do not support that version, the change is refused with an error that names them.
+        If other members do not support that version, the change is refused with an error that lists those members.
         """
         listing = await self._carry_out(ListMembers(), context)
         newest_version = max(progress.version for progress in listing.progress)
@@ -161,7 +163,7 @@ class ClusterService(Service):
         raise ApiError(Code.FAILED_PRECONDITION, f"kvstore: {refusal.message}")
 
     def _may_lack_names(self) -> bool:
-        """Return whether a started member has no name here, and there is a leader to catch up with."""
+        """Return whether the local state lacks a started member's name, and there is a leader to catch up with."""
         configuration = self._backend.configuration()
         started_ids = set(map(node_id_of, configuration.storage_ids))
         has_unnamed = any(member.ID in started_ids and not member.name for member in self._members(configuration))
@@ -208,7 +210,9 @@ class ClusterService(Service):
             address = configuration.addresses[acceptor_id]
             if not address.startswith(_WILDCARD_PREFIXES):
                 member.peerURLs.append(f"{self._scheme}://{address}")
-            if member.details.is_connected:  # a disconnected member may have been upgraded since it was last seen
+            # Report the release only for a connected member. A disconnected member may have been upgraded since it was
+            # last seen.
+            if member.details.is_connected:
                 is_this_node = acceptor_id not in status.peer_releases
                 member.details.release = RELEASE if is_this_node else status.peer_releases[acceptor_id]
 
@@ -254,6 +258,9 @@ def _parse_peer_urls(urls: Sequence[str], scheme: str, context: Context) -> str:
 
 
 def _etcd_error(code: Code, text: str, details: str, context: Context) -> ApiError:
-    """Build an etcd error. etcd's clients compare the whole message, so details are added only on request."""
+    """Build an etcd error. Append `details` only if the call's metadata asks for them.
+
+    etcd's clients recognize an error by comparing its whole message, so they must get etcd's exact text.
+    """
     wants_details = ("kvstore-error-details", "true") in context.metadata
     return ApiError(code, f"etcdserver: {text}: {details}" if wants_details else f"etcdserver: {text}")

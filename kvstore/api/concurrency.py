@@ -1,19 +1,20 @@
 """etcd's Lock and Election services.
 
-Both use a wait queue: the keys `<name>/<lease id in hex>`, ordered by create revision. The oldest key holds the lock
-or leads the election. Each waiter watches the next older key, so a deletion wakes only one client. etcd's client-side
-`concurrency` package uses the same keys, so both kinds of client can share a queue.
+Both use a wait queue: the keys `<name>/<lease id in hex>`, ordered by create revision. The oldest key holds the lock or
+leads the election. Each waiter watches the next older key, so a deletion wakes only one client. etcd's client-side
+`concurrency` package uses the same keys, so its users can share a queue with the clients of these services.
 
 A waiter succeeds only after a linearizable read has found its key and no older key. Its lease can still expire right
-afterwards, so writes to other systems should carry a fencing token. The key's create revision (`LeaderKey.rev`) and
-the response's `header.revision` both increase from one holder to the next; either can serve as the token.
+afterwards, so writes to other systems should carry a fencing token. The key's create revision (`LeaderKey.rev`) and the
+response's `header.revision` both increase from one holder to the next; either can serve as the token.
 
 A call that fails or is cancelled must not leave its key in the queue, so a background task, the *cleanup*, deletes the
 key. The cleanup uses `INTERNAL_PRINCIPAL`, the node's own principal, because the caller may have lost access.
 
-Calls with the same name and lease, such as a call and its retry, share one key. A call is the key's *sole user* if all
-earlier calls that wrote the key are known to have failed. Only then can its cleanup be sure that no earlier call holds
-the lock.
+Calls with the same name and lease, such as a call and its retry, share one key. So when a call fails, an earlier call
+may hold the lock through the same key, and the cleanup must not delete that key. A call is the key's *sole user* if no
+earlier call wrote the key, or if all earlier calls that wrote it are known to have failed. Only the cleanup of a sole
+user can be sure that no earlier call holds the lock.
 """
 
 import asyncio
@@ -70,12 +71,12 @@ from kvstore.state.errors import Compacted
 from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
 
 CLEANUP_BYTES_MAX: Final = 16 << 20
-"""The memory limit for cleaning up after one caller's failed calls. At the limit, that caller's new calls wait."""
+"""The memory limit for the cleanups of one caller's failed calls. At the limit, that caller's new calls wait."""
 _CLEANUP_BYTES: Final = 16 << 10  # memory of one cleanup: its task, its write, and the failed call's error
-_NAME_COPIES: Final = 12  # how often a queue's name occurs in one waiter's requests and responses
-_VALUE_COPIES: Final = 4  # how often a candidate's value occurs in them
+_NAME_COPIES: Final = 12  # how many copies of a queue's name are in one waiter's requests and responses
+_VALUE_COPIES: Final = 4  # how many copies of a candidate's value are in those messages
 
-_IMPLICIT_LEASE_TTL_S: Final = 60  # for the lease that the node grants when a request names no lease
+_IMPLICIT_LEASE_TTL_S: Final = 60  # for the lease that the node grants when a request has no lease
 _LEASE_RENEWAL_INTERVAL_S: Final = 20.0
 _DEQUEUE_RETRY_S: Final = 0.1
 
@@ -83,7 +84,10 @@ _DEQUEUE_RETRY_S: Final = 0.1
 async def _watch_events(
     watches: WatchService, creates: Sequence[WatchCreateRequest], context: Context
 ) -> AsyncGenerator[WatchResponse]:
-    """Create watches and yield their event responses, until a compaction or a lost permission cancels one of them."""
+    """Create watches and yield their event responses.
+
+    Return when any of the watches is canceled, because of a compaction or because the caller lost a permission.
+    """
 
     async def requests() -> AsyncIterator[WatchRequest]:
         for create in creates:
@@ -98,7 +102,9 @@ async def _watch_events(
                         return
                     if response.events:
                         yield response
-                del encoded, response  # an idle stream must not keep memory that is no longer charged
+                # The responses are no longer charged to the account, so do not keep them in memory while the stream is
+                # idle.
+                del encoded, response
             del encoded_responses
 
 
@@ -111,7 +117,10 @@ class KeyDeleted(ApiError):
 
 
 class _QueueEntry(NamedTuple):
-    """A waiter's key with the revision and version of its put. Another call with the same lease overwrites the key."""
+    """A waiter's key, with the revision and version that the waiter's put gave it.
+
+    Another call with the same lease overwrites the key, and so changes the key's revision and version.
+    """
 
     leader_key: LeaderKey  # etcd's message for a key with its queue name, create revision and lease
     revision: int
@@ -127,32 +136,40 @@ def _queue_put(name: bytes, lease: int, value: bytes = b"") -> PutRequest:
 
 
 class WaitQueues(Service):
-    """Waits in lock and election queues on behalf of this node's clients, using the other services as a client does."""
+    """Waits in lock and election queues on behalf of this node's clients.
+
+    It calls the KV, Lease and Watch services in the same way as a client would.
+    """
 
     def __init__(self, backend: Backend, kv: KvService, leases: LeaseService, watches: WatchService) -> None:
         super().__init__(backend)
         self._kv = kv
         self._leases = leases
         self._watches = watches
-        self._cleanup_bytes: Counter[Group] = Counter()  # by caller, because cleanups may outlive the connection
+        # The memory of the running cleanups. It is counted by caller, because a cleanup may outlive its connection.
+        self._cleanup_bytes: Counter[Group] = Counter()
         self._kv_without_timeout = KvService.create(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
-        """Key, create revision and version of the entries whose sole user is deleting them."""
+        """The (key, create revision, version) of each key that the cleanup of its sole user is now deleting."""
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
-        """The principal and key of each waiting call, by the `asyncio.Timeout` through which it can be woken."""
+        """The principal and key of each waiting call, by the call's `asyncio.Timeout`.
+
+        `_interrupt_unauthorized` wakes a call by making that timeout expire.
+        """
         self._auth_version = (False, 0)  # (is enabled, auth revision) when the waiters were last checked
         backend.add_apply_listener(self._interrupt_unauthorized)
 
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         """Enqueue a key and wait until it is the oldest in its queue.
 
-        If the call fails or is cancelled, the key is deleted as soon as the cluster accepts writes, unless an earlier
-        call with the same lease may be holding it.
+        If the call fails or is cancelled, the key is deleted as soon as the cluster accepts writes. The key stays if an
+        earlier call with the same lease may be holding the lock through it.
 
         Args:
             name: Name of the lock or election.
-            lease: The key's lease, or 0 to grant one for a minute. A lease that is already queued keeps its position.
+            lease: The key's lease. With 0, the node grants a new lease with a TTL of one minute. If the lease already
+                has a key in the queue, that key keeps its position.
 
         Returns:
             The key, and the header of the read that found it to be the oldest.
@@ -218,7 +235,8 @@ class WaitQueues(Service):
                 await self._wait_for_delete(predecessor, entry.leader_key.key, after=header.revision, context=context)
         except BaseException:
             dequeue = self._clean_up(self._dequeue(entry, context.account), context.account, _NAME_COPIES * len(name))
-            # A node that cannot apply forwards the deletion, but would wait in vain for its result.
+            # Wait for the deletion, unless this node cannot apply the log. Such a node still forwards the deletion to
+            # the leader, but would never see the result.
             if not self._backend.cannot_apply:
                 with suppress(ApiError):
                     await self._with_deadline(asyncio.shield(dequeue), Context())
@@ -226,8 +244,8 @@ class WaitQueues(Service):
 
     async def _enqueue_or_undo(self, name: bytes, lease: int, value: bytes, context: Context) -> _QueueEntry:
         """Put the waiter's key, and arrange for its deletion if the call ends before the put has been answered."""
-        # Wait for the write window before spawning the put's task. Then only a put that has a place in the window can
-        # outlive its call.
+        # The put runs in its own task, which can outlive the call. Wait for a place in the write window before spawning
+        # that task, so that the window also limits the number of such tasks.
         put = _queue_put(name, lease, value)
         account = context.account
         request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=put.key, keys_only=True))])
@@ -240,7 +258,8 @@ class WaitQueues(Service):
 
         enqueue.add_done_callback(leave_window)
         try:
-            return await asyncio.shield(enqueue)  # the cleanup needs the response
+            # Shield the put from cancellation, because the cleanup needs the put's response.
+            return await asyncio.shield(enqueue)
         except asyncio.CancelledError:
             self._clean_up(self._undo_enqueue(enqueue, account), account, _NAME_COPIES * len(name))
             raise
@@ -283,9 +302,9 @@ class WaitQueues(Service):
                     del self._blocked[interrupt]
 
     def _interrupt_unauthorized(self) -> None:
-        """Wake the waiters that may no longer write their key.
+        """Wake the waiters that have lost the permission to write their key.
 
-        A waiter that loses read access needs no interrupt, because the watch service cancels its watch.
+        A waiter that loses read access need not be woken here, because the watch service cancels its watch.
         """
         auth = self._backend.store.auth
         version = (auth.is_enabled, auth.revision)
@@ -296,7 +315,10 @@ class WaitQueues(Service):
                     interrupt.reschedule(0)
 
     def _clean_up(self, cleanup: Coroutine[None, None, None], account: Account, size: int = 0) -> asyncio.Task[None]:
-        """Run `cleanup` in a task that can outlive the client's call. `size` is the bytes of keys that it holds."""
+        """Run `cleanup` in a task that can outlive the client's call.
+
+        `size` is the memory, in bytes, of the keys that the task holds.
+        """
         task = asyncio.create_task(cleanup)
         self._cleanups.add(task)
         memory = Reservation(account, _CLEANUP_BYTES + size)
@@ -312,10 +334,11 @@ class WaitQueues(Service):
         return task
 
     async def _undo_enqueue(self, enqueue: asyncio.Task[_QueueEntry], account: Account) -> None:
-        """Delete the key of an abandoned call if that call created it, or took it over from another abandoned call.
+        """Wait for the put of an abandoned call, and then delete the key if the call is its sole user.
 
-        In any other case the key stays. A retry with the same lease may have written the key before this call's put was
-        applied, and that retry may now be holding the lock.
+        That is the case if the call created the key, or overwrote the key of another abandoned call. Otherwise the key
+        stays: a retry with the same lease may have written the key before this call's put was applied, and that retry
+        may now be holding the lock.
         """
         try:
             entry = await enqueue
@@ -337,8 +360,9 @@ class WaitQueues(Service):
         if is_sole_user:
             self._pending_deletes.add(pending_delete)
 
-        # Deletions use the write window, because many calls can fail at once and the log copies each deletion several
-        # times. A node that cannot apply skips the window: it would never see a deletion finish and free its place.
+        # Deletions go through the write window, because many calls can fail at once, and each deletion is copied
+        # several times on its way through the log. A node that cannot apply the log bypasses the window. It would never
+        # see a deletion finish, and so would never release the deletion's place.
         account = UNMETERED if self._backend.cannot_apply else account
         window = account.scheduler.writes
         units = write_units(1, 4 * len(entry.leader_key.key))
@@ -361,7 +385,7 @@ class WaitQueues(Service):
 def _deletion(entry: _QueueEntry, *, unless_oldest: bool) -> Entry:
     """Return a transaction that deletes a waiter's key, provided that no later call has overwritten the key.
 
-    With `unless_oldest`, the key also stays if it is at the head of its queue, and so holds the lock.
+    With `unless_oldest`, the transaction also keeps the key if it is the oldest in its queue, and so holds the lock.
     """
     key = entry.leader_key.key
     queue = _queue_range(entry.leader_key.name)
@@ -440,12 +464,15 @@ class ElectionService:
                 async with aclosing(self._observe_until_compacted(request.name, context)) as proclamations:
                     async for proclamation in proclamations:
                         yield proclamation
-                        del proclamation  # an idle stream must not keep memory that is no longer charged
+                        # The response is no longer charged to the account, so do not keep it in memory while the stream
+                        # is idle.
+                        del proclamation
 
     async def _observe_until_compacted(self, name: bytes, context: Context) -> AsyncGenerator[LeaderResponse]:
         """Yield the current leader, and then each change of leader or value, until the watch is canceled.
 
-        Between changes, this keeps only the leader's key, because values may be large and observers many.
+        Between changes, only the leader's key is kept in memory, because values may be large and there may be many
+        observers.
         """
         queue = _queue_range(name)
         first = await self._find_leader(queue, context)
@@ -472,7 +499,7 @@ class ElectionService:
         """Return the leader after the events of one revision, or None if the leader and its value are unchanged.
 
         Raises:
-            Compacted: If a successor cannot be read any more.
+            Compacted: If the new leader cannot be read, because the revision has been compacted.
         """
         if leader_key:
             event = next((event for event in events if event.kv.key == leader_key), None)
@@ -482,7 +509,8 @@ class ElectionService:
                 return LeaderResponse(header=header, kv=event.kv)
         queue = _queue_range(name)
         queue.revision = header.revision
-        queue.serializable = True  # the watch event came from this node, so it has applied that revision
+        # No read index is needed: this node produced the watch event, so it has applied that revision.
+        queue.serializable = True
         successor = await self._find_leader(queue, context)
         successor.header.CopyFrom(header)
         return successor
@@ -504,11 +532,12 @@ class ElectionService:
 async def _by_revision(
     responses: AsyncGenerator[WatchResponse],
 ) -> AsyncGenerator[tuple[ResponseHeader, Iterator[Event]]]:
-    """Yield the events of each revision, with a header that names that revision."""
+    """Yield the events of each revision, with a header that has that revision."""
     async with aclosing(responses):
         async for response in responses:
             for revision, events in groupby(response.events, key=lambda event: event.kv.mod_revision):
                 response.header.revision = revision
                 yield response.header, events
                 del events  # noqa: B031 - it refers to the response
-            del response  # an idle stream must not keep memory that is no longer charged
+            # The response is no longer charged to the account, so do not keep it in memory while the stream is idle.
+            del response

@@ -1,7 +1,8 @@
 """Errors that the API returns to clients. Rejections by the state machine are in `kvstore.state.errors`.
 
 Do not reword the messages that are taken from etcd: clients match them exactly, for example to decide whether a write
-that failed with UNAVAILABLE is safe to retry. kvstore's own errors carry that information in their `details` field.
+that failed with UNAVAILABLE is safe to retry. kvstore's own errors say in their `details` field whether a retry is
+safe.
 """
 
 from kvproto.error_details import ErrorDetails
@@ -13,7 +14,10 @@ from kvstore.state.results import Rejection
 STEPPED_ASIDE = "this node has stepped aside: "
 """The text that an error message puts before the reason why a node has stepped aside."""
 STEPPED_ASIDE_TAG = "stepped_aside: "
-"""The prefix of the same reason in `StatusResponse.errors`. Programs match this prefix, so it must not change."""
+"""The text that `StatusResponse.errors` puts before the reason why a node has stepped aside.
+
+Programs match this text, so it must not change.
+"""
 
 
 class TimedOut(ApiError):
@@ -24,9 +28,10 @@ class TimedOut(ApiError):
 
 
 class NoLeader(ApiError):
-    """The call requires a leader, and the node knows of none. Clients rely on the refused write having no effect.
+    """The call requires a leader, and the node knows no leader.
 
-    A call requires a leader if it has `hasleader` metadata, or if it is kvclient's session stream.
+    Clients assume that a write that fails with this error has had no effect. A call requires a leader if it has
+    `hasleader` metadata, or if it is kvclient's session stream.
     """
 
     def __init__(self) -> None:

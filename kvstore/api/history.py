@@ -26,7 +26,7 @@ from kvstore.api.method import Context
 from kvstore.state.mvcc.history_scans import Usage
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
-_CHANGES_MAX: Final = 1000  # in one StampList request
+_CHANGES_MAX: Final = 1000  # the most changes in one StampList request
 
 
 class HistoryService(Service):
@@ -72,7 +72,7 @@ class HistoryService(Service):
         )
 
     async def usage(self, request: UsageRequest, context: Context) -> UsageResponse:
-        """Break down the keys and bytes under the requested prefix by its sub-prefixes, largest first."""
+        """Report the number of keys and bytes for each sub-prefix of the requested prefix, largest first."""
         await self._waits.wait_for_read_index(context)
         return await self._pacer.run(lambda: self._measure_usage(request.prefix), context.account)
 

@@ -1,7 +1,8 @@
 """etcd's KV service. `kvstore.api.pipeline` checks and executes its reads and writes.
 
-`range_group` and `put_group` serve a whole group of unary calls at once. They merge the simplest and most frequent
-requests, gets of one key and plain puts, so that the pipeline handles many of them as one.
+`range_group` and `put_group` serve a whole group of unary calls at once. The simplest and most frequent requests are
+gets of one key and plain puts. These two methods merge such requests, so that the pipeline can handle many of them
+together.
 """
 
 from collections import deque
@@ -71,15 +72,16 @@ class KvService(Service):
     async def range_group(self, requests: Sequence[Request[RangeRequest]], context: Context) -> None:
         """Answer a group of range requests.
 
-        A request is *plain* if it sets only a key, and perhaps a limit, as Kubernetes does. Plain requests are read
-        together as `Gets`, which is cheaper.
+        A request is *plain* if it sets no field other than the key and, optionally, a limit. (Kubernetes sets a limit.)
+        Plain requests are read together as `Gets`, which is cheaper.
         """
         gets = []
         others = []
         for request in requests:
             message = request.message
             key = message.key
-            # If the key accounts for the whole message, no other field is set. Listing the fields is slower.
+            # If the key accounts for the whole size of the message, no other field is set. This test is faster than
+            # listing the fields.
             is_plain = request.size_bytes == _FIELD_PREFIX_BYTES + len(key)
             if not is_plain:
                 plain_field_count = 2 if message.limit else 1
@@ -98,7 +100,7 @@ class KvService(Service):
         A slow client does not hold back compaction: the stream fails once its revision is compacted.
 
         Yields:
-            One response per page. Only the last has the header and the count.
+            One response per page. Only the last response has the header and the count.
 
         Raises:
             ApiError: If the request has a custom sort order or a revision filter, or reading a page fails.
@@ -130,7 +132,9 @@ class KvService(Service):
                 break
             request.limit = max(0, request.limit - page.count)
             response = RangeStreamResponse(range_response=RangeResponse(kvs=page.kvs))
-            del page  # only the response's memory is charged while the stream waits for the client
+            # While the stream waits for the client, only the response's memory is charged to the account, so free the
+            # page.
+            del page
             yield response
             del response
             page = await read_page()
@@ -155,7 +159,7 @@ class KvService(Service):
         return cast("TxnResponse", await call_with_one(self.txn_group, request, context))
 
     async def txn_group(self, txns: Sequence[Request[TxnRequest]], context: Context) -> None:
-        """Answer a group of transactions. Validation shows which cannot write, and those bypass the log."""
+        """Answer a group of transactions. A transaction that cannot write is served as a read, bypassing the log."""
         valid = await validate(txns, self._validator.check_read_or_write, context)
         reads, writes = _separate_reads_from_writes(valid)
         if not writes:
@@ -170,7 +174,8 @@ class KvService(Service):
         response: CompactionResponse = await self.writes.write_one(request, context)
         if request.physical:
             await self._delete_compacted_rows(context)
-        return fill_header(self._backend, response)  # the term may have changed meanwhile
+        # Fill in the header again, because the Raft term may have changed during the wait.
+        return fill_header(self._backend, response)
 
 
 def _separate_reads_from_writes(

@@ -35,12 +35,14 @@ from kvstore.state.leases import PAGE_LEASES, seconds_left
 from kvstore.state.resumable import Resumable
 
 PENDING_RENEWALS_MAX: Final = 4096
-"""A stream is not read while this many of its requests are unanswered."""
+"""The node stops reading from a keep-alive stream while this many of the stream's requests are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
-"""How long a renewal may hold up the others on its stream."""
-_MOVE_S: Final = 10.0  # ample time for a client to move to another node, even in a crowd
+"""How long finished renewals wait for an earlier renewal on their stream before they are answered out of order."""
+_MOVE_S: Final = 10.0  # Ample time for a client to move to another node, even if many clients move at once.
 _JUST_RENEWED_S: Final = 0.3
-_LOOP_STREAK_MIN: Final = 2  # see `_RenewalLoopDetector`; a single renewal may come right after an answer by chance
+# `_RenewalLoopDetector` reports a loop once this many renewals in a row have each come right after an answer. A single
+# such renewal could be a coincidence.
+_LOOP_STREAK_MIN: Final = 2
 
 _Renewing: TypeAlias = asyncio.Future[Mapping[int, int]]
 """A call of `Backend.keep_alive` in progress. Its result is the TTL in seconds by lease id."""
@@ -61,8 +63,9 @@ class LeaseService(Service):
     ) -> AsyncIterator[LeaseKeepAliveResponse]:
         """Renew leases until the client closes its side. Requests that arrive together are renewed together.
 
-        Responses keep the order of the requests, except that a slow renewal can be overtaken. Otherwise the stream's
-        other leases could expire while one renewal waits to learn whether its lease has been revoked.
+        Responses normally keep the order of the requests. But if a renewal is slow, later renewals are answered first.
+        Otherwise the stream's other leases could expire while one renewal waits to learn whether its lease has been
+        revoked.
 
         Yields:
             One response per request, with a TTL of 0 if the lease is gone.
@@ -126,7 +129,9 @@ class LeaseService(Service):
         if self._backend.store.leases.delegated_ttl_s(request.ID) is not None:
             with self._waits.deadlines.limit(context):
                 age_ms = await self._backend.lease_age_ms(request.ID)
-            if age_ms is None:  # the leader has given the lease a deadline, which this node may not have applied yet
+            # The lease has been revoked, or has a deadline in the log again. Catch up, because this node may not have
+            # applied that change yet.
+            if age_ms is None:
                 await self._waits.wait_for_read_index(context)
         # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
         # much memory in total, the pacer discards this response and calls `_describe` again later.
@@ -159,9 +164,9 @@ class LeaseService(Service):
         return response
 
     async def leases(self, _request: LeaseLeasesRequest, context: Context) -> LeaseLeasesResponse:
-        """List all leases, ordered by expiry, with the delegated ones last.
+        """List all leases, ordered by expiry. Delegated leases, which the leader renews in memory, come last.
 
-        As in etcd, the caller needs read permission for all their keys.
+        As in etcd, the caller needs read permission for the keys of all leases.
         """
         await self._authorize_leases(self._leases_with_keys, context, read=True)
         await self._waits.wait_for_read_index(context)
@@ -192,8 +197,9 @@ class LeaseService(Service):
 class _RenewalLoopDetector:
     """Recognizes a connection that renews in a loop, sending each renewal as soon as the previous one is answered.
 
-    A renewal normally waits briefly to share a slot with others. In a loop these waits add up, and one pass over a
-    hundred leases could take longer than their TTL. So the renewals of a loop are marked as urgent, and do not wait.
+    A renewal normally waits briefly to share a slot with other renewals. In a loop these waits add up, and one pass
+    over a hundred leases could take longer than their TTL. So the renewals of a loop are marked as urgent, and do not
+    wait.
     """
 
     def __init__(self) -> None:
@@ -251,7 +257,7 @@ class _RenewalStream:
         return not (self._is_reading or self._pending or self._error)
 
     async def add(self, lease_id: int) -> None:
-        """Queue a renewal, and wait until the stream has room for another."""
+        """Queue a renewal. Then wait while the stream has `PENDING_RENEWALS_MAX` unanswered renewals."""
         number = next(self._numbers)
         self._pending[number] = lease_id
         self._start_soon(number)
@@ -301,10 +307,10 @@ class _RenewalStream:
         self._started.clear()
         self._unstarted.clear()
         self._is_reading = False
-        self._error = None  # its traceback refers to this object
+        self._error = None  # avoids a reference cycle: the error's traceback refers to this object
 
     def _start_soon(self, number: int) -> None:
-        """Start a renewal in the next event loop pass, together with the renewals that arrive until then."""
+        """Start a renewal in the next iteration of the event loop, with all renewals that arrive until then."""
         if not self._unstarted:
             self._loop.call_soon(self._start)
         self._unstarted.append(number)
@@ -317,8 +323,8 @@ class _RenewalStream:
 
         lease_ids = [self._pending[number] for number in numbers]
         self._detector.on_started(self._loop.time())
-        # A loop that opens a stream for each renewal may spread them over connections and nodes, where no detector
-        # sees it. So the first renewal of a stream never waits.
+        # A client that renews in a loop may open a new stream for each renewal, on different connections and nodes. No
+        # detector would recognize that loop. So the first renewal of a stream is always urgent.
         is_urgent = numbers[0] == 0 or self._detector.is_loop
         try:
             renewing = asyncio.ensure_future(self._backend.keep_alive(lease_ids, is_urgent=is_urgent))

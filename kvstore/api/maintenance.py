@@ -55,9 +55,11 @@ _LOG_PAGE_BYTES = 2 << 20  # approximate memory of a page of the log, as read an
 
 
 class BackupTrailer:
-    """Computes the end of a backup. etcd's clients expect data padded to a multiple of 512 bytes, then its SHA-256.
+    """Computes the bytes that follow the snapshot in a backup: padding and a checksum.
 
-    The padding ends with the cluster's id, or 0 if that is unknown. A restore ignores the padding, in every release.
+    etcd's clients expect the data to be padded to a multiple of 512 bytes, and to be followed by its SHA-256. The last
+    bytes of the padding hold the cluster's id, or 0 if the id is unknown. Every release of kvstore ignores the padding
+    when it restores a backup.
     """
 
     _CLUSTER_TAG = b"cluster:"
@@ -181,7 +183,7 @@ class MaintenanceService(Service):
         return HashResponse(header=self._header(), hash=short_hash)
 
     async def hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
-        """Hash the key history up to a revision. Hashes are comparable if their compact revisions are equal."""
+        """Hash the key history up to a revision. Two hashes can be compared only if their compact revisions match."""
         async with self._hashing:
             return await self._hash_kv(request, context)
 
@@ -225,7 +227,8 @@ class MaintenanceService(Service):
         await context.account.wait_until(context.account.can_build_large_response)
         with closing(Reservation(context.account, _LOG_PAGE_BYTES)):
             page = await self._with_deadline(self._backend.read_log(request.first_slot), context)
-        # The page may include slots that were applied after the previous check.
+        # Check the caller's access again, because the page may include slots that were applied after the previous
+        # check.
         context.check_policy(self._backend.store.auth)
         return fill_header(self._backend, page)
 
@@ -246,8 +249,8 @@ class MaintenanceService(Service):
         return MoveLeaderResponse()
 
     async def _wait_for_slot_boundary(self) -> None:
-        """Wait until no log slot is partly applied. Applying a large slot takes several event loop passes."""
-        # Check on every pass, because the gap between two slots may last only a single pass.
+        """Wait until no log slot is partly applied. Applying a large slot takes several event loop iterations."""
+        # Check in every iteration, because the gap between two slots may last only a single iteration.
         while self._backend.store_maintainer.phase is Phase.IN_SLOT:  # noqa: ASYNC110
             await asyncio.sleep(0)
 

@@ -31,9 +31,9 @@ READ_ONLY_PATHS: Final = (
     PATHS["Maintenance/HashKV"],
     PATHS["Maintenance/Snapshot"],
 )
-"""RPCs that never write. For all others, a `NotReady` error also tells the client that no write was proposed.
+"""RPCs that never write. For any other RPC, the text of a `NotReady` error also says that no write was proposed.
 
-Only the error's text depends on this list, so it need not be complete.
+Only the error's text depends on this list, so the list need not be complete.
 """
 
 
@@ -45,7 +45,11 @@ class Policy(Enum):
     USER = auto()
     """Any authenticated user. Access to keys also requires a permission for them."""
     LOCAL_USER = auto()
-    """Like `USER`, but even before the node has caught up after its start. Reveal no more than the metrics do."""
+    """Like `USER`, but the call does not wait until the node has caught up after its start.
+
+    The login is therefore checked against a state that may be stale. A method with this policy must reveal no more than
+    the metrics do, which need no login.
+    """
     USER_OR_PEER = auto()
     """Any authenticated user, or a node that presents its peer TLS certificate, as it does to join the cluster."""
     ROOT = auto()
@@ -68,19 +72,21 @@ class Context:
         timeout_s: The client's timeout.
         metadata: gRPC metadata, with lower-case keys.
         stopping: Completes when the server begins to shut down.
-        can_build_response: Returns whether the buffers of unsent responses have room for another large response.
-        wait_for_buffer: Waits until a session stream's response buffer has room. None for other calls.
+        can_build_response: Returns whether the buffers of unsent responses can take another large response.
+        wait_for_buffer: Waits until a session stream's response buffer can take more responses. None for other calls.
         caller: The client's address and certificate.
-        account: The account that pays for the call's time and memory. Start the call's tasks with its `spawn`.
+        account: The account that is charged for the call's time and memory. Start the call's tasks with
+            `account.spawn`.
         principal: A number that identifies the user and whether they authenticated by password or by certificate.
         user: That user's name, for the audit log.
-        is_user_provisional: The call has a certificate, and began while authentication was off. See `update_user`.
+        is_user_provisional: Whether the user must be looked up again, because the call has a client certificate and
+            began while authentication was off. See `update_user`.
         policy: Who may call the method. It is checked again after the node has caught up with the leader.
-        audit: Writes an error message to the audit log, for `audit_denial`. It takes the context as an argument,
-            because capturing it would make a reference cycle that keeps the connection's buffers alive.
+        audit: Writes an error message to the audit log. `audit_denial` calls it. The context is passed as an argument,
+            because a closure over the context would create a reference cycle that keeps the connection's buffers alive.
         consensus_s: How long the call has waited for replication or for the leader, for the slow-request log.
         parsed_bytes: Returns the estimated memory of a stream's latest request, so that a handler that keeps the
-            request can charge for it.
+            request can charge that memory to the account.
     """
 
     timeout_s: float = math.inf
@@ -110,12 +116,14 @@ class Context:
         )
 
     def update_user(self, auth: Auth) -> None:
-        """Look up a provisional user again, since the certificate's user may have been added after the call began.
+        """Look up the user of the client's certificate again, if `is_user_provisional` is set.
 
-        The first user that is found while authentication is on is final, so that deleting it ends the call.
+        The call began while authentication was off, so the user may have been added since. Once a user is found while
+        authentication is on, the call is bound to that user and there are no more lookups. Deleting the user then makes
+        the call fail.
 
         Raises:
-            PermissionDenied: If authentication is on, and the certificate names no user.
+            PermissionDenied: If authentication is on, and no user has the certificate's common name.
         """
         if not self.is_user_provisional:
             return
@@ -129,7 +137,8 @@ class Context:
 
     def check_policy(self, auth: Auth) -> None:
         """Raise `ApiError` unless `auth` still lets the caller use the method."""
-        if self.is_user_provisional:  # saves a call on the path of every read
+        # `update_user` tests this too, but testing it here saves a function call on every read.
+        if self.is_user_provisional:
             self.update_user(auth)
         if self.policy is Policy.ROOT:
             auth.check_root(self.principal)
@@ -146,7 +155,7 @@ class Context:
 
     @property
     def cluster_id(self) -> int:
-        """The cluster that the client restricts this call to, or 0 for any.
+        """The cluster id that the client requires in the call's metadata, or 0 if any cluster will do.
 
         Raises:
             ApiError: If the metadata value is not hexadecimal.
@@ -162,7 +171,10 @@ class Context:
 
     @property
     def requires_leader(self) -> bool:
-        """Whether the client wants an error if no leader gets elected. As in etcd, the first such header counts."""
+        """Whether the client set etcd's require-leader option, and so wants an error if no leader gets elected.
+
+        As in etcd, only the first `hasleader` header counts.
+        """
         for key, value in self.metadata:
             if key == "hasleader":
                 return value == "true"
@@ -179,16 +191,19 @@ StreamHandler = Callable[
 ]
 """Consumes requests and yields responses, or fails by raising `ApiError`.
 
-A response is a message, its encoding, or a list of the parts of its encoding. A tuple holds several encoded responses.
+The handler can yield a message, an encoded message, or a list of byte strings that together form one encoded message.
+To send several responses at once, it yields a tuple of encoded messages.
 """
 
 Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 """Returns the response to a unary request, or the encoded parts of a large response. Fails by raising `ApiError`."""
 
 GroupHandler = Callable[[Sequence[Any], Context], Coroutine[Any, Any, None]]
-"""Answers each `kvstore.api.request.Request` of a group. A raised `ApiError` applies to all unanswered requests.
+"""Answers each `kvstore.api.request.Request` of a group of unary calls that arrived together.
 
-The annotation cannot name `Request`, whose module imports this one.
+If the handler raises `ApiError`, all unanswered requests get that error.
+
+The annotation uses `Any` instead of `Request`, because importing `Request` here would be circular.
 """
 
 
@@ -196,10 +211,17 @@ class Authenticator(Protocol):
     """Identifies the caller before a request is decompressed or parsed, so that this work is charged correctly."""
 
     def identify(self, context: Context) -> bool:
-        """Charge the connection to its caller. Return False if the local state does not know that caller."""
+        """Identify the caller from the local state, and charge the connection's time and memory to that caller.
+
+        Return False if the local state does not know the caller.
+        """
 
     async def authenticate(self, method: "Method", context: Context) -> None:
-        """Charge the connection to its caller, or raise `ApiError` if a required login is missing."""
+        """Identify the caller, and charge the connection's time and memory to that caller.
+
+        Raises:
+            ApiError: If the method requires a login, and the call has no valid login.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,14 +236,17 @@ class Method:
     handler: Handler | None = None
     stream_handler: StreamHandler | None = None
     group_handler: GroupHandler | None = None
-    """Serves any number of unary calls at once, each as `handler` would."""
+    """Serves a group of unary calls at once. Each call gets the same answer that `handler` would give it."""
     is_multiplexed: bool = False
     """Whether each message of the stream carries many requests, as in the session stream.
 
-    The handler of such a stream releases each message before it waits for the next message.
+    The handler of such a stream drops its references to each message before it waits for the next message.
     """
     ends_without_leader: bool = False
-    """Whether losing the leader fails a stream with etcd's require-leader option, even before its first message."""
+    """Whether the stream fails when the node loses its leader, if the client set etcd's require-leader option.
+
+    This applies even before the client has sent its first message.
+    """
     authenticator: Authenticator | None = None
     """Set by `AuthInterceptor.protect`."""
 

@@ -1,8 +1,8 @@
 """Request counts and latencies under etcd's `grpc_server_*` names, and the slow-request log.
 
-A request counts under its etcd method whether it arrives over gRPC, as JSON or inside a session stream.
-A transport calls `RequestMetrics.measure` when requests arrive, and ends the returned `Measurement` as it answers them.
-Requests that arrive together share one `Measurement`, so the overhead of measuring is paid only once.
+A request is counted under its etcd method, whether it arrives over gRPC, as JSON or inside a session stream. A
+transport calls `RequestMetrics.measure` when requests arrive, and calls `end` on the returned `Measurement` as it
+answers them. Requests that arrive together share one `Measurement`, so the overhead of measuring is paid only once.
 """
 
 import logging
@@ -45,13 +45,14 @@ UNARY_PATHS: Final[dict[type, str]] = {
 
 
 class _MethodStats:
-    """The counters of one method. `kind` is its `grpc_type` label, and `handled` counts ended requests by status."""
+    """The counters of one method. `kind` is the `grpc_type` label. `handled` counts the finished requests by status."""
 
     def __init__(self, kind: str, service: str, name: str) -> None:
         self.labels = (kind, service, name)
         self.name = name
         self.started = 0
-        # Prometheus misses the first increase of a counter that it has not seen at zero.
+        # Export these two codes from the start, with the value 0. Prometheus misses the first increase of a counter
+        # that it has not seen at zero.
         self.handled: dict[int, int] = defaultdict(int, {Code.OK: 0, Code.UNAVAILABLE: 0})
         has_latency = kind == "unary" and name not in _WAITS_FOR_OTHER_CLIENTS
         self.latency = Histogram(_BUCKETS_S) if has_latency else None
@@ -60,7 +61,8 @@ class _MethodStats:
 class Measurement:
     """Counts and times requests to one method that started together. `pending` is how many have not ended yet.
 
-    As a context manager, it ends the `pending` requests on exit, with the status OK unless there is an exception.
+    When it is used as a context manager, it calls `end` for all pending requests on exit. Their status is OK, unless
+    the block raised an exception.
     """
 
     __slots__ = ("_context", "_slow_s", "_started_at", "_stats", "_storage_times_at_start", "_timers", "pending")
@@ -114,10 +116,12 @@ class Measurement:
             self.end(self.pending)
 
     def _log_slow(self, duration_s: float, count: int, code: int) -> None:
-        """Log where the time went. Storage work blocks the event loop, so it delays every request in progress.
+        """Log a slow request, with a breakdown of where the time went.
 
-        The storage times are therefore the node's totals during the request: syncing the Paxos log, applying commands,
-        and committing the key-value state to SQLite.
+        The three storage times are the node's totals while the request was in progress, not the request's own share.
+        They are for syncing the acceptor log, applying commands, and committing or checkpointing the state database.
+        Applying and committing run on the event loop, so they delay every request in progress. Log syncs and
+        checkpoints run on other threads, so they delay only the requests that depend on them.
         """
         context = self._context
         timers = self._timers
@@ -159,7 +163,10 @@ class RequestMetrics(Collector):
         self._gauges.append((name, description, read))
 
     def add_methods(self, methods: Iterable[Method]) -> None:
-        """Create the time series of `methods`. All other paths count as `unknown`, so clients cannot add series."""
+        """Create the time series of `methods`.
+
+        Calls to any other path are counted under the method `unknown`, so that clients cannot create new series.
+        """
         for method in methods:
             if method.handler is not None:
                 kind = "unary"
@@ -177,7 +184,7 @@ class RequestMetrics(Collector):
         """Yield the current values."""
         started = CounterMetricFamily("grpc_server_started", "Requests and streams started.", labels=_LABELS)
         handled = CounterMetricFamily(
-            "grpc_server_handled", "Requests and streams ended.", labels=(*_LABELS, "grpc_code")
+            "grpc_server_handled", "Requests and streams that have finished.", labels=(*_LABELS, "grpc_code")
         )
         latency = HistogramMetricFamily("grpc_server_handling_seconds", "Duration of unary requests.", labels=_LABELS)
         for stats in (*self._by_path.values(), self._unknown):
@@ -194,7 +201,8 @@ class RequestMetrics(Collector):
 class SessionMeasurements(dict[type, Measurement]):
     """The measurements of one message of a session stream, by type of request.
 
-    Looking up a new type creates a measurement with no requests, to which the stream then adds.
+    Looking up a type for the first time creates a measurement with no requests. The stream then adds its requests with
+    `Measurement.add`.
     """
 
     def __init__(self, metrics: RequestMetrics, context: Context) -> None:

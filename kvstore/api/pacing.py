@@ -1,7 +1,7 @@
 """Runs long reads in slices, and bounds the memory of each caller's unfinished responses.
 
 A long read is a generator (`Resumable`) that yields the cost of each step in work units. Reading `BYTES_PER_WORK_UNIT`
-bytes costs one unit, so the same units measure memory.
+bytes costs one work unit, so this module also uses work units to estimate a read's memory.
 
 Handlers run such a generator with `run_in_slices` if its result is small, and with `ReadPacer.run` if it builds a
 response that may be large.
@@ -19,10 +19,11 @@ from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
 
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
-_READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT  # the memory allowance of a caller's unfinished reads
+# The *allowance*: the memory that one caller's unfinished reads may use together, in work units.
+_READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT
 _ALLOWANCE_DIVISOR: Final = 8  # the allowance is at most the node's memory limit divided by this
 
-_CHEAP_UNITS: Final = 64  # the most work that `result_if_cheap` does
+_CHEAP_UNITS: Final = 64  # the most work units that `result_if_cheap` spends
 
 # `yield_to_requests` returns after this many event loop iterations or this much time, whichever comes first.
 _YIELD_ITERATIONS: Final = 16
@@ -38,8 +39,9 @@ class _ReadMemoryFull(Exception):
 async def yield_to_requests() -> None:
     """Let the event loop run several iterations between two slices of long work.
 
-    A request needs about a dozen iterations to get from its socket to its response. With one iteration per slice, a
-    lease renewal would wait for a dozen slices on every node that it visits.
+    A request needs about a dozen iterations of the event loop to get from its socket to its response. If the loop ran
+    only one iteration between slices, a lease renewal would wait for a dozen slices on every node that it passes
+    through.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + _YIELD_MAX_S
@@ -65,13 +67,13 @@ def result_if_cheap(dry_run: Resumable[int]) -> int | None:
 
 
 async def run_in_slices(work: Resumable[T], account: Account) -> T:
-    """Run `work` to its end, in a task of `account`, and return its result."""
+    """Run `work` to completion, pausing between slices, and return its result. Call this in a task of `account`."""
     units = 0
     with closing(work):
         try:
             while True:
-                # `is_slice_over` is never true for an exempt account, such as the node's own. Counting units bounds the
-                # work of those accounts too, and is deterministic.
+                # `is_slice_over` is never true for an account that is exempt from charging, such as the node's own
+                # account. Counting work units makes those accounts pause too, and is deterministic.
                 if units >= WORK_PER_ITERATION or account.is_slice_over():
                     units = 0
                     if account.is_exempt:
@@ -90,25 +92,32 @@ class _Allowance:
 
     units_max: int
     used_units: int = 0
-    is_exceeded_by_one_read: bool = False  # `used_units` does not include that read
+    # Whether one read is currently allowed to exceed the allowance. `used_units` does not include that read.
+    is_exceeded_by_one_read: bool = False
     restart_queue: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class ReadPacer:
-    """Builds only a few large responses at a time, because a partial response cannot be sent to free its memory."""
+    """Limits how many large responses are built at the same time.
+
+    A response cannot be sent until it is complete, so many half-built responses could fill the memory, with no way to
+    free it by sending them.
+    """
 
     def __init__(self) -> None:
         self._allowances: WeakKeyDictionary[object, _Allowance] = WeakKeyDictionary()  # by caller
-        # A restarted read takes three locks in order: its connection's, its caller's, and the lock for all callers.
+        # A restarted read takes three locks, in this order: its connection's lock, its caller's lock (in `_Allowance`),
+        # and the lock that all callers share.
         self._connection_queues: WeakKeyDictionary[Account, asyncio.Lock] = WeakKeyDictionary()
         self._restart_queue = asyncio.Lock()
 
     async def run(self, start: Callable[[], Resumable[T]], account: Account) -> T:
-        """Run the read that `start` creates, and count its unfinished response against `account`.
+        """Run the read that `start` creates, and charge `account` for the memory of the unfinished response.
 
-        A caller's unfinished reads share a memory allowance, which only one read at a time may exceed. A second read
-        that exceeds the allowance discards its partial response and restarts. A large read also restarts if the node
-        is short of memory. Restarted reads run one at a time, taking turns by caller and then by connection.
+        A caller's unfinished reads share a memory allowance. One read at a time may exceed the allowance. If a second
+        read exceeds it, that read discards its partial response and restarts, by calling `start` again. A large read
+        also restarts if the node is short of memory. Restarted reads run one at a time. The callers take turns, and so
+        do the connections of each caller.
         """
         allowance = self._allowances.get(account.caller)
         if allowance is None:
@@ -122,7 +131,8 @@ class ReadPacer:
 
         async with self._connection_queues.setdefault(account, asyncio.Lock()):
             while True:
-                # Wait for room before joining the shared queues, so as not to hold up the reads in them.
+                # Wait for free memory before taking the shared locks, so that this wait does not block the other reads
+                # that need those locks.
                 await account.wait_until(account.can_build_large_response)
                 async with allowance.restart_queue, self._restart_queue:
                     if account.can_build_large_response():
@@ -132,11 +142,13 @@ class ReadPacer:
 def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None) -> Resumable[T]:
     """Run `work`, and charge `account` for its memory. The work units give an upper bound on that memory.
 
+    For a read that has already been restarted, pass None as `allowance`. Such a read always finishes.
+
     Raises:
-        _ReadMemoryFull: If the read must start again. A restarted read has no `allowance`, and always finishes.
+        _ReadMemoryFull: If the read must start again.
     """
     units = 0
-    shared_units = 0  # the units that count against the allowance
+    shared_units = 0  # the work units that count against the allowance
     exceeded_allowance: _Allowance | None = None  # set once this is the one read that may exceed the allowance
     reservation = Reservation(account)
     try:

@@ -85,7 +85,8 @@ def all_methods(
         _method("Election/Leader", Policy.USER, elections.leader),
         _method("Election/Observe", Policy.USER, elections.observe),
         _method("Election/Resign", Policy.USER, elections.resign),
-        _method("Maintenance/Status", Policy.LOCAL_USER, maintenance.status),  # for operators without a quorum
+        # With `LOCAL_USER`, operators can get a node's status even if the cluster has no quorum.
+        _method("Maintenance/Status", Policy.LOCAL_USER, maintenance.status),
         _method("Maintenance/Alarm", Policy.USER, maintenance.alarm),
         _method("Maintenance/Defragment", Policy.ROOT, maintenance.defragment),
         _method("Maintenance/Downgrade", Policy.ROOT, maintenance.downgrade),
@@ -131,7 +132,10 @@ def all_methods(
 def _method(
     name: str, policy: Policy, handler: Callable[..., Any], group_handler: GroupHandler | None = None, **traits: Any
 ) -> Method:
-    """Build a `Method`. If `handler` is an async generator, the method streams, and `traits` are its other fields."""
+    """Build a `Method`, which is a streaming method if `handler` is an async generator.
+
+    For a streaming method, `traits` sets further fields of `Method`, such as `is_multiplexed`.
+    """
     path = PATHS[name]
     messages = message_classes(name)
     if isasyncgenfunction(handler):

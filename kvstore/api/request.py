@@ -43,7 +43,8 @@ class Request(ABC, Generic[MessageT_co]):
     Attributes:
         size_bytes: An upper bound on the size of the encoded message. A read may leave it at 0.
         count: The number of client requests that this object represents: 1, except for a put batch.
-        may_be_retry: Whether an earlier attempt may be in the log. If so, the request must get that attempt's result.
+        may_be_retry: Whether an earlier attempt of this write may be in the log. If an earlier attempt was applied, the
+            request must get that attempt's result.
     """
 
     __slots__ = ()
@@ -55,7 +56,7 @@ class Request(ABC, Generic[MessageT_co]):
 
     @abstractmethod
     def answer(self, outcome: Outcome) -> None:
-        """Deliver the request's only outcome. The transport writes a denial to the audit log."""
+        """Deliver the outcome. Call this only once. If the outcome is a denial, the transport also audits it."""
 
     @abstractmethod
     def audit(self, denial: str) -> None:
@@ -63,7 +64,8 @@ class Request(ABC, Generic[MessageT_co]):
 
     def refuse(self, error: ApiError) -> None:
         """Answer with an error that has been raised and caught."""
-        drop_tracebacks(error)  # avoids a cycle: the frames refer to the request, and the request may keep the error
+        # Avoid a reference cycle: the traceback's frames refer to the request, and the request may keep the error.
+        drop_tracebacks(error)
         self.answer(error)
 
     def to_entry(self) -> Entry:
@@ -78,9 +80,10 @@ class Request(ABC, Generic[MessageT_co]):
         return (self,)
 
     def withhold_command(self) -> None:
-        """Make `to_entry` omit the command, and only ask for the result of the earlier attempt.
+        """Make `to_entry` return a query for the result of an earlier attempt, instead of the command.
 
-        The pipeline calls this for a denied write that `may_be_retry`, as its first attempt may have been permitted.
+        The pipeline calls this if it denies a write for which `may_be_retry` is set. The write's first attempt may have
+        been applied while the user still had the permission.
         """
         raise NotImplementedError
 
@@ -90,7 +93,7 @@ class Request(ABC, Generic[MessageT_co]):
         return False
 
     def continue_alone(self, steps: RemainingSteps) -> None:
-        """Run `steps` in a new task, which takes over the duty to answer. Requires `holds_up_others`."""
+        """Run `steps` in a new task, which must then answer the request. Call this only if `holds_up_others`."""
         raise NotImplementedError
 
 
@@ -102,8 +105,8 @@ class SessionWrite(Request[Message]):
 
     Attributes:
         is_submitted: Whether the write has passed all checks and gone to the replica.
-        ticket: The place in the write window, which the stream must give up. Writes that enter the window together
-            share a ticket, and the last of them holds it.
+        ticket: The write's place in the write window. The stream must release it once the write has its result. Writes
+            that enter the window together share one ticket, which is stored only in the last of those writes.
     """
 
     is_submitted = False
@@ -111,10 +114,10 @@ class SessionWrite(Request[Message]):
 
 
 class Gets(ABC):
-    """Linearizable reads of single keys, which are too cheap to be worth a `Request` each.
+    """A list of linearizable reads of single keys. A get is so cheap that a `Request` for each would be wasteful.
 
     Attributes:
-        keys: The keys that have not been answered yet. None of them is empty.
+        keys: The keys that have not been answered yet. No key is the empty string.
         as_records: Whether `answer_first` expects each value as an encoded item of `RangeResponse.kvs`.
     """
 
@@ -123,7 +126,7 @@ class Gets(ABC):
 
     @abstractmethod
     def answer_first(self, pairs: PairColumns) -> None:
-        """Answer and remove the first keys, one for each of `pairs`."""
+        """Answer the first n gets with the n key-value pairs in `pairs`, and remove those gets from `keys`."""
 
     @abstractmethod
     def pop(self, index: int) -> Request[RangeRequest]:
@@ -174,8 +177,8 @@ class MeasuredWrite(Generic[RequestT]):
     The footprint is not kept, because it can be many times larger than the message.
 
     Attributes:
-        read_keys: The keys whose values the write reads. Empty if it was measured by a dry run.
-        read_units: How much its scans and reads count towards the write window.
+        read_keys: The keys whose values the write reads. Empty if the write was measured by a dry run.
+        read_units: The write units that the write's scans and reads take up in the write window.
     """
 
     request: RequestT
@@ -184,9 +187,10 @@ class MeasuredWrite(Generic[RequestT]):
 
 
 class DirectRequest(Request[MessageT_co]):
-    """A request that a handler passes through the pipeline itself, before it collects the outcome.
+    """A request that a handler passes through the pipeline itself. The handler then calls `take_response`.
 
-    `answer` does not audit a denial, because `take_response` raises it, and `AuthInterceptor` audits raised denials.
+    `answer` does not write a denial to the audit log. `take_response` raises the denial, and `AuthInterceptor` records
+    every denial that is raised.
     """
 
     def __init__(self, message: MessageT_co, context: Context) -> None:
@@ -200,7 +204,7 @@ class DirectRequest(Request[MessageT_co]):
         self._outcomes.append(outcome)
 
     def audit(self, denial: str) -> None:
-        """Record a denial of the handler's call."""
+        """Write a denial to the audit log, as a denial of the call that the handler is serving."""
         self._context.audit_denial(denial)
 
     def take_response(self) -> Message | bytes | list[bytes]:
@@ -217,7 +221,7 @@ class DirectRequest(Request[MessageT_co]):
 async def call_with_one(
     handler: Callable[[Sequence[Request[_MessageT]], Context], Awaitable[None]], message: _MessageT, context: Context
 ) -> Any:
-    """Pass one message to a handler of lists of requests. Return its response or raise its error."""
+    """Call `handler`, which takes a list of requests, with just `message`. Return the response or raise the error."""
     request = DirectRequest(message, context)
     await handler([request], context)
     return request.take_response()

@@ -26,7 +26,10 @@ from kvstore.state.store import Phase
 REQUEST_TIMEOUT_S: Final = 7.0  # etcd's default: five seconds plus two election timeouts
 DEADLINE_CHECK_S: Final = 0.02  # the shortest interval between two checks for expired calls
 NO_LEADER_DELAY_S: Final = 0.5
-"""How long a node waits before it tells sessions that it has no leader. Also the interval of its progress reports."""
+"""How long a node must be without a leader before it reports `NoLeader` on session streams.
+
+This is also the shortest interval between two progress reports on a session stream.
+"""
 
 _CLIENT_TIMEOUT_FRACTION: Final = 0.95  # leaves time for the error to reach the client
 _BUSY_GRACE_S: Final = 2.0  # how long timeouts stay extended after a slow write, so that waiting calls can finish
@@ -37,11 +40,12 @@ _Wait: TypeAlias = tuple[asyncio.Future[Any], float, float]
 
 
 class ConsensusWaits:
-    """Waits for a read index or a leader, within each call's deadline. Each service has its own.
+    """Waits for a read index or a leader, within each call's deadline. Each service has its own instance.
 
     Args:
         request_timeout_s: The server-side timeout. It is extended while the node applies a slow write.
-        leader_guard: Encloses each wait for a read index, and may end it early, as `fail_if_leaderless` does.
+        leader_guard: Returns a context manager that encloses each wait for a read index, and that may interrupt the
+            wait. An example is `NoLeaderMonitor.fail_if_leaderless`.
     """
 
     def __init__(
@@ -58,7 +62,8 @@ class ConsensusWaits:
     async def wait_for_read_index(self, context: Context) -> None:
         """Wait until a local read is linearizable, and authorize the call again, against the state that it will read.
 
-        The check at the call's arrival is not enough: it saw a state that may lack an acknowledged revocation.
+        The check that was made when the call arrived is not enough. At that time, the local state may have lacked a
+        revocation that the cluster had already acknowledged.
 
         Raises:
             ApiError: At the call's deadline, or if the caller no longer satisfies the method's policy.
@@ -68,7 +73,10 @@ class ConsensusWaits:
         context.check_policy(self._backend.store.auth)
 
     async def catch_up(self, context: Context) -> None:
-        """Wait for a read index before a request has had any effect. A timeout tells the client that it can retry."""
+        """Wait for a read index, for a request that has had no effect yet.
+
+        If the wait times out, the error tells the client that it can safely retry the request.
+        """
         with self._leader_guard():
             await self.check_leader_and_cluster_id(context)
             try:
@@ -95,7 +103,9 @@ class ConsensusWaits:
             raise ClusterIdMismatch(expected=expected, actual=actual)
 
     async def _wait_for_election(self, context: Context) -> None:
-        """Wait for a leader during the election grace period, leaving the client half its time to try another node.
+        """Wait for a leader, at most until the election grace period ends.
+
+        The wait is also limited to half of the client's timeout, so that the client has time to try another node.
 
         Raises:
             NoLeader: If there is still no leader.
@@ -126,8 +136,8 @@ class Deadlines:
     The alternative is an `asyncio.timeout` for each call, and a second timer to extend that timeout. A single get would
     then need about 10 % more CPU time. With the shared timer, a call may time out up to `DEADLINE_CHECK_S` late.
 
-    The timer fires at that interval only while a call is near its deadline. Otherwise it would fire constantly on a
-    node with many idle clients, where some lease renewal is always waiting.
+    The timer fires every `DEADLINE_CHECK_S` only while a call is near its deadline. If it did so whenever a call is
+    waiting, it would fire constantly on a node with many idle clients, where some lease renewal is always waiting.
 
     Args:
         timeout_s: The server's own timeout. It is suspended while the node is busy, and for `_BUSY_GRACE_S` afterwards.
@@ -136,11 +146,12 @@ class Deadlines:
 
     def __init__(self, timeout_s: float, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._timeout_s = timeout_s
-        # The server's timeout needs no check until a call is this old. From then on, `is_busy` can extend the timeout.
+        # The timer starts to check the server's timeout when a call is this old. It starts `_BUSY_GRACE_S` before the
+        # timeout, because the timeout must be extended if the node is busy at any time in that period.
         self._unchecked_s = timeout_s - _BUSY_GRACE_S
         self._is_busy = is_busy
         self._busy_until = 0.0  # the server's timeout is suspended until this loop time
-        self._running: dict[object, _Wait] = {}  # by `_Deadline` or future
+        self._running: dict[object, _Wait] = {}  # the current waits, keyed by their `_Deadline` or their future
         self._timer: asyncio.TimerHandle | None = None
         self._check_at = math.inf  # when `_timer` fires; inf if there is no timer
 
@@ -150,9 +161,10 @@ class Deadlines:
             return await awaitable
 
     def limit(self, context: Context) -> AbstractContextManager[None]:
-        """Interrupt a `with` block at the call's deadline: the server's timeout, or just before the client's timeout.
+        """Return a context manager that cancels its block at the call's deadline.
 
-        The `with` statement then raises `TimedOut`, unless the block converts its cancellation to another error.
+        The deadline is the server's timeout, or a point just before the client's timeout, whichever comes first. The
+        `with` statement then raises `TimedOut`, unless the block converts its cancellation to another error.
         """
         task = asyncio.current_task()
         assert task is not None, "must be called from a task"
@@ -234,7 +246,8 @@ class NoLeaderMonitor:
     """Detects that the node has had no leader for so long that it is probably partitioned or has lost its quorum.
 
     Args:
-        waits_for_election: Wait for the node's election grace period instead of `NO_LEADER_DELAY_S`.
+        waits_for_election: If true, `is_leaderless` is set when the node's election grace period ends. Otherwise it is
+            set after `NO_LEADER_DELAY_S` without a leader.
     """
 
     def __init__(self, backend: Backend, *, waits_for_election: bool = False) -> None:

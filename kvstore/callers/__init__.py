@@ -8,18 +8,25 @@ tree:
           └─ anonymous pool of a port ── host ── connections    (before login)
 
 **Time.** All work for a connection runs in *slices*. A slice handles one piece of input, or runs one step of a task.
-Slices run immediately until together they have occupied the event loop for a whole *turn*. Then comes a *pause* for
-consensus and peers. During the pause, a connection runs only if it has used less than its fair share. Other connections
-are not read until the next turn. At every level of the tree, that turn starts with the branch that has used the least
-time. So a caller gains nothing by opening more connections, and a caller that is alone gets every turn.
+Slices run immediately until together they have occupied the event loop for a whole *turn* (25 to 50 ms). Then comes a
+*pause*, in which the node does consensus work and serves its peers. During the pause, a connection runs only if it has
+used less than its fair share of time. The node does not read from the other connections until the next turn. At every
+level of the tree, the next turn starts with the branch that has used the least time. So a caller gains nothing by
+opening more connections, and a caller that is alone gets every turn.
+
+Slices and turns are time that is measured by the clock, whereas the other measures of a request's cost (points, work
+units and write units) are counts or estimates. The table in "How the cost of a request is measured", in
+`docs/internals/architecture.md`, compares all four.
 
 **Memory.** The memory that the node holds for a connection counts against the connection's account and the node's
-limit. At the limit, work that needs more memory waits, in the order that `thresholds` lists. While any work waits,
-connections that hold memory and make no progress are closed. `MemoryGauge` measures the process, and lowers the limit
-by any growth that no account has declared.
+limit. Near the limit, work that needs more memory waits. `thresholds.py` lists the level at which each kind of work
+starts to wait. While any work waits, the node closes connections that hold more than their share of memory and make no
+progress. `MemoryGauge` measures the real size of the process. If the process has grown by more than the accounts have
+declared, the limit is lowered by the difference.
 
-**Writes** cost most of their time after they have entered the log, where they can no longer be reordered. `WriteWindow`
-therefore makes writes wait before they enter the log.
+**Writes.** A write takes most of its time after it has entered the log, where it can no longer be reordered.
+`WriteWindow` therefore makes writes wait before they enter the log. It counts *write units*, which estimate the size of
+a write that has not run yet.
 """
 
 from kvstore.callers.accounts import (

@@ -1,19 +1,23 @@
 """The accounts that record each connection's time and memory, and the two classes that share those fairly.
 
 A node has one `Scheduler`, which shares the time, and one `MemoryLimit`, which shares the memory. Each connection opens
-an `Account`, through which it runs its work and declares its memory.
+an `Account`, through which it runs its work and declares its memory. `kvstore.callers` explains slices, turns and
+pauses.
 
-Accounts are the leaves of a tree. Its inner nodes are `Group`s, such as all the connections of one user. A *branch* is
-either an account or a group. Until a connection logs in, it belongs to its port's *anonymous pool*, a group with a
-memory limit of its own.
+Accounts are the leaves of a tree. The inner nodes of the tree are `Group`s, such as all the connections of one user. A
+*branch* is either an account or a group. Until a connection logs in, it belongs to its port's *anonymous pool*, a group
+with a memory limit of its own.
 
 **Time.** Waiting slices are ordered by start-time fair queueing (Goyal, Vin and Cheng, 1996), which needs no estimate
-of a slice's length. A branch's *tag* grows by the time that its slices took, and the branch with the lowest tag goes
-next. For example, if Alice's slices take 4 ms and Bob's take 1 ms, Bob runs four slices for each of Alice's. A group's
-*clock* is the tag that a child would have if it had used exactly its share. The tag of a child that uses less falls
-behind the clock, but idling earns at most one slice of credit.
+of a slice's length. Each branch has a *tag*, a number that grows by the time that the branch's slices took. The branch
+with the lowest tag goes next. For example, if Alice's slices take 4 ms and Bob's take 1 ms, Bob runs four slices for
+each of Alice's.
 
-**Memory.** Work that needs memory waits until a predicate such as `Account.can_read_input` holds.
+A group's *clock* is the tag that a child of the group would have if it had used exactly its fair share. If a child uses
+less, its tag falls behind the clock, and the difference is the child's *credit*. However long a child has been idle, it
+is given at most `SLICE_S` of credit.
+
+**Memory.** Work that needs memory waits until a predicate such as `Account.can_read_input` is true.
 `kvstore.callers.thresholds` lists the predicates and their thresholds.
 """
 
@@ -52,15 +56,21 @@ logger = logging.getLogger(__name__)
 MEMORY_BYTES_MAX: Final = 512 << 20
 """The default of `--max-client-memory-bytes`."""
 TURN_S: Final = 0.025
-"""How long callers may occupy the event loop at a stretch. After idle time or a slow disk write, this can double."""
+"""The length of a turn: how long the slices of all callers together may occupy the event loop before a pause.
+
+If the slices have not run for a while, because the node was idle or waited for the disk, a turn can last twice as long.
+"""
 SLICE_S: Final = 0.005
 """The length at which a slice should end."""
 TASK_BYTES: Final = 6 << 10
-"""Approximate memory of a task with the frames, futures and context of a call."""
+"""The approximate memory of a task that serves one call, including its stack frames, futures and context."""
 
-_PAUSE_PASSES: Final = 8  # event loop passes between turns; an iteration of the node loop takes several
-_IDLE_CALLERS_MAX: Final = 256  # callers without a connection whose totals are kept
-_RECENT_S: Final = 5.0  # how long a delayed caller is reported as slowed, and how long a client may make no progress
+# The normal length of a pause, in event loop passes. One iteration of the node loop takes several passes.
+_PAUSE_PASSES: Final = 8
+_IDLE_CALLERS_MAX: Final = 256  # how many callers without a connection keep their usage totals
+# Has two uses: how long a caller is reported as slowed after a delay, and how long a connection may make no progress
+# before it can be closed to free memory.
+_RECENT_S: Final = 5.0
 
 T = TypeVar("T")
 Kind: TypeAlias = Literal["user", "host", "anonymous", "node"]
@@ -68,7 +78,10 @@ _Slice: TypeAlias = Callable[[], object]
 
 
 class CallerUsage(NamedTuple):
-    """The time and memory that one caller has used. An `anonymous` caller is a port's connections without a login."""
+    """The time and memory that one caller has used.
+
+    The connections of a port that have not logged in count together as one caller, of the kind `anonymous`.
+    """
 
     name: str
     kind: Kind
@@ -77,7 +90,9 @@ class CallerUsage(NamedTuple):
     waited_s: float  # time during which the caller had a slice or a write waiting
     held_bytes: int
     cut_offs: int  # how many of its connections were closed to free memory
-    is_slowed: bool  # whether it recently had to wait for memory, or for time after using up its share
+    # Whether the caller recently had to wait for memory, or had to wait for a turn or for the write window after using
+    # up its share of time.
+    is_slowed: bool
 
 
 class _Branch:
@@ -99,13 +114,15 @@ class Group(_Branch):
         self.kind = kind
         self.name = name
         self.memory_max = math.inf  # in bytes; only the root and the anonymous pools have a limit
-        self.children: dict[object, Account | Group] = {}  # oldest first; keyed by the account, or by (kind, name)
+        # The children, oldest first. The dict key of an account is the account itself, and the dict key of a group is
+        # (kind, name).
+        self.children: dict[object, Account | Group] = {}
         self.connections = 0
         self.cut_offs = 0  # connections that were closed to free memory
         self.clock = 0.0
 
         self.waited_s = 0.0
-        self.waiting_since = 0.0  # when `queue` last stopped being empty
+        self.waiting_since = 0.0  # when `queue` last went from empty to not empty
         self.waited_until = 0.0  # the end of the last wait that `waited_s` includes
         self.slowed_at = -math.inf  # for `CallerUsage.is_slowed`
 
@@ -114,7 +131,7 @@ class Group(_Branch):
         self.queue: list[tuple[float, int, Account | Group]] = []
 
     def next_slice(self, now: float) -> _Slice | None:
-        """Take a slice from the child with the lowest tag."""
+        """Take the next slice of the waiting child with the lowest tag, or return None if no slice is waiting."""
         queue = self.queue
         while queue:
             tag, order, child = queue[0]
@@ -135,7 +152,7 @@ class Group(_Branch):
         return None
 
     def note_wait(self, since: float, now: float) -> None:
-        """Record that a slice or a write has been waiting. Waits that overlap count once."""
+        """Record that a slice or a write waited from `since` until `now`. Waits that overlap count once."""
         self.waited_s += now - max(since, self.waited_until)
         self.waited_until = now
         has_used_its_share = self.parent is not None and self.tag >= self.parent.clock
@@ -163,10 +180,12 @@ class Account(_Branch):
         pool: The anonymous pool in which the connection started, and to which `log_out` returns it.
         is_anonymous: Whether the connection is in an anonymous pool.
         is_exempt: Whether the connection is neither charged nor made to wait. A peer's connection is exempt.
-        unsent_bytes: The held bytes that wait for the client to read them.
-        reserved_bytes: The held bytes that are reserved for the parts of large requests that have yet to arrive.
+        unsent_bytes: The part of `held_bytes` that consists of responses that the client has yet to read.
+        reserved_bytes: The part of `held_bytes` that is reserved for the rest of large requests that have only partly
+            arrived.
         waiting: The slices that wait for a turn, oldest first.
-        may_move_until: The loop time after which the client's lease may not outlast a move to another node.
+        may_move_until: The event loop time until which the node may ask this client to move to another node. After that
+            time, the lease that the client last renewed might expire during the move.
     """
 
     def __init__(self, scheduler: "Scheduler", host: str, on_cut_off: Callable[[str], None]) -> None:
@@ -210,13 +229,14 @@ class Account(_Branch):
             asyncio.get_running_loop().call_soon(self.waiting.popleft())
 
     def close(self) -> None:
-        """Release all memory. Tasks that are still running keep taking turns."""
+        """Stop counting the account's memory. Any unfinished tasks of the account continue to wait for turns."""
         if not self.is_closed:
             self._leave()
             self._memory.awaited_since.pop(self, None)
             self.is_closed = True
             self.held_bytes = 0
-            self.on_cut_off = lambda _reason: None  # a reference cycle would keep the connection alive
+            # The old callback refers to the connection, and that reference cycle would keep the connection alive.
+            self.on_cut_off = lambda _reason: None
 
     def move_to(self, group: Group) -> None:
         """Make the account a child of `group`, together with its memory and its waiting slices."""
@@ -241,7 +261,10 @@ class Account(_Branch):
             self.scheduler.enqueue(self)
 
     def _leave(self) -> None:
-        """Remove the account and its memory from its groups. `parent` stays set, so that its tasks can still queue."""
+        """Remove the account and its memory from its groups.
+
+        `parent` stays set, so that the account's remaining tasks can still queue for a turn.
+        """
         if self.parent is not None:
             del self.parent.children[self]
             for group in self._path:
@@ -252,9 +275,9 @@ class Account(_Branch):
     # Time
 
     def must_wait(self) -> bool:
-        """Return whether a slice has to queue, given that the scheduler `is_contended`.
+        """Return whether this account's next slice has to queue. Call this only while `Scheduler.is_contended`.
 
-        While the turn or pause has time left, an account that is under its fair share need not queue.
+        While the turn or pause has time left, an account that has used less than its fair share need not queue.
         """
         if self.scheduler.left_s > 0 and not self.waiting:
             branch: _Branch = self
@@ -265,7 +288,10 @@ class Account(_Branch):
         return not self.is_exempt
 
     def spawn(self, work: Coroutine[Any, Any, T], *, held_bytes: int = 0) -> "asyncio.Task[T]":
-        """Start a task, each step of which is a slice. The task holds `held_bytes` and its own memory until it ends."""
+        """Start a task, each step of which is a slice.
+
+        Until the task ends, the account holds `held_bytes`, plus `TASK_BYTES` for the task itself.
+        """
         if self.is_exempt:
             return asyncio.create_task(work)
         if self._loop is None:
@@ -275,7 +301,10 @@ class Account(_Branch):
         return task
 
     def adopt(self, task: "asyncio.Task[Any]") -> bool:
-        """Take over a task of another account. Return False if the task is already waiting for a turn there."""
+        """Charge this account, from now on, for a task that another account has started.
+
+        Return False, and change nothing, if the task is already waiting for a turn in the other account.
+        """
         work = task.get_coro()
         if not isinstance(work, _Sliced):
             return True
@@ -303,7 +332,11 @@ class Account(_Branch):
         return not self.is_exempt and scheduler.clock() - scheduler.slice_started_at >= SLICE_S
 
     def run_charged(self, work: Callable[[], object]) -> None:
-        """Call `work` within the slice of a shared account, and charge its time to this account as well."""
+        """Call `work`, and charge its time to this account.
+
+        This is for work on one connection's behalf that runs within a slice of a shared account (see
+        `Scheduler.shared_account`). The shared account is charged for the whole slice as well.
+        """
         started_at = self.scheduler.clock()
         work()
         self.charge(self.scheduler.clock() - started_at)
@@ -315,15 +348,18 @@ class Account(_Branch):
             branch.used_s += seconds
             start = max(branch.tag, group.clock - SLICE_S)
             branch.tag = start + seconds
-            if group.queue:  # this also keeps a stream of new connections from starving the older ones
+            # While children wait, the clock advances by each child's share of the time. A new connection starts with
+            # the clock as its tag, so this also keeps a stream of new connections from starving the older connections.
+            if group.queue:
                 group.clock += seconds / (len(group.queue) + 1)
             elif start > group.clock:  # nobody is waiting, so this time was not at anybody's expense
                 group.clock = start
             branch = group
         if self.is_closed and self.parent is not None:
-            # The tasks of a closed account go first, because they free memory that is no longer counted. A shared
-            # account is closed too, and its tasks go first because they serve many calls. With less than a full slice
-            # of credit, these tasks would wait for as long as any nearly idle connection had work.
+            # Give a closed account the maximum credit, so that its tasks go first. Finishing them frees memory that is
+            # no longer counted. A shared account is also marked as closed, and its tasks go first because they serve
+            # many calls. A nearly idle connection has almost the maximum credit too, so with any less, these tasks
+            # would wait for as long as such a connection had work.
             self.tag = self.parent.clock - SLICE_S
 
     def next_slice(self, _now: float) -> _Slice | None:
@@ -333,7 +369,11 @@ class Account(_Branch):
     # Memory
 
     def hold(self, size: int) -> None:
-        """Count `size` more bytes, or fewer if it is negative. Before login, this may close a connection."""
+        """Add `size` bytes to the memory that the account holds. A negative `size` releases memory.
+
+        If this takes the account's anonymous pool over its limit, connections of the pool are closed, possibly
+        including this connection.
+        """
         if self.is_closed:
             return
         self.held_bytes += size
@@ -358,10 +398,11 @@ class Account(_Branch):
         self.reserved_bytes = reserved_bytes
 
     def can_build_response(self) -> bool:
-        """Return whether to build another response, rather than wait until the client has read earlier ones.
+        """Return whether to build another response, rather than wait until the client has read earlier responses.
 
-        Under pressure, unread responses may take only a small fraction of the free memory. This leaves room for new
-        connections without reserving any (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+        Once more than half of the memory is in use (`PRESSURE`), a connection's unread responses may take only a small
+        fraction of the free memory. So some memory always stays free for new connections, although none is reserved for
+        them (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
         """
         if not self.unsent_bytes:
             return True
@@ -379,7 +420,11 @@ class Account(_Branch):
         return has_memory and self.can_build_response()
 
     def can_create_watch(self) -> bool:
-        """Return whether to create a watch. A watch keeps its memory, so it may not use overcommitted memory."""
+        """Return whether there is memory to create a watch.
+
+        A watch holds its memory indefinitely, so it may not use the temporary increase of the limit that
+        `MemoryLimit.overcommit_bytes` grants.
+        """
         return self._is_below(FULL, self._memory.overcommit_bytes) or self.is_within_share()
 
     def can_reserve_upload(self, size: int) -> bool:
@@ -387,34 +432,49 @@ class Account(_Branch):
         return self._is_below(self._for_requests(FULL), size)
 
     def can_read_input(self) -> bool:
-        """Return whether input may add memory that was not reserved."""
+        """Return whether the node may read more input from the connection, beyond the bytes that are reserved."""
         return self._is_below(self._for_requests(INPUT)) or self.is_within_share()
 
     def can_parse_large_request(self) -> bool:
         """Return whether there is memory to parse a large request.
 
-        Parsing has a higher threshold than reading input, because only serving a request frees its memory.
+        Parsing has a higher threshold than reading input. A request that has been read already holds memory, which is
+        freed only once the request has been parsed and served.
         """
         return self._is_below(self._for_requests(PARSING))
 
     def is_within_share(self, size: int = 0) -> bool:
-        """Return whether `size` more bytes fit the connection's share. A caller's connections have equal shares."""
+        """Return whether the connection would be within its share of memory if it held `size` more bytes.
+
+        A caller's share is divided equally between its connections.
+        """
         return (self.held_bytes + size) * self.caller.connections <= self._memory.share_bytes
 
     def _is_below(self, threshold: float, size: int = 0) -> bool:
         """Return whether the node would hold at most `threshold` times its limit with `size` more bytes."""
         root = self.scheduler.root
         is_caller_within_share = self.caller.held_bytes + size <= self._memory.share_bytes
-        if is_caller_within_share:  # so that a flood leaves others some room
+        # A caller within its share gets a higher threshold, so that another caller's flood does not block it.
+        if is_caller_within_share:
             threshold = max(threshold, FULL + RESERVE / self._memory.caller_count)
         return root.held_bytes + size <= root.memory_max * threshold
 
     def _for_requests(self, threshold: float) -> float:
-        """Raise `threshold` if responses are unsent: the window updates that they need may be behind more requests."""
+        """Return the threshold for taking in requests, which is higher while the connection has unsent responses.
+
+        Those responses may be waiting for an HTTP/2 window update from the client. The update can be behind further
+        requests in the input, and then the node must read those requests to reach it.
+        """
         return threshold + WINDOW_UPDATES if self.unsent_bytes else threshold
 
     async def wait_until(self, condition: Callable[[], bool], *, blocks_input: bool = False) -> None:
-        """Wait for a condition on memory. Take the memory before the next `await`, or another connection will."""
+        """Wait until `condition`, a predicate on memory such as `can_read_input`, is true.
+
+        Afterwards, call `hold` before the next `await`. Otherwise another connection may take the memory first.
+
+        Args:
+            blocks_input: Whether the node reads nothing from the connection during this wait.
+        """
         while not condition():
             await self._memory.wait(_Wait(self, condition, blocks_input))
 
@@ -424,11 +484,11 @@ class _Wait(NamedTuple):
 
     account: Account
     is_over: Callable[[], bool]
-    blocks_input: bool  # the connection's input is held up, so the client cannot be expected to make progress
+    blocks_input: bool  # The node is not reading the connection, so the client cannot be expected to make progress.
 
 
 class Reservation:
-    """A buffer's share of an account's memory."""
+    """Counts the memory of one buffer against an account, as the buffer grows and shrinks."""
 
     __slots__ = ("_account", "_size")
 
@@ -454,10 +514,11 @@ class Reservation:
 
 
 def drop_tracebacks(error: BaseException) -> None:
-    """Free the frames of an expected exception, and of the exceptions that it was raised from.
+    """Free the stack frames of an expected exception, and of the exceptions that it was raised from.
 
-    The frames hold memory for which the call is no longer charged. Often a frame also refers to the exception, for
-    example through the task that raised it. That cycle would keep the memory until the next garbage collection.
+    The frames' local variables hold memory for which the failed call is no longer charged. Often a frame also refers to
+    the exception, for example through the task that raised it. That reference cycle would keep the memory allocated
+    until the next garbage collection.
     """
     link: BaseException | None = error
     while link is not None:
@@ -468,8 +529,8 @@ def drop_tracebacks(error: BaseException) -> None:
 class _Gate(asyncio.Future[None]):
     """The future that a task awaits while its next step is queued. `open` runs that step immediately.
 
-    An ordinary future would wake the task in the next event loop pass. That is too late: the scheduler has to see how
-    long one step takes before it starts another, and a pass may also contain a slow disk write.
+    An ordinary future would wake the task in the next event loop pass, which is too late for two reasons. The scheduler
+    has to see how long one step takes before it starts another. And that pass may also contain a slow disk write.
     """
 
     def add_done_callback(self, wake: Callable[[Any], object], /, *, context: Context | None = None) -> None:
@@ -478,7 +539,7 @@ class _Gate(asyncio.Future[None]):
         self._context = context
 
     def cancel(self, msg: object = None) -> bool:  # noqa: ARG002
-        """Refuse, which makes the task deliver its cancellation with the queued step."""
+        """Refuse cancellation. The task then raises `CancelledError` in its coroutine when the queued step runs."""
         return False
 
     def open(self) -> None:
@@ -486,13 +547,16 @@ class _Gate(asyncio.Future[None]):
         try:
             self._context.run(self._wake, self)
         finally:
-            del self._wake  # avoids a reference cycle: an exception that ends the task refers to this frame
+            # Avoid a reference cycle: `_wake` refers to the task, and if the task fails, its exception refers to this
+            # frame.
+            del self._wake
 
 
 class _Sliced(Coroutine[Any, Any, T], Generic[T]):
     """Wraps the coroutine of a task, to time each step and to queue the steps that must wait.
 
-    A cancellation or other exception also waits for its turn, because closing a connection can end thousands of tasks.
+    A step that delivers a cancellation or another exception also waits for its turn, because closing a connection can
+    cancel thousands of tasks at once.
     """
 
     __slots__ = ("_account", "_error", "_held_bytes", "_is_queued", "_work")
@@ -544,7 +608,9 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
 
     def throw(self, error: Any, *_: Any) -> Any:  # a task passes only the exception
         self._error = error
-        del error  # its traceback will include this frame, and the cycle would keep the task's buffers alive
+        # The error's traceback will include this frame. If the frame also referred to the error, that reference cycle
+        # would keep the task's buffers alive.
+        del error
         return self.send(None)
 
     def close(self) -> None:
@@ -559,17 +625,20 @@ class Scheduler:
 
     Args:
         memory_max: Limit in bytes on the memory that the node holds for all callers together.
-        process: Measures the process. Pass None if that is impossible or the process is shared. Then only the memory
-            that the accounts declare is counted.
-        clock: Returns seconds. It is not a CPU clock, because a slice that waits for the disk also blocks the loop.
-            It times the node's own work. How long a connection has made no progress is taken from `time.monotonic`.
-        is_applying: Returns whether the node is in the middle of a long command, for which all later writes wait.
+        process: Measures the memory of the process. Pass None if that is impossible, or if the process runs anything
+            besides this node. Then only the memory that the accounts declare is counted.
+        clock: Returns the time in seconds, for timing the node's own work. It must measure elapsed time and not CPU
+            time, because a slice that waits for the disk also blocks the event loop. It is not used to time how long a
+            connection has made no progress, which always uses `time.monotonic`.
+        is_applying: Returns whether the node is in the middle of applying a long command. All later writes wait for
+            that command, so the scheduler then extends the pause.
 
     Attributes:
-        is_contended: Whether callers have used up a turn, and have had slices waiting ever since.
+        is_contended: Whether slices may have to queue. It is set when callers use up a turn, and cleared when a later
+            turn ends with no slice waiting.
         left_s: The time that is left for slices in this turn or pause.
-        memory: Shares the memory.
-        writes: Shares the room for writes in the log.
+        memory: Shares the memory between the callers.
+        writes: Limits the writes that each caller has in flight.
     """
 
     def __init__(
@@ -616,20 +685,30 @@ class Scheduler:
         ]
 
     def pool(self, port: str, wanted_bytes: int = 0) -> Group:
-        """Return a port's anonymous pool. Its limit is `wanted_bytes`, clamped to 1/8 to 1/2 of the node's limit."""
+        """Return a port's anonymous pool, and set the pool's memory limit.
+
+        The limit is `wanted_bytes`, but at least 1/8 and at most 1/2 of the node's limit.
+        """
         pool = self.group(self.root, "anonymous", port)
         pool.memory_max = min(max(wanted_bytes, self.memory_max // 8), self.memory_max // 2)
         return pool
 
     def open(self, pool: Group, host: str, on_cut_off: Callable[[str], None] = lambda _reason: None) -> Account:
-        """Open an account in an anonymous pool. `on_cut_off` gets the reason, and must close the connection."""
+        """Open an account for a new connection, in an anonymous pool.
+
+        `on_cut_off` is called, with an error message, if the connection has to be closed to free memory. It must close
+        the connection.
+        """
         account = Account(self, host, on_cut_off)
         account.pool = pool
         account.move_to(self.group(pool, "host", host))
         return account
 
     def shared_account(self, group: Group) -> Account:
-        """Return the account for work that serves several connections. It takes turns, and holds no memory."""
+        """Return the group's account for work that serves several connections at once.
+
+        Its slices wait for their turns like any others, but no memory is counted against it.
+        """
         if group.shared is None:
             group.shared = Account(self, "", lambda _reason: None)
             group.shared.move_to(group)
@@ -646,7 +725,10 @@ class Scheduler:
         return group
 
     def retire_if_idle(self, group: Group) -> None:
-        """Mark a group without connections as idle. It is kept for a while, so reconnecting does not reset its tag."""
+        """Mark a group as idle if it has no connections.
+
+        The `_IDLE_CALLERS_MAX` most recent idle groups are kept, so that a caller cannot reset its tag by reconnecting.
+        """
         if not group.connections:
             self._idle[group] = None
             if len(self._idle) > _IDLE_CALLERS_MAX:
@@ -665,7 +747,8 @@ class Scheduler:
                 now = self.clock()
                 seconds = now - started_at
                 account.charge(seconds)
-                if not self.is_contended:  # callers earn the time that has passed since the last slice
+                # The event loop was free for other work since the last slice, so add that time back to the turn.
+                if not self.is_contended:
                     self.left_s = min(self.left_s + started_at - self._slice_ended_at, 2 * TURN_S)
                 self.left_s -= seconds
                 self._slice_ended_at = now
@@ -687,7 +770,10 @@ class Scheduler:
             group = branch.parent
 
     def _start_pause(self) -> None:
-        """Leave the loop to consensus and peers. Connections under their share may use one slice's time."""
+        """Leave the event loop to consensus and peers.
+
+        During the pause, the connections that have used less than their share may together run for `SLICE_S`.
+        """
         self.is_contended = True
         self.left_s = SLICE_S
         asyncio.get_running_loop().call_soon(self._continue_pause, self.clock(), _PAUSE_PASSES)
@@ -695,7 +781,8 @@ class Scheduler:
     def _continue_pause(self, since: float, passes: int) -> None:
         """Extend the pause by one event loop pass, or end it and run the next turn.
 
-        A pause lasts at most `TURN_S`, so that callers get their share even with a slow disk or a long command.
+        A pause is not extended beyond `TURN_S`, so that callers get their share of time even while the disk is slow or
+        a long command is being applied.
         """
         slices_s = SLICE_S - self.left_s  # the time of the slices that ran in the pause
         paused_s = self.clock() - since - slices_s
@@ -720,19 +807,24 @@ class Scheduler:
 
 
 class MemoryLimit:
-    """Sets the limit and the shares that the predicates of `Account` test, and ends the waits for memory.
+    """Sets the memory limit and shares that the predicates of `Account` test, and wakes tasks that wait for memory.
 
-    The limit in force is `root.memory_max`. It is `configured_bytes`, less the gauge's headroom and the memory that no
-    account has declared, plus `overcommit_bytes`.
+    The limit in force is `root.memory_max`. It starts from `configured_bytes`. The gauge's headroom (see
+    `MemoryGauge.usable_bytes`) and the memory that no account has declared are subtracted, and `overcommit_bytes` is
+    added.
 
     Attributes:
-        is_under_pressure: Whether half of the memory was in use when it was last measured. Until then nothing waits.
+        is_under_pressure: Whether callers held more than half of the limit at the last measurement. Work normally waits
+            for memory only while this is true.
         caller_count: The number of callers that hold memory, or 1 if the node is not under pressure.
         share_bytes: Each caller's fair share of the memory.
-        responses_may_exceed_limit: Whether large responses are built although the node is full. They are if the memory
-            is held by something other than responses, such as watches or the requests that wait to be answered.
-        overcommit_bytes: The amount by which the limit is raised because no work in progress would free memory.
-        awaited_since: For each connection whose client has something to read or to send, the time of its last progress.
+        responses_may_exceed_limit: Whether large responses may be built although callers hold more than the limit. This
+            is allowed if the memory is held by something other than unread responses, such as watches or requests that
+            wait for their answer.
+        overcommit_bytes: The amount by which the limit is temporarily raised to break a deadlock, in which tasks wait
+            for memory and no work in progress would free any.
+        awaited_since: For each connection whose client has something to read or to send, the time of the client's last
+            progress.
     """
 
     def __init__(
@@ -751,7 +843,7 @@ class MemoryLimit:
         self.overcommit_bytes = 0
         self.awaited_since: dict[Account, float] = {}
         self._waits: dict[asyncio.Future[None], _Wait] = {}
-        self._input_progress_at = 0.0  # when the connections that wait to be read last had a chance to go on
+        self._input_progress_at = 0.0  # when the connections whose input waits for memory last had a chance to continue
         self.measure()
 
     def measure(self) -> None:
@@ -759,7 +851,8 @@ class MemoryLimit:
         root = self._root
         gauge = self.gauge
         self.measured_at = self._clock()
-        self.measure_above_bytes = root.held_bytes + gauge.precision_bytes  # `Account.hold` then measures again
+        # Once callers hold more than this, `Account.hold` calls `measure` again.
+        self.measure_above_bytes = root.held_bytes + gauge.precision_bytes
         gauge.measure(root.held_bytes)
 
         left_bytes = gauge.usable_bytes - gauge.missed_bytes  # memory that no account has declared lowers the limit
@@ -779,7 +872,10 @@ class MemoryLimit:
         self.share_bytes = root.memory_max * FAIR_SHARES / self.caller_count
 
     def wait(self, wait: _Wait) -> "asyncio.Future[None]":
-        """Return a future that completes once a poll finds the wait over. The waiter must check its condition again."""
+        """Return a future that completes once `_poll_waits` finds that `wait.is_over`.
+
+        The woken task must check its condition again, because another task may have taken the memory in the meantime.
+        """
         loop = asyncio.get_running_loop()
         if not self._waits:
             self._input_progress_at = time.monotonic()
@@ -789,7 +885,7 @@ class MemoryLimit:
         return woken
 
     def _poll_waits(self) -> None:
-        """End the waits that are over, and keep the others from lasting for ever.
+        """Wake the tasks whose wait is over, and keep the other tasks from waiting forever.
 
         Polling is necessary because no event reports that the process has shrunk. There are two remedies for a wait
         that does not end: raising the limit, and closing a stalled connection.
@@ -802,14 +898,19 @@ class MemoryLimit:
             wait.account.caller.slowed_at = started_at
         blocked = {wait.account for wait in self._waits.values() if wait.blocks_input}
         self._note_input_progress(blocked, has_woken=has_woken)
-        if not has_woken:  # lowering the limit now could take the room that the woken tasks need
+        # If tasks have just been woken, leave the limit alone. Lowering it could take away the memory that they need.
+        if not has_woken:
             self._adjust_overcommit(blocked)
         if self._waits:
             self._schedule_poll(last_poll_s=self._clock() - started_at)
             self._close_stalled(blocked)
 
     def _schedule_poll(self, *, last_poll_s: float) -> None:
-        """Schedule the next poll. The delay grows with a poll's cost, so polling takes at most about a slice a turn."""
+        """Schedule the next poll.
+
+        The longer the last poll took, the longer the delay, so that polling takes at most about `SLICE_S` in every
+        `TURN_S`.
+        """
         delay_s = max(SLICE_S, last_poll_s * TURN_S / SLICE_S)
         asyncio.get_running_loop().call_later(delay_s, self._poll_waits)
 
@@ -822,17 +923,24 @@ class MemoryLimit:
         return self._root.held_bytes > self._root.memory_max
 
     def _needs_memory(self, blocked: set[Account]) -> bool:
-        """Return whether the node is full, or some connections are `blocked`: their input waits for memory."""
+        """Return whether the node is over its limit, or the input of any connection is `blocked` for lack of memory."""
         return self._is_full() or bool(blocked)
 
     def _note_input_progress(self, blocked: set[Account], *, has_woken: bool) -> None:
-        """Reset the time for which input has been stuck, if no input is `blocked` or a woken task has found room."""
+        """Restart the timer that measures how long input has been stuck, unless input is still stuck.
+
+        Input is not stuck if no connection is `blocked`, or if a task has just been woken and the node is within its
+        limit.
+        """
         has_found_room = has_woken and not self._is_full()
         if not blocked or has_found_room:
             self._input_progress_at = time.monotonic()
 
     def _end_waits(self) -> bool:
-        """End the waits that are over, smallest memory holders first. Return whether any wait ended."""
+        """Wake the tasks whose wait is over, and return whether there were any.
+
+        Tasks of the callers and connections that hold the least memory are woken first.
+        """
 
         def memory_held(woken: asyncio.Future[None]) -> tuple[int, int]:
             account = self._waits[woken].account
@@ -843,20 +951,25 @@ class MemoryLimit:
             woken.set_result(None)
             wait = self._waits[woken]
             if wait.blocks_input and wait.account in self.awaited_since:
-                self.awaited_since[wait.account] = time.monotonic()  # the client is not to blame for this wait
+                # The node was not reading the connection, so this wait must not count as a stall of the client.
+                self.awaited_since[wait.account] = time.monotonic()
         self._waits = {woken: wait for woken, wait in self._waits.items() if not woken.done()}
         return bool(ready)
 
     def _will_free_memory(self, blocked: set[Account]) -> bool:
-        """Return whether work is under way that frees memory without needing more: transfers, or queued writes."""
+        """Return whether work is under way that will free memory without first needing more.
+
+        Such work is an upload or a response that is being transferred, or a write that waits for the write window.
+        """
         in_transit_bytes = sum(account.held_bytes for account in self.awaited_since.keys() - blocked)
         return in_transit_bytes > self._root.memory_max * IN_TRANSIT or self._writes.has_waiting
 
     def _adjust_overcommit(self, blocked: set[Account]) -> None:
-        """Raise the limit by one step during a deadlock, and otherwise lower it again.
+        """Raise the limit by one step during a deadlock, and otherwise lower it by one step towards its normal value.
 
-        All memory can be held by requests that need more before they can be served, because the gauge may lower the
-        limit after they were admitted. The missing amount is unknown, so the limit rises until some wait ends.
+        In a deadlock, all memory is held by requests that need more memory before they can be served. This can happen
+        because the limit may have been lowered after the requests were admitted. It is unknown how much memory they
+        lack, so the limit rises at each poll until some wait ends.
         """
         step_bytes = self.gauge.precision_bytes
         is_deadlocked = self._needs_memory(blocked) and not self._will_free_memory(blocked)
@@ -866,10 +979,15 @@ class MemoryLimit:
             self.overcommit_bytes += step_bytes
 
     def _close_stalled(self, blocked: set[Account]) -> None:
-        """If memory is needed, close the largest connection that holds more than its share and makes no progress.
+        """If memory is needed, close the largest stalled connection that holds more than its share.
 
-        A connection stalls if its client has stopped, or if the `blocked` connections wait for each other's memory.
-        The grace period shrinks as the node exceeds its limit, in case some work takes memory without ever waiting.
+        A connection is stalled if its client has made no progress in reading or sending for a grace period. The
+        `blocked` connections, whose input waits for memory, count as stalled only if they seem to wait for each other:
+        together they hold more than half of the limit, and none of them has been able to continue for two grace
+        periods.
+
+        The grace period shrinks as the memory in use rises above the limit. This protects the node in case some work
+        takes memory without ever waiting for it.
         """
         if not self._needs_memory(blocked):
             return
@@ -888,7 +1006,7 @@ class MemoryLimit:
             self._cut_off(largest, self._root)
 
     def trim_pool(self, pool: Group) -> None:
-        """Close the largest connections of an anonymous pool that is over its limit."""
+        """Close connections of an anonymous pool, chosen by `Group.pick_victim`, until the pool is within its limit."""
         while pool.held_bytes > pool.memory_max:
             self._cut_off(pool.pick_victim(), pool)
 

@@ -7,8 +7,9 @@ The *growth* of the process is its resident size minus a *baseline*, which estim
 with 400 MiB resident and a baseline of 100 MiB, the growth is 300 MiB. If the accounts have declared 250 MiB, they have
 *missed* 50 MiB.
 
-The node's own memory can grow too, so the baseline rises slowly towards the resident memory that no account has
-declared. The baseline stops rising while the growth exceeds half of the limit and may be due to callers.
+The node's own memory can grow too. So the baseline rises slowly towards the resident size minus the declared memory,
+which is 150 MiB in the example. The baseline does not rise while the growth exceeds half of the limit and callers hold
+enough memory to be a possible cause of the growth.
 """
 
 import math
@@ -17,24 +18,27 @@ from typing import Final, NamedTuple
 
 from kvstore.callers.thresholds import PRESSURE
 
-_STEP_BYTES: Final = 48 << 20  # the most memory allocated between two measurements, by encoding the largest transaction
-_BASELINE_RISE_S: Final = 256  # the baseline needs this long to rise by the size of the limit
+# The most memory that can be allocated between two measurements. The worst case is encoding the largest transaction.
+_STEP_BYTES: Final = 48 << 20
+# The baseline rises by at most the memory limit in this many seconds. With a limit of 512 MiB, that is 2 MiB a second.
+_BASELINE_RISE_S: Final = 256
 
 
 class ProcessMemory(NamedTuple):
-    """Access to the memory of a process that runs nothing but one node."""
+    """Functions that measure and shrink the memory of a process that runs nothing but one node."""
 
     resident_bytes: Callable[[], int]
     release: Callable[[], object]
-    """Returns the allocator's free memory to the kernel. It may do nothing if it was called recently."""
+    """Gives the allocator's free memory back to the kernel. It may do nothing if it was called recently."""
 
 
 class MemoryGauge:
     """Compares the growth of a process with the memory that the accounts have declared.
 
     Attributes:
-        usable_bytes: The limit, less headroom for the memory that may be allocated before the next measurement.
-        precision_bytes: How far the baseline may rise in a second. A smaller change is not worth a measurement.
+        usable_bytes: The limit, minus headroom for the memory that may be allocated before the next measurement.
+        precision_bytes: How far the baseline may rise in a second. It is also the smallest increase in declared memory
+            for which `Account.hold` measures the process again.
         missed_bytes: How far the growth exceeded the declared memory at the last measurement.
     """
 
@@ -64,7 +68,7 @@ class MemoryGauge:
         if resident_bytes - self._baseline > pressure_bytes:  # some of the growth may be free memory in the allocator
             self._process.release()
             resident_bytes = self._process.resident_bytes()
-        self._baseline = min(self._baseline, resident_bytes)  # the node's own memory cannot exceed that of the process
+        self._baseline = min(self._baseline, resident_bytes)  # the node's own memory cannot exceed the resident size
 
         growth = int(resident_bytes - self._baseline)
         may_be_due_to_callers = held_bytes > self._headroom_bytes / 2
@@ -72,6 +76,6 @@ class MemoryGauge:
         self.missed_bytes = max(0, growth - held_bytes)
 
     def _raise_baseline(self, *, towards: int, elapsed_s: float) -> None:
-        """Let the baseline follow the uncounted memory upwards, by at most `precision_bytes` per second."""
+        """Raise the baseline towards the memory that no account has declared, by at most `precision_bytes` a second."""
         if towards > self._baseline:
             self._baseline = min(towards, self._baseline + self.precision_bytes * elapsed_s)

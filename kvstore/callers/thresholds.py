@@ -1,20 +1,28 @@
 """The thresholds at which work starts to wait as callers fill the node's memory. `kvstore.callers.accounts` uses them.
 
 A threshold is a multiple of the memory limit for callers. For example, with a limit of 512 MiB, `INPUT` (17/16) makes
-the node stop reading from connections once callers hold 544 MiB. Work that frees memory has the highest thresholds, so
-that a full node keeps moving. Each predicate in the table is a method of `Account`.
+the node stop reading from connections once callers hold 544 MiB. Work that leads to memory being freed has the highest
+thresholds, so that a full node keeps making progress. Each predicate in the table is a method of `Account`.
 
-| In use | Constant      | What waits, or what happens                        | Predicate                |
-| ------ | ------------- | -------------------------------------------------- | ------------------------ |
-| 1/2    | PRESSURE      | responses to a client with too many unread ones    | can_build_response       |
-| 1      | FULL          | new watches                                        | can_create_watch         |
-| 1      | FULL          | large responses and events                         | can_build_large_response |
-| 1      | FULL          | the rest of a large upload                         | can_reserve_upload       |
-| 17/16  | INPUT         | a connection's next input                          | can_read_input           |
-| 9/8    | PARSING       | large requests                                     | can_parse_large_request  |
-| 5/4    | RESPONSES     | large responses, if something else fills the node  | can_build_large_response |
-| 3/2    | OVERCOMMIT    | the limit rises this far if nothing else can go on |                          |
-| 2      | CLOSE_AT_ONCE | a stalled connection gets no more time             |                          |
+| Threshold | Constant  | What waits above the threshold                              | Predicate                |
+| --------- | --------- | ----------------------------------------------------------- | ------------------------ |
+| 1/2       | PRESSURE  | responses to a client that has too many unread responses    | can_build_response       |
+| 1         | FULL      | new watches                                                 | can_create_watch         |
+| 1         | FULL      | large responses and events                                  | can_build_large_response |
+| 1         | FULL      | receiving the rest of a large request                       | can_reserve_upload       |
+| 17/16     | INPUT     | reading a connection's next input                           | can_read_input           |
+| 9/8       | PARSING   | parsing large requests                                      | can_parse_large_request  |
+| 5/4       | RESPONSES | large responses and events (replaces `FULL`; see below)     | can_build_large_response |
+
+`RESPONSES` replaces `FULL` for large responses while the memory is held by watches, requests or anything else that is
+not an unread response.
+
+Two more thresholds govern what the node does when waiting does not help:
+
+- `OVERCOMMIT` (3/2): if tasks wait for memory and no work in progress would free any, the node raises the limit step by
+  step, up to this multiple.
+- `CLOSE_AT_ONCE` (2): the time that a stalled connection is given before it is closed shrinks as callers exceed the
+  limit, and reaches zero at this multiple.
 
 The remaining constants adjust those thresholds, and are explained where they are defined.
 """
@@ -29,24 +37,28 @@ RESPONSES: Final = 5 / 4
 OVERCOMMIT: Final = 3 / 2
 CLOSE_AT_ONCE: Final = 2.0
 
-# The part of the limit that is divided equally between the callers, which gives each caller its *share*. A connection
-# that stays within its part of that share may always be read, and may always create watches.
+# The fraction of the limit that is divided equally between the callers, which gives each caller its *share*. A caller's
+# share is in turn divided equally between its connections. While a connection stays within its part, the node always
+# reads its input and lets it create watches.
 FAIR_SHARES: Final = 1 / 4
 
-# Leaves room for light callers during a flood. For a caller within its share, each threshold from `FULL` to `RESPONSES`
-# is at least `FULL + RESERVE / number of callers`.
+# Keeps memory available for light callers while another caller floods the node. If a caller is within its share, each
+# threshold from `FULL` to `RESPONSES` is raised for it to at least `FULL + RESERVE / number of callers`. With two
+# callers, that is 1.5 times the limit.
 RESERVE: Final = 1.0
 
-# Added to the thresholds for uploads, input and parsing if a client has unread responses. The HTTP/2 window updates
-# that unblock those responses may be queued behind more requests.
+# Added to the thresholds for uploads, input and parsing if a client has unread responses. Those responses may be
+# waiting for an HTTP/2 window update, which the node can reach only by reading the requests that the client sent before
+# it.
 WINDOW_UPDATES: Final = 1 / 4
 
-# Above `PRESSURE`, one connection's unread responses may take this part of the free memory.
+# Above `PRESSURE`, one connection's unread responses may take this fraction of the free memory.
 UNREAD_RESPONSES: Final = 1 / 64
 
-# If unfinished uploads and responses hold this part of the limit, the node waits for them instead of exceeding it.
+# If the connections with unfinished uploads or unread responses hold this fraction of the limit, the node waits for
+# those transfers to free memory, instead of allowing callers to exceed the limit.
 IN_TRANSIT: Final = 1 / 8
 
-# Memory that no account has declared lowers the limit, but not below this part of it, because that memory may be the
-# node's own.
+# Memory that no account has declared lowers the limit, but never below this fraction of the configured limit. The
+# undeclared memory may be the node's own, and have nothing to do with callers.
 FLOOR: Final = 1 / 4

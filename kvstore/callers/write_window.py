@@ -1,10 +1,17 @@
-"""Limits the writes that a node's callers have on their way through the log. `kvstore.api.pipeline` waits here.
+"""Limits how many writes a node's callers have in flight. `kvstore.api.pipeline` waits here before it proposes writes.
 
-The log is first in, first out, so a flood of writes in the log delays every later write, on every node. The window
-admits enough writes to keep a cluster busy, and the callers that are writing share it equally. Other writes wait here.
+The log is first in, first out, so a flood of writes in the log delays every later write, on every node. The *write
+window* admits enough writes to keep a cluster busy, and the callers that are writing share it equally. Other writes
+wait here, outside the log.
 
-The cost of a write is estimated in *units*: one unit for each request or operation, one for every 2 KiB written or
-read, and about one for every three keys scanned. For example, a put of 10 KiB costs 1 + 5 units.
+The window counts *write units*. A write takes one write unit for each request or operation, and one for every 2 KiB
+that it writes or reads. For example, a put of 10 KiB takes 1 + 5 write units. A write that scans a range also takes
+roughly one write unit for every 9 keys that it scans (see `_dry_run_in_steps` in `kvstore.api.pipeline.write_path`).
+
+Of the four measures of a request's cost, only write units estimate the size of a write before it is proposed, so that
+the write can wait outside the log. Points reject a command that reads too much, work units decide when a long operation
+pauses, and slices and turns share the event loop. The table in "How the cost of a request is measured", in
+`docs/internals/architecture.md`, compares all four.
 """
 
 import asyncio
@@ -16,13 +23,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias
 
-WINDOW_UNITS: Final = 1024  # the size of the window for all callers together, before it is scaled for latency
+# The size of the window in write units, for all callers together. `WriteWindow` enlarges it if the latency is high.
+WINDOW_UNITS: Final = 1024
 _BYTES_PER_UNIT: Final = 2048
-_RESERVE_UNITS: Final = 16  # what each caller may have in flight beyond its share
+_RESERVE_UNITS: Final = 16  # the write units that each caller may have in flight beyond its share
 
 
 def write_units(requests: int, size_bytes: int) -> int:
-    """Return the units of the window for this many requests with this total size."""
+    """Return the write units of this many requests with this total size."""
     return requests + size_bytes // _BYTES_PER_UNIT
 
 
@@ -31,10 +39,10 @@ class _Caller(Protocol):
 
 
 class _Account(Protocol):
-    """The members of `kvstore.callers.accounts.Account` that the window uses."""
+    """The attributes and methods of `kvstore.callers.accounts.Account` that the window uses."""
 
     is_exempt: bool
-    tag: float  # grows with the time that the account has used; the *least served* account has the lowest tag
+    tag: float  # grows with the time that the account has used
 
     @property
     def caller(self) -> _Caller: ...
@@ -44,7 +52,10 @@ class _Account(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Ticket:
-    """The place of admitted writes in the window. Pass it to `WriteWindow.leave` once they are applied or lost."""
+    """The place that a group of writes, admitted together, takes in the window.
+
+    Pass the ticket to `WriteWindow.leave` once the writes are applied or lost.
+    """
 
     account: _Account
     caller: object  # the account's caller at admission, or None if the account is exempt from the window
@@ -56,7 +67,7 @@ class Ticket:
     response_bytes: int = 0
 
     def reserve(self, response_bytes: int) -> None:
-        """Count the memory of the responses until the writes leave the window."""
+        """Count the memory of the writes' responses against the account, until the writes leave the window."""
         self.response_bytes = response_bytes
         self.account.hold(response_bytes)
 
@@ -65,16 +76,21 @@ _Tag: TypeAlias = float
 _Arrival: TypeAlias = int
 _Units: TypeAlias = int
 _Waiter: TypeAlias = tuple[_Tag, _Arrival, _Account, _Units, asyncio.Future[Ticket]]
-"""Writes that wait for their ticket. They sort by the account's tag, so the least served is first, then by arrival."""
+"""Writes that wait for their ticket.
+
+Waiters sort by the account's tag, so that the account that has used the least time is first. Ties go by arrival.
+"""
 
 
 class WriteWindow:
     """The writes in flight from one node, by caller.
 
-    The window holds roughly the work that a node applies in `latency_s`. If even the fastest write takes longer,
-    because nodes are far apart or disks are slow, the window grows in proportion, so that throughput does not suffer.
+    The window holds roughly as many writes as a node can apply in `latency_s`. If even the fastest write takes longer
+    than `latency_s`, because nodes are far apart or disks are slow, the window grows in proportion, so that throughput
+    does not suffer.
 
-    Besides its share, each caller has a small *reserve*, so that a few small writes need not wait for its large writes.
+    Besides its share of the window, each caller has a small *reserve*. When a caller's large writes fill its share, a
+    few of its small writes can still enter through the reserve.
     """
 
     def __init__(self, clock: Callable[[], float], *, latency_s: float) -> None:
@@ -83,14 +99,16 @@ class WriteWindow:
         self._latency_min_s = math.inf  # the latency of the fastest write; inf until a write has been measured
         self._scale = 1.0  # the size of the window, as a multiple of `WINDOW_UNITS`
 
-        self._shares: dict[object, int] = {}  # the units of each caller that has writes in flight
+        # The write units in flight, by caller. A caller with nothing in flight has no entry.
+        self._shares: dict[object, int] = {}
         self._waiting: dict[object, list[_Waiter]] = {}  # a heap for each caller
-        self._reserved: Counter[object] = Counter()  # the part of each share that came from the reserve
-        self._units = 0  # the units in flight, of all callers
+        self._reserved: Counter[object] = Counter()  # the part of `_shares` that came from the reserve
+        self._units = 0  # the write units in flight, of all callers
         self._apply_s = 0.0  # the running total of the time spent on applying
         self._arrivals = itertools.count()
-        # The running total of apply time per unit in flight. For each of its units, a ticket is charged the amount by
-        # which this total grew while the ticket was in the window.
+        # A running total of the time spent on applying, divided by the write units that were in flight at the time. For
+        # each of its write units, a ticket is charged the amount by which this total grew while the ticket was in the
+        # window.
         self._unit_s = 0.0
 
     @property
@@ -99,7 +117,10 @@ class WriteWindow:
         return any(self._waiting.values())
 
     def try_enter(self, account: _Account, units: int) -> Ticket | None:
-        """Admit writes, or return None if they must `wait`. A caller with nothing in flight is always admitted."""
+        """Admit writes that take `units` write units, or return None if they must `wait`.
+
+        A caller with nothing in flight is always admitted.
+        """
         if account.is_exempt:
             return Ticket(account, None, units, 0.0, 0.0)
         caller = account.caller
@@ -112,7 +133,10 @@ class WriteWindow:
         return self._admit(account, caller, units)
 
     async def wait(self, account: _Account, units: int) -> Ticket:
-        """Wait for admission after `try_enter` has failed. Of one caller's connections, the least served goes first."""
+        """Wait for admission after `try_enter` has failed.
+
+        If several connections of one caller wait, the connection that has used the least time goes first.
+        """
         admitted: asyncio.Future[Ticket] = asyncio.get_running_loop().create_future()
         waiting = self._waiting.setdefault(account.caller, [])
         started_at = self._clock()
@@ -127,7 +151,10 @@ class WriteWindow:
         return ticket
 
     def leave(self, ticket: Ticket, *, is_applied: bool) -> None:
-        """Charge the ticket's writes their share of the apply time, and admit the caller's waiting writes that fit."""
+        """Free the ticket's place in the window, and admit the same caller's waiting writes that now fit.
+
+        The ticket's account is charged its part of the time that the node has spent on applying since admission.
+        """
         caller = ticket.caller
         if caller is None:  # an exempt account
             return
@@ -160,15 +187,16 @@ class WriteWindow:
             self._unit_s += apply_s / self._units
 
     def forget_latency(self) -> None:
-        """Measure the latency of a write anew, because the leader or the members have changed."""
+        """Forget the measured latency and reset the window's size, because the leader or the members have changed."""
         self._latency_min_s = math.inf
         self._scale = 1.0
 
     def _measure_latency(self, ticket: Ticket) -> None:
         """Resize the window if the ticket's writes were the fastest so far."""
         latency_s = self._clock() - ticket.entered_at
-        # A write that took long because the node was applying says nothing about the network, and must not widen the
-        # window. This matters only for the first measurement, because later measurements can only narrow the window.
+        # A write that took long because the node was busy applying says nothing about the network, and must not widen
+        # the window. Only the first measurement needs this check, because later measurements can only narrow the
+        # window.
         was_busy = self._apply_s - ticket.apply_s_at_entry > latency_s / 4
         if was_busy and self._latency_min_s == math.inf:
             return

@@ -104,7 +104,11 @@ def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: P
 
 
 def _connection_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options for credentials. `command` gets the `endpoints` and `credentials` of the context, if any."""
+    """Add the options for credentials to a command, and pass it `endpoints` and `credentials`.
+
+    If a saved context (see `kv-client context`) applies, both come from that context. Options on the command line
+    override the context's credentials.
+    """
 
     @wraps(command)
     def wrapper(*, endpoints: tuple[str, ...], credentials: CredentialOptions, **options: Any) -> None:
@@ -119,9 +123,10 @@ def _connection_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
-    """Refuse a destination that is empty, a malformed URL, or looks like an endpoint (a click callback).
+    """Refuse a destination that is empty, is a malformed URL, or looks like an endpoint (a click callback).
 
-    If the user forgets the destination, click takes the last endpoint for it, which would become a file's name.
+    If the user forgets the destination, click takes the last endpoint as the destination. Without this check, the
+    command would write to a file with a name such as `db1:2379`.
     """
     if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
         raise click.BadParameter(f"{destination} looks like an endpoint; add a destination after it")
@@ -133,7 +138,7 @@ def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destina
 
 
 def _refuse_nan(_ctx: click.Context, _parameter: click.Parameter, number: float | None) -> float | None:
-    """Refuse "nan", which passes every check of a range (a click callback)."""
+    """Refuse "nan", which `click.FloatRange` accepts whatever its bounds are (a click callback)."""
     if number is not None and math.isnan(number):
         raise click.BadParameter("nan is not a number")
     return number
@@ -157,13 +162,13 @@ _endpoints = click.argument("endpoints", metavar="[ENDPOINTS]", nargs=-1, envvar
     },
     context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
     epilog="""ENDPOINTS are client addresses such as HOST:PORT, separated by commas. They default to $KV_ENDPOINTS,
-    or to those of a context; see `kv-client context --help`.
+    or to the endpoints of a saved context; see `kv-client context --help`.
 
     DIR is a node's data directory. It holds the acceptor log (acceptor.db, like etcd's WAL), whose positions are called
     slots, and the state database (state.db, like etcd's backend).
 
-    The exit statuses are those of kv-client: 0 on success, 1 if a check finds a problem or you decline, 2 for a usage
-    error, 3 if the command fails, and 130 if it is interrupted.""",
+    The exit statuses are the same as in kv-client: 0 on success, 1 if a check finds a problem or you decline a
+    confirmation, 2 for a usage error, 3 if the command fails, and 130 if it is interrupted.""",
 )
 @click.version_option(package_name="paxos-kvstore", prog_name="kv-admin")
 def cli() -> None:
@@ -180,12 +185,14 @@ cli.add_command(certs)
 def check(ctx: click.Context, *, source: str, output: str) -> None:
     """Verify a backup or a data directory.
 
-    SOURCE is a node's data directory, or a backup: a file, a URL such as s3://bucket/name, or - for standard input.
-    It is only read, and the node may be running. A backup is restored for a trial into $TMPDIR, which needs room for
-    it, and its revision, number of keys, size, hash and cluster are printed. For an archive, use
-    `kv-admin spans --verify`.
+    SOURCE is a node's data directory, or a backup. A backup can be a file, a URL such as s3://bucket/name, or - for
+    standard input. SOURCE is only read, so the node may be running. To verify an archive, use `kv-admin spans --verify`
+    instead.
 
-    The exit status is 1 if a check fails, and 3 if it cannot be made.
+    A backup is verified by restoring it into $TMPDIR, which needs enough free disk space for that. The command then
+    prints the backup's revision, number of keys, size, hash and cluster.
+
+    The exit status is 1 if a check finds a problem, and 3 if a check cannot be run.
     """
     is_directory = is_local(source) and Path(source).is_dir()
     results = _check_directory(Path(source)) if is_directory else [_check_backup(source)]
@@ -225,15 +232,18 @@ def _check_backup(source: str) -> CheckResult:
 def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials: CredentialOptions) -> None:
     """Check a running cluster, and suggest remedies.
 
-    ENDPOINTS are the client addresses of one or more nodes, by default $KV_ENDPOINTS or the context's. The other
-    members are checked at the addresses that they advertise, unless that would send them a password without TLS.
+    ENDPOINTS are the client addresses of one or more nodes. They default to $KV_ENDPOINTS, or to the endpoints of the
+    saved context. Members that are not in ENDPOINTS are checked at the addresses that they advertise, unless that would
+    send them a password without TLS.
 
     The checks cover failure tolerance, links between nodes, state hashes, upgrades, differing settings, clocks, sync
-    latency, space, alarms, peer TLS and certificate expiry. The exit status is 1 if there is a finding. The bundle has
-    addresses, but no keys, values or secrets.
+    latency, space, alarms, peer TLS and certificate expiry. The exit status is 1 if a problem is found.
+
+    The file that --bundle saves contains addresses, but no keys, values or secrets.
     """
     if bundle:
-        refuse_node_file(bundle.name)  # click opens the file only at the first write
+        # It is not too late to refuse the file, because click opens and overwrites it only at the first write.
+        refuse_node_file(bundle.name)
     with credentials.connect(Client, endpoints, timeout=timeout) as client:
         tls = None
         if credentials.cacert or credentials.cert or "https://" in endpoints:
@@ -283,7 +293,7 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
 
 
 def _list_members_without_quorum(client: Client, statuses: Sequence[EndpointStatus]) -> tuple[Member, ...]:
-    """Return the members that a node knows of, which may be out of date, or none if no node says."""
+    """Return the members according to one node's local state, which may be stale. Return () if no node answers."""
     if any(status.error is None for status in statuses):
         with contextlib.suppress(KvError):
             return client.members(serializable=True)
@@ -336,8 +346,8 @@ def _print_record(record: dict[str, Any]) -> None:
 def sql(*, directory: Path, query: str | None, output: str) -> None:
     """Run a read-only SQL QUERY on the data in DIR.
 
-    Without QUERY, open the sqlite3 shell. Start with the views current_keys and history, and the table leases. The
-    node may be running.
+    Without QUERY, the command opens the sqlite3 shell. The most useful things to query are the views current_keys and
+    history, and the table leases. The node may be running.
     """
     state = require_file(directory, "state.db")
     if query is None:
@@ -349,7 +359,8 @@ def sql(*, directory: Path, query: str | None, output: str) -> None:
     try:
         with contextlib.closing(sqlite3.connect(f"{state.absolute().as_uri()}?mode=ro", uri=True)) as connection:
             rows = list(sqlite_utils.Database(connection, execute_plugins=False).query(query))
-    except UnicodeDecodeError as error:  # SQLite's message quotes a corrupt schema
+    # SQLite's error message quotes a corrupt schema, whose bytes need not be valid UTF-8.
+    except UnicodeDecodeError as error:
         raise AdminError(f"{state} is corrupt ({format_sqlite_error(error)}); run kv-admin check") from error
     except sqlite3.Error as error:
         raise AdminError(f"{error}; the views are current_keys and history") from error
@@ -374,22 +385,24 @@ def _format_cells(row: dict[str, Any]) -> list[str]:
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="PATH is a directory: save kvstore-TIME-CLUSTER-RANDOM.db in it, and keep only this cluster's newest N.",
+    help="Treat PATH as a directory. Save the backup in it as kvstore-TIME-CLUSTER-RANDOM.db, and delete all but the "
+    "newest N backups of this cluster.",
 )
 @_connection_options
 def backup(*, endpoints: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
     """Save a backup of a running cluster to PATH.
 
-    PATH is a file, a URL such as s3://bucket/name, or - for standard output. The backup comes from the first of
-    ENDPOINTS, by default $KV_ENDPOINTS or the context's, that can provide one. With authentication enabled, this needs
-    the role root.
+    PATH is a file, a URL such as s3://bucket/name, or - for standard output. The backup comes from the first node in
+    ENDPOINTS that can provide one. ENDPOINTS default to $KV_ENDPOINTS, or to the endpoints of the saved context. If
+    authentication is enabled, the user needs the role root.
 
-    An earlier backup at PATH is replaced, even by that of an empty cluster. For scheduled backups, use --keep.
+    An existing backup at PATH is replaced, even if the cluster is now empty. For scheduled backups, use --keep, which
+    keeps earlier backups.
     """
     is_directory = is_local(path) and Path(path).is_dir()
     if is_directory != bool(keep) or (path.endswith("/") and not keep):
         raise click.UsageError(
-            f"{hide_secrets(path)} must be an existing directory with --keep, and a file name without it"
+            f"with --keep, {hide_secrets(path)} must be an existing directory; without --keep, it must be a file name"
         )
     target = path
     earlier_backups = []
@@ -429,18 +442,22 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
     "--keep-hours",
     type=click.FloatRange(min=0),
     callback=_refuse_nan,
-    help="How far back a restore must be possible. The archive remembers this.  "
-    "[default: unchanged, and 48 for a new archive]",
+    help="How many hours back a restore must be possible. The value is stored in the archive.  [default: the stored "
+    "value, or 48 for a new archive]",
 )
 @click.option("--base-hours", type=click.FloatRange(min=0.001), default=6, help="Time between two full backups.")
 @click.option(
     "--drill-hours",
     type=click.FloatRange(min=0),
     default=0,
-    help="Time between two trial restores into $TMPDIR, each compared with the cluster; 0 for none.",
+    help="Time between two trial restores into $TMPDIR. Each result is compared with the cluster. 0 disables them.",
 )
 @click.option("--metrics-port", type=click.IntRange(1, 65535), help="Serve Prometheus metrics on this port.")
-@click.option("--once", is_flag=True, help="Bring the archive up to date, do whatever is due, and exit.")
+@click.option(
+    "--once",
+    is_flag=True,
+    help="Bring the archive up to date, run any job that is due (such as a full backup), and exit.",
+)
 @_connection_options
 def archive(
     *,
@@ -455,10 +472,11 @@ def archive(
 ) -> None:
     """Back up a cluster continuously to URL.
 
-    URL is a directory, or a location such as s3://bucket/prefix. ENDPOINTS are the nodes' client addresses, by default
-    $KV_ENDPOINTS or the context's. With authentication enabled, this needs the role root.
+    URL is a directory, or a location such as s3://bucket/prefix. ENDPOINTS are the nodes' client addresses. They
+    default to $KV_ENDPOINTS, or to the endpoints of the saved context. If authentication is enabled, the user needs the
+    role root.
 
-    `kv-admin restore URL --to MOMENT` rebuilds the state at any archived moment.
+    To restore the state at any archived point in time, run `kv-admin restore URL --to MOMENT`.
     """
     require_suitable_sqlite()
     context = click.get_current_context()
@@ -467,7 +485,7 @@ def archive(
     logging.getLogger("kvstore").setLevel(logging.INFO)
     logger = logging.getLogger("kvstore.admin")
 
-    normal_stops = () if once else (KeyboardInterrupt,)  # a service runs until it is interrupted
+    normal_stops = () if once else (KeyboardInterrupt,)  # without --once, an interrupt is the normal way to stop
     with (
         credentials.connect(Client, endpoints) as client,
         contextlib.suppress(*normal_stops),
@@ -500,7 +518,8 @@ def archive(
 def spans(*, url: str, verify: bool) -> None:
     """List the times that the archive at URL can restore.
 
-    The exit status is 1 if a file is missing or, with --verify, damaged or not replayable by this release.
+    The exit status is 1 if a file of the archive is missing. With --verify, it is also 1 if a file is damaged, or if
+    this release cannot replay it.
     """
     if verify:
         require_suitable_sqlite()
@@ -544,9 +563,11 @@ def import_etcd_command(
 ) -> None:
     """Copy a running etcd into the backup FILE.
 
-    ENDPOINTS are etcd's client addresses, by default $KV_ENDPOINTS or the context's. The backup has all keys at one
-    revision, with their revisions, versions and leases, and is compared with etcd before FILE appears. etcd is only
-    read, and may be in use. With authentication enabled, this needs the role root.
+    ENDPOINTS are etcd's client addresses. They default to $KV_ENDPOINTS, or to the endpoints of the saved context. etcd
+    is only read, and may be in use. If it has authentication enabled, the user needs the role root.
+
+    The backup holds all keys as of one revision, each with its revisions, version and lease. FILE is created only after
+    the copy has been compared with etcd.
     """
     require_suitable_sqlite()
     refuse_node_file(backup)
@@ -581,15 +602,16 @@ def import_etcd_command(
     "--to",
     "moment",
     metavar="MOMENT",
-    help="For an archive: a revision, an ISO 8601 time, or a duration ago such as 15m.  [default: the latest]",
+    help="The point in an archive to restore: a revision, an ISO 8601 time, or a duration such as 15m, which means "
+    "that long ago.  [default: the latest]",
 )
 @click.option("--data-dir", metavar="DIR", type=_DIRECTORY, required=True, help="New or empty data directory.")
 @click.option(
     "--bump-revision",
     type=click.IntRange(min=0),
     metavar="N",
-    help="Start the new cluster at the backup's revision plus N. With 0, the key history is kept.  "
-    "[default: derive the revision from the time of the cluster's first start]",
+    help="Start the new cluster at the backup's revision plus N. With 0, the history of the keys is kept. Otherwise "
+    "it is marked as compacted.  [default: derive the revision from the time of the cluster's first start]",
 )
 @click.option("--skip-existing", is_flag=True, help="Do nothing if DIR already has a database. For init containers.")
 def restore_command(
@@ -604,12 +626,12 @@ def restore_command(
 
     SOURCE is a path, a URL such as s3://bucket/name, or - for a backup on standard input.
 
-    Run this once per node with the same SOURCE and options, then start them with --peers. They form a new cluster.
-    If a restore fails or is interrupted, run it again; until then, no node starts on DIR.
+    Run this once per node with the same SOURCE and options, then start the nodes with --peers. They form a new cluster.
+    If a restore fails or is interrupted, run it again. No node starts on DIR until the restore has succeeded.
 
-    By default the revision jumps to a number that grows with the time of the first start, and history is marked
-    compacted. Watchers then read their keys afresh, and revisions that clients use as fencing tokens keep rising, even
-    if the same backup is restored again.
+    By default, the new cluster jumps to a higher revision, which is derived from the time of its first start, and all
+    earlier history is marked as compacted. The compaction makes watchers read their keys again. The jump ensures that
+    revisions that clients use as fencing tokens keep rising, even if the same backup is restored twice.
     """
     if skip_existing and any((data_dir / name).exists() for name in ("state.db", "acceptor.db")):
         click.echo(f"{data_dir} already has a database; nothing was restored")
@@ -618,7 +640,9 @@ def restore_command(
     last_file = None  # set only when restoring from an archive
     with hold_for_restore(data_dir), _activities() as progress:
         require_suitable_sqlite()
-        to = _parse_moment(moment)  # not in a callback, so that a typo leaves the mark too
+        # Parse --to here instead of in a click callback. `hold_for_restore` has now marked the directory, so no node
+        # starts on it even if the restore fails because of a typo in --to.
+        to = _parse_moment(moment)
         location = None if source == "-" else Location(source, _warn, progress)
         if location is not None and location.is_directory():
             on_replayed = partial(progress, "replaying segments")
@@ -647,8 +671,8 @@ def restore_command(
         click.echo(f"bumped the revision to {summary.revision + bump_revision} and marked history compacted")
     else:
         click.echo(
-            "warning: without a bump, etcd clients can miss watch events and fencing tokens can fall, "
-            "unless nothing was written after the backup",
+            "warning: the revision was not bumped. Unless nothing was written after the backup, etcd clients can "
+            "miss watch events and fencing tokens can decrease",
             err=True,
         )
     click.echo(
@@ -676,8 +700,9 @@ def _reading(backup: Path, progress: object_store.Progress) -> Callable[[int], N
 def rebuild(*, directory: Path, log: bool) -> None:
     """Set aside a stopped node's state database in DIR.
 
-    At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot. The old one is
-    kept as state.db.damaged until you delete it. A node without peers is refused unless its log has every write.
+    At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot. The old database
+    is kept as state.db.damaged until you delete it. For a node without peers, the command is refused unless the
+    acceptor log still has every write.
 
     Use --log if DIR was restored from an old copy, or if its history has diverged. The node then joins again under the
     same id, which needs a quorum of the other nodes. Never reset the logs of two nodes at once.
@@ -688,11 +713,11 @@ def rebuild(*, directory: Path, log: bool) -> None:
         click.echo(f"{directory} has no state database")
     else:
         click.echo(f"moved the state database to {old_file}; delete it only when a running node has the data")
-    click.echo("to rebuild it, start the node while any peers that it has are running")
+    click.echo("to rebuild it, start the node; if the node has peers, they must be running")
 
 
 class _PasswordFile(click.File):
-    """Does not quote a path that cannot be opened, which may be the password itself."""
+    """A file argument whose error does not quote the path, because the user may have passed the password itself."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         try:
@@ -709,8 +734,9 @@ class _PasswordFile(click.File):
 def reset_root_password(*, directory: Path, password_file: TextIO | None) -> None:
     """Replace a lost root password.
 
-    DIR is the data directory of any one node, which sets the password for the whole cluster at its next start. The
-    other nodes keep running, and authentication stays enabled. Without --password-file, the command prompts for it.
+    DIR is the data directory of any one node. At its next start, that node sets the new password for the whole cluster.
+    The other nodes keep running, and authentication stays enabled. Without --password-file, the command prompts for the
+    password.
     """
     require_file(directory, "state.db")
     if password_file is None:
@@ -733,7 +759,8 @@ def reset_root_password(*, directory: Path, password_file: TextIO | None) -> Non
 @click.option(
     "--to-backup",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Leave DIR as it is, even if its node runs, and save the new cluster's data in this file for `restore`.",
+    help="Do not change DIR, but save the new cluster's data in this file, for `kv-admin restore`. The node may be "
+    "running.",
 )
 def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_backup: Path | None) -> None:
     """Make the stopped node in DIR a new one-node cluster.

@@ -49,8 +49,9 @@ def certs() -> None:
 def init(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
     """Create a CA and certificates for the nodes and the user root.
 
-    Give each node's id with the DNS names and IP addresses at which clients reach it. Loopback is always included. The
-    default is nodes 1, 2 and 3 on this machine. The CA is valid for ten years.
+    Give each node's id with the DNS names and IP addresses at which clients reach it. Every node certificate is also
+    valid for the loopback addresses. Without arguments, the command creates certificates for nodes 1, 2 and 3 on this
+    machine. The CA is valid for ten years.
     """
     hosts_by_node = _parse_nodes(nodes or ("1", "2", "3"))
     authority = Authority.create(certs_dir)
@@ -85,7 +86,7 @@ def node(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
 def client(*, users: tuple[str, ...], certs_dir: Path, days: int) -> None:
     """Create or renew client certificates.
 
-    With authentication enabled, a client that presents one acts as USER.
+    If authentication is enabled, a client that presents the certificate of USER acts as that user.
     """
     authority = Authority(certs_dir)
     for user in users:

@@ -76,9 +76,14 @@ Examples:
     "--base-port",
     type=click.IntRange(1, 65535),
     default=2379,
-    help="Client port of node 1. Each further node adds 10. A node's peer port is its client port plus 1.",
+    help="Client port of node 1. Each further node's client port is 10 higher. A node's peer port is its client port "
+    "plus 1.",
 )
-@click.option("--secure", is_flag=True, help="Use mutual TLS and authentication, from now on in this data directory.")
+@click.option(
+    "--secure",
+    is_flag=True,
+    help="Use mutual TLS and authentication. Later runs with this data directory use them too.",
+)
 @_data_dir
 @click.argument("server_flags", metavar="[-- SERVER_FLAGS]", nargs=-1, type=click.UNPROCESSED)
 def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags: tuple[str, ...]) -> None:
@@ -109,7 +114,10 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
                 "--nodes applies only to a new --data-dir. `kv-cluster add` and `remove` resize this cluster."
             )
         if cluster.client_options and not secure:
-            _console.print("An earlier --secure applies. For a cluster without TLS, use another --data-dir.")
+            _console.print(
+                "An earlier --secure still applies to this --data-dir. For a cluster without TLS, use another "
+                "--data-dir."
+            )
         _print_web_console_address(cluster)
         _print_exports(cluster)
         _console.print("Ctrl-C stops them.")
@@ -219,9 +227,9 @@ def down(*, data_dir: Path) -> None:
         has_exited = wait_until(lambda: not is_alive(supervisor), timeout_s=_SHUTDOWN_TIMEOUT_S)
         if not has_exited:
             raise ClusterError(
-                f"kv-cluster up (process {supervisor.pid}) is running {_SHUTDOWN_TIMEOUT_S:g} s after SIGTERM"
+                f"kv-cluster up (process {supervisor.pid}) is still running {_SHUTDOWN_TIMEOUT_S:g} s after SIGTERM"
             )
-    # Nodes are still running if `up` itself was killed.
+    # If `up` was killed earlier, it could not stop its nodes, so stop them here.
     cluster.stop()
     _console.print("the cluster is down")
 

@@ -25,6 +25,6 @@ def kvstore_etcd() -> None:
 
 
 def _exit_on_stop_signals() -> None:
-    # There is nothing to close yet: `serve` replaces these handlers before the node writes anything.
+    # Exiting without cleanup is safe here, because `serve` replaces these handlers before the node writes anything.
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(signal_number, lambda *_: os._exit(0))

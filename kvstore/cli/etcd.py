@@ -106,7 +106,9 @@ def build_config(
     tls: TlsFlags,
     **shared_flags: Any,
 ) -> ServerConfig:
-    """Translate etcd's flags to a `ServerConfig`. `shared_flags` are the same in `kv-server`, and pass unchanged.
+    """Translate etcd's flags to a `ServerConfig`.
+
+    `shared_flags` are the flags that `kv-server` has too. They are passed on unchanged.
 
     Raises:
         ConfigError: If a flag is invalid.
@@ -205,7 +207,8 @@ class _InitialCluster:
         # Compare only the ports, because a host may have several names.
         if self._is_address_given and address.port != self._advertised.port:
             raise ConfigError(
-                f"{source} has {address} for {name}, --initial-advertise-peer-urls has {self._advertised}"
+                f"{source} has {address} for {name}, but --initial-advertise-peer-urls has {self._advertised}; the "
+                "ports must be the same"
             )
         return address
 
@@ -218,9 +221,11 @@ class _InitialCluster:
         """Return this node's id in a new cluster: the position of its name among the sorted names, from 1."""
         has_default_address = f"http://{self._advertised}" == _PEER_URL
         if not self._are_members_given and not has_default_address:
-            raise ConfigError(  # etcd would start a separate cluster on each such member
-                f"{directory} has no data, and a member with --initial-advertise-peer-urls may be one of several; pass "
-                "--initial-cluster with the NAME=URL of all members, even if there is only one"
+            # Without --initial-cluster, each member of a larger cluster would start a separate cluster, as it does in
+            # etcd.
+            raise ConfigError(
+                f"{directory} has no data, and a member with --initial-advertise-peer-urls may belong to a cluster of "
+                "several members; pass --initial-cluster with the NAME=URL of all members, even if there is only one"
             )
         return 1 + list(self._members).index(self._name)
 
@@ -236,10 +241,10 @@ def _ask_for_node_id(directory: Path, own: Address, others: list[Address], peer_
 
 
 def _choose_directory(given: Path) -> Path:
-    """Return where the node keeps its files.
+    """Return the directory for the node's files: either `given`, or a private subdirectory of it.
 
-    Any user could plant files in a sticky directory, such as the top of a tmpfs, so the node uses a private
-    subdirectory there.
+    The subdirectory is used if `given` is sticky and writable by all, such as the top of a tmpfs, because any user
+    could create files there in advance.
     """
     subdirectory = given / INNER_DIRECTORY
     is_shared = os.path.isdir(given) and given.stat().st_mode & _SHARED_MODE == _SHARED_MODE
@@ -247,8 +252,8 @@ def _choose_directory(given: Path) -> Path:
     if os.path.lexists(subdirectory) and (is_shared or not has_data):
         return subdirectory
     if has_data or os.path.isdir(given / "member"):
-        # Start-up refuses etcd's data (in `member`), and a store in a shared directory. Using the subdirectory would
-        # bypass those checks, and hide the existing data.
+        # Keep `given`, so that the start-up checks see the existing data. They refuse etcd's data (in `member`), and a
+        # store in a shared directory. Using the subdirectory would bypass those checks, and hide the data.
         return given
     return subdirectory if is_shared else given
 
@@ -267,7 +272,8 @@ def _peer_tls(tls: TlsFlags, listen_url: str, member_urls: str) -> TlsConfig | N
     """Return the TLS settings for peers. As in etcd, the URL's scheme decides whether the certificates are used."""
     config = tls.peer()
     is_https = listen_url.strip().lower().startswith("https:")
-    if config is not None and config.accepts_plaintext:  # --peer-tls-mode: the port serves both schemes
+    # With --peer-tls-mode allow or prefer, the port serves both schemes.
+    if config is not None and config.accepts_plaintext:
         return config
     other_scheme = "http://" if is_https else "https://"
     if other_scheme in f"{listen_url},{member_urls}".lower():
@@ -324,23 +330,28 @@ _list_option = partial(click.option, cls=ListOption)
     "--config-file",
     cls=SingleOption,
     metavar="FILE",
-    help="etcd's YAML file. It replaces all other flags and variables.",
+    help="etcd's YAML configuration file. With it, all other flags and environment variables are ignored.",
 )
 @click.option("--name", default="default", help="Name of this member.")
 @click.option(
     "--data-dir",
     metavar="DIR",
-    help=f"Data directory. If its mode is 1777, the files go into {INNER_DIRECTORY} inside it.  [default: NAME.etcd]",
+    help="Data directory. If it is sticky and writable by all (mode 1777, like /tmp), the files go into its "
+    f"subdirectory {INNER_DIRECTORY}.  [default: NAME.etcd]",
 )
 @_list_option("--listen-client-urls", metavar="URL,…", default=_CLIENT_URL, help="URLs to listen on for clients.")
-@_list_option("--listen-client-http-urls", metavar="URL,…", help="More client URLs. All of them serve gRPC and JSON.")
+@_list_option(
+    "--listen-client-http-urls",
+    metavar="URL,…",
+    help="More URLs to listen on for clients. Every client URL serves both gRPC and JSON.",
+)
 @_list_option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")
 @_list_option("--listen-peer-urls", metavar="URL,…", default=_PEER_URL, help="URLs to listen on for peers.")
 @_list_option("--initial-advertise-peer-urls", metavar="URL", help=f"URL that peers dial.  [default: {_PEER_URL}]")
 @_list_option(
     "--initial-cluster",
     metavar="NAME=URL,…",
-    help="Peer URLs of all members.  [default: this member only, if it has the default peer URL]",
+    help="Peer URLs of all members. A single member with the default peer URL may omit this flag.",
 )
 @click.option("--initial-cluster-token", default="etcd-cluster", help="Token that all members must share.")
 @click.option(
@@ -352,7 +363,11 @@ _list_option = partial(click.option, cls=ListOption)
 @click.option("--heartbeat-interval", default=100, help="Heartbeat interval in milliseconds.")
 @click.option("--election-timeout", default=1000, help="Election timeout in milliseconds.")
 @click.option("--auto-compaction-retention", metavar="DURATION|N", default="0", help=RETENTION_HELP)
-@click.option("--quota-backend-bytes", default=0, help=f"Size limit in bytes. 0: {QUOTA_BYTES >> 30} GiB; -1: none.")
+@click.option(
+    "--quota-backend-bytes",
+    default=0,
+    help=f"Quota for the stored data, in bytes. 0 means {QUOTA_BYTES >> 30} GiB, and -1 means no quota.",
+)
 @click.option(
     "--watch-progress-notify-interval", metavar="DURATION", default=WATCH_PROGRESS_INTERVAL, help=WATCH_PROGRESS_HELP
 )
@@ -373,14 +388,16 @@ _list_option = partial(click.option, cls=ListOption)
 def command(context: click.Context, /, **settings: Any) -> None:
     """Run a kvstore node with etcd's command-line flags.
 
-    Flags of etcd that are not listed here are logged as ignored if that is harmless, and otherwise refused.
+    A flag of etcd that is not listed here is ignored, with a warning in the log, if ignoring it is harmless. Otherwise
+    the node refuses to start.
     """
     if settings["version"]:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")
         context.exit()
 
     ignored: dict[str, str] = {}  # the reason for ignoring each flag or variable
-    blank = list(find_blank_settings(context).values())  # etcd accepts them, and tools that run it rely on that
+    # Blank settings only cause a warning, because etcd accepts them and tools that run etcd rely on that.
+    blank = list(find_blank_settings(context).values())
     if settings["config_file"]:
         settings, ignored, blank = _load_config_file(context)
     else:
@@ -419,7 +436,7 @@ def command(context: click.Context, /, **settings: Any) -> None:
 command.params += options("kvstore-etcd", ServerConfig, TlsFlags)
 for _parameter in command.params:
     if _parameter.name in _MAXIMUMS:
-        _parameter.type = click.IntRange(min=1)  # etcd has no upper limit; see `_adjust`
+        _parameter.type = click.IntRange(min=1)  # etcd has no upper limit, so `_adjust` lowers a larger value
 for _name in (*IGNORED, *REFUSED):
     # etcd's flags can appear with or without a value.
     command.params.append(click.Option([f"--{_name}"], is_flag=False, flag_value="true", hidden=True))
@@ -440,7 +457,7 @@ def _pop_ignored_flags(settings: dict[str, Any]) -> dict[str, str]:
 
 
 def _pop_refused_flags(settings: dict[str, Any]) -> None:
-    """Remove the flags of unsupported features, or raise `ConfigError` if one turns its feature on."""
+    """Remove the flags of unsupported features from `settings`. Raise `ConfigError` if a flag enables its feature."""
     for flag, remedy in REFUSED.items():
         value = settings.pop(flag.replace("-", "_")) or ""
         if is_enabled(value):
@@ -475,7 +492,12 @@ def _adjust(settings: dict[str, Any]) -> list[str]:
 
 
 def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str, str], list[str]]:
-    """Return the parameters according to `--config-file` alone, why settings are ignored, and the file's blank ones."""
+    """Read the settings from `--config-file`, which replaces all flags and environment variables.
+
+    Returns:
+        The command's parameters, the reason for ignoring each setting that is ignored, and the names of the settings
+        that are blank in the file.
+    """
     path = Path(context.params["config_file"])
     ignored = {
         name.replace("_", "-"): "--config-file replaces all flags and variables"

@@ -73,21 +73,25 @@ REFUSED: Final = _reason_by_flag(
         "give --peer-cert-file both serverAuth and clientAuth usage": "peer-client-cert-file peer-client-key-file",
     }
 )
-"""What to do instead of using each flag. The node refuses to start unless the flag's value turns the feature off."""
+"""For each unsupported flag, what to do instead.
+
+If such a flag is given, the node refuses to start, unless the flag's value turns the feature off.
+"""
 
 # The endings of the flags that can take a number.
 _NUMERIC_SUFFIXES: Final = ("-bytes", "-interval", "-duration", "-timeout", "-retention", "-ops", "-ttl")
 _NANOSECOND_SUFFIXES: Final = ("-notify-interval", "-duration")
 _SCIENTIFIC_NOTATION: Final = re.compile(r"\d+(\.\d+)?[eE]\+?\d\d?")
 _OFF: Final = ("", "0", "f", "false", "off")
-# A setting in a section of the configuration file corresponds to the flag with the section's prefix and the same name.
+# A setting inside a section of the configuration file corresponds to the flag with the section's prefix. For example,
+# `cert-file` under `peer-transport-security` is --peer-cert-file.
 _PREFIX_BY_SECTION: Final = {
     "client-transport-security": "",
     "peer-transport-security": "peer-",
     "socket-options": "socket-",
     "discovery-config": "discovery-",
 }
-# The exceptions to that rule. The keys already include the prefix.
+# The settings whose flag has a different name. The keys already include the section's prefix.
 _FLAG_BY_SETTING: Final = {
     "allowed-cn": "client-cert-allowed-cn",
     "allowed-hostname": "client-cert-allowed-hostname",
@@ -103,18 +107,22 @@ def is_enabled(value: str) -> bool:
 
 
 def read_config_file(path: Path) -> dict[str, str]:
-    """Return the settings of etcd's YAML or JSON configuration file, as names and values of flags. Null gives "".
+    """Read etcd's YAML or JSON configuration file, and return its settings as flag values by flag name.
+
+    A null value becomes an empty string.
 
     Raises:
         ConfigError: If the file is unreadable or malformed.
     """
     try:
-        with path.open("rb") as file:  # PyYAML's errors would quote the lines of a text, which may hold a key
+        # Pass PyYAML the file, not its text. Given a text, its errors quote the offending line, which may hold a
+        # private key.
+        with path.open("rb") as file:
             document = yaml.safe_load(file) or {}
     except OSError as error:
         raise ConfigError(f"--config-file {path}: {error.strerror}") from error
-    except (yaml.YAMLError, ValueError) as error:  # such as a date that does not exist
-        problem = " ".join(str(error).split())  # on one line
+    except (yaml.YAMLError, ValueError) as error:  # `ValueError` is raised for an invalid date, for example
+        problem = " ".join(str(error).split())  # joins the message into one line
         raise ConfigError(f"--config-file {path}: not YAML: {problem}") from error
     if not isinstance(document, dict):
         raise ConfigError(f"--config-file {path}: expected lines of the form `name: value`")
@@ -137,7 +145,8 @@ def read_config_file(path: Path) -> dict[str, str]:
             raise ConfigError(f"--config-file {path}: {setting} contains a NUL character")
         if flag.endswith("client-cert-auth") and not isinstance(value, bool | None):  # as in etcd
             raise ConfigError(f"--config-file {path}: {setting} is {value!r}; expected true or false, without quotes")
-        flags[flag] = text or flags.get(flag, "")  # a flag has several spellings
+        # The file may set one flag under several spellings. A blank value must not erase an earlier value.
+        flags[flag] = text or flags.get(flag, "")
     return flags
 
 
@@ -151,7 +160,7 @@ def _flag_value(flag: str, value: object) -> str:
         case float() if value.is_integer():  # tools that convert through JSON write large integers with an exponent
             return _flag_value(flag, int(value))
         case str() if flag.endswith(_NUMERIC_SUFFIXES) and _SCIENTIFIC_NOTATION.fullmatch(value):
-            return _flag_value(flag, float(value))  # PyYAML takes 8e9 and 1e+09 for text
+            return _flag_value(flag, float(value))  # PyYAML parses 8e9 and 1e+09 as strings
         case int() if flag.endswith(_NANOSECOND_SUFFIXES):
             return f"{value}ns" if value else ""  # Go writes durations as nanoseconds
         case list():

@@ -10,7 +10,7 @@ from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 
 class NegativeResult(click.ClickException):
-    """The command ran to its end, and found damage in the data that it examined."""
+    """The command has run to completion, and found damage in the data that it examined."""
 
     exit_code = ExitCode.NEGATIVE_RESULT
 
@@ -22,13 +22,13 @@ class _Failed(click.ClickException):
 class ReportingGroup(SectionedGroup):
     """A click group that reports an `OSError` or any of `expected_errors` in one line, with exit status 3.
 
-    An unhandled error would give status 1, which is reserved for negative results.
+    An unhandled error would give status 1, which is reserved for a check that finds a problem (`NegativeResult`).
     """
 
     expected_errors: ClassVar[tuple[type[Exception], ...]]
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse the text of a key in any argument, before an error can quote it."""
+        """Refuse any argument that contains the text of a private key, before an error message can quote it."""
         if has_key_text(" ".join(args)):  # a shell may have split the key into words
             ctx.fail(f"an argument {KEY_TEXT_PROBLEM}")
         return super().parse_args(ctx, args)

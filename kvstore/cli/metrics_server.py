@@ -1,4 +1,4 @@
-"""Serves the metrics of `kv-admin archive`, within a small share of the process's file descriptors."""
+"""Serves the metrics of `kv-admin archive`, with few enough connections to leave file descriptors for archiving."""
 
 import socket
 import sys
@@ -19,7 +19,10 @@ _CONNECTIONS_MAX: Final = 32
 
 
 class _Server(ThreadingTCPServer):
-    """At its limit, closes the oldest connection for a new one, so that idle connections keep no scrape out."""
+    """An HTTP server with at most `_CONNECTIONS_MAX` connections.
+
+    At that limit, it closes the oldest connection to admit a new one, so that idle connections cannot block a scrape.
+    """
 
     daemon_threads = True
     request_queue_size = socket.SOMAXCONN
@@ -33,7 +36,7 @@ class _Server(ThreadingTCPServer):
         with self._changed:
             if len(self._connections) >= _CONNECTIONS_MAX:
                 with suppress(OSError):
-                    self._connections[0].shutdown(socket.SHUT_RDWR)  # which ends its thread
+                    self._connections[0].shutdown(socket.SHUT_RDWR)  # this makes its thread finish
                 self._changed.wait_for(lambda: len(self._connections) < _CONNECTIONS_MAX)
             self._connections.append(request)
         super().process_request(request, client_address)

@@ -59,7 +59,10 @@ def run_command(command: click.Command, name: str, arguments: Sequence[str] | No
 
 
 def _refuse_key_text(command: click.Command) -> None:
-    """Raise `ConfigError` if an argument or a setting's variable holds a key. Call this before click can quote it."""
+    """Raise `ConfigError` if an argument or a setting's environment variable contains the text of a private key.
+
+    Call this before click parses the settings, because click's errors would quote the key.
+    """
     if has_key_text(" ".join(sys.argv[1:])):  # a shell may have split the key into words
         raise ConfigError(f"an argument {KEY_TEXT_PROBLEM}")
     for option in command.params:
@@ -78,24 +81,28 @@ def check_values(context: click.Context) -> None:
     flags = {flag for option in context.command.params for flag in option.opts}
     for name, value in context.params.items():
         flag, _, _ = str(value).partition("=")
-        if flag in flags:  # as in `--data-dir $UNSET --certs-dir=certs`
+        # The value is missing and click took the next flag for it, as in `--data-dir $UNSET --certs-dir=certs`.
+        if flag in flags:
             raise ConfigError(f"{flag_of(name)} needs a value, but is followed by {flag}")
         if isinstance(value, int) and value.bit_length() > 64:
             raise ConfigError(f"{flag_of(name)} ({value}) does not fit in 64 bits")
-        may_be_any_bytes = name.endswith(("certs_dir", "_file", "_log"))  # SQLite needs --data-dir as text
-        if not may_be_any_bytes and re.search(
-            r"[\ud800-\udfff]", str(value)
-        ):  # how Python decodes bytes that are not UTF-8
+        # These paths need not be UTF-8. --data-dir is not among them, because SQLite needs its path as text.
+        may_be_any_bytes = name.endswith(("certs_dir", "_file", "_log"))
+        # Python decodes bytes that are not UTF-8 to the surrogate characters in this pattern.
+        if not may_be_any_bytes and re.search(r"[\ud800-\udfff]", str(value)):
             raise ConfigError(f"{flag_of(name)} ({value!r}) is not UTF-8 text")
 
 
 def is_blank(value: object) -> bool:
-    """Return whether a setting's value is an empty text or an empty list, as unset shell variables give."""
+    """Return whether a value is an empty string or an empty comma-separated list, as unset shell variables produce."""
     return isinstance(value, str | Path) and not str(value).replace(",", "").strip()
 
 
 def find_blank_settings(context: click.Context) -> dict[str, str]:
-    """Return the settings that are given, but blank. Each name maps to the flag, variable or key that gave it."""
+    """Return the settings that were given with a blank value.
+
+    Each setting's name maps to its source: a flag, an environment variable or a key of the configuration file.
+    """
     blank = {}
     for option in context.command.params:
         name = str(option.name)
@@ -107,7 +114,7 @@ def find_blank_settings(context: click.Context) -> dict[str, str]:
             case ParameterSource.DEFAULT_MAP:
                 source = f"{name} in the --config file"
                 value = context.lookup_default(name)
-            case _:  # click skips an empty variable, and reports the default as the source
+            case _:  # click ignores an empty environment variable, so read the variable directly
                 source = variable_of(context.command, name)
                 value = os.environ.get(source)
         if is_blank(value):
@@ -116,13 +123,17 @@ def find_blank_settings(context: click.Context) -> dict[str, str]:
 
 
 def warn_of_blank_settings(sources: Sequence[str]) -> None:
-    """Log the flags, variables or keys in `sources`, if there are any."""
+    """Warn that blank settings are ignored. `sources` are the flags, variables or keys that gave the blank values."""
     if sources:
         logger.warning("ignoring empty settings", extra={"settings": sources})
 
 
 def _restore_standard_tls() -> None:
-    """Undo what pip-system-certs does to every process: its subclass trusts the machine's CAs besides the named one."""
+    """Restore the standard `ssl.SSLContext`, in case the package pip-system-certs has replaced it.
+
+    If that package is installed, it puts a subclass into every Python process. The subclass trusts the machine's CAs in
+    addition to the CA that the node was given.
+    """
     standard = next(base for base in ssl.SSLContext.__mro__ if base.__module__ == "ssl")
     ssl.SSLContext = standard  # type: ignore[misc, assignment]
 
@@ -144,7 +155,7 @@ def run_node(node: Coroutine[Any, Any, None]) -> None:
 
 
 def _describe_source(error: click.ClickException) -> str:
-    """Name the variable or file that supplied an invalid value, since click mentions only the flag."""
+    """Say which environment variable or file supplied an invalid value, since click mentions only the flag."""
     if isinstance(error, InvalidSetting):
         return f" (set in --config {error.path})"
     if not isinstance(error, click.BadParameter) or error.ctx is None or error.param is None:
@@ -157,8 +168,8 @@ def _describe_source(error: click.ClickException) -> str:
 
 
 def _exit_with_error(name: str, problem: str, source: str = "") -> NoReturn:
-    # A parent program that asks for JSON errors has generated the settings itself. `source` is then left out, because
-    # that program's user has never seen the file or variable.
+    # Leave `source` out of a JSON error. The parent program that asks for JSON has generated the settings itself, so
+    # its user has never seen the file or variable.
     is_json = JSON_START_ERROR_VARIABLE in os.environ
     click.echo(encode_start_error(problem) if is_json else f"{name}: {problem}{source}", err=True)
     sys.exit(_EXIT_CANNOT_START)

@@ -41,7 +41,8 @@ from kvstore.system.options import ListOption, SingleOption
 
 logger = logging.getLogger(__name__)
 
-# Taking a blank for the default of these settings could let others in, start an empty store, or lose records.
+# A blank value for one of these settings is an error. Falling back to the default could let in unauthorized clients,
+# start an empty store, or lose audit records or history.
 _NEVER_BLANK: Final = {
     "config",
     "data_dir",
@@ -49,13 +50,13 @@ _NEVER_BLANK: Final = {
     "auto_compaction_retention",
     *(field.name for field in fields(TlsFlags)),
 }
-# The variables that are no settings of a node, but may be in its environment.
+# The KV_ variables that do not configure a node, but may be in its environment. They cause no warning.
 _OTHER_VARIABLES: Final = {
     *("KV_ENDPOINTS", "KV_TIMEOUT", "KV_CACERT", "KV_CERT", "KV_KEY", "KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE"),
     *("KV_EVENT", "KV_EVENT_KEY", "KV_EVENT_REVISION", "KV_FENCING_TOKEN", "KV_LOCK_KEY", "KV_MEMBER_ID"),
     *("KV_CONTEXT", "KV_CLUSTER_DATA_DIR", failpoints.FAILPOINTS_ENV_VAR, JSON_START_ERROR_VARIABLE),
 }
-# What Kubernetes sets for a Service named kv or kv-something, as NAME=VALUE.
+# Matches the variables, as NAME=VALUE, that Kubernetes sets for a Service named kv or kv-something.
 _SERVICE_VARIABLE: Final = re.compile(
     r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_\d+_(TCP|UDP|SCTP)|PORT=(tcp|udp|sctp)://)"
 )
@@ -101,10 +102,13 @@ Examples:
   kv-server --config node1.toml
 
 Every flag has an environment variable: --data-dir is KV_DATA_DIR. Flags override the environment, which overrides the
-configuration file. Repeating a flag that takes a list extends the list. An empty value is refused for the TLS flags,
---data-dir, --config, --audit-log and --auto-compaction-retention. Other empty settings and unknown KV_ variables cause
-at least a warning. The exit status is 0 after SIGTERM, SIGINT or removal from the cluster, 1 after a fatal error, and 2
-if the settings, the data directory or an earlier removal prevent the start."""
+configuration file. Repeating a flag that takes a list extends the list.
+
+An empty value is refused for the TLS flags, --data-dir, --config, --audit-log and --auto-compaction-retention. Any
+other empty setting causes a warning or an error. An unknown KV_ variable causes a warning.
+
+The exit status is 0 after SIGTERM, SIGINT or removal from the cluster, and 1 after a fatal error. It is 2 if the node
+cannot start because of its settings, its data directory or an earlier removal from the cluster."""
 
 
 class _SectionedCommand(click.Command):
@@ -114,7 +118,8 @@ class _SectionedCommand(click.Command):
         """List the flags under their headings. Each description goes below its flag, as some flags fill half a line."""
         records = {flag: option.get_help_record(ctx) for option in self.get_params(ctx) for flag in option.opts}
         indent = " " * 6
-        wrapper = textwrap.TextWrapper(formatter.width, indent, indent, break_on_hyphens=False)  # keeps flags whole
+        # Do not break at hyphens, so that the name of a flag is never split across lines.
+        wrapper = textwrap.TextWrapper(formatter.width, indent, indent, break_on_hyphens=False)
         for heading, flags in self.sections.items():
             with formatter.section(heading):
                 for flag in flags.split():
@@ -145,7 +150,8 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
                 raise InvalidSetting(f"{name} is {value!r}; expected true or false", path)
         elif type(value) not in (str, int) or "\0" in str(value):
             raise InvalidSetting(f"{name} is {value!r}; expected a string or an integer", path)
-    # As text, the values get the same checks as those of flags. click would take an integer for a file descriptor.
+    # Convert the values to strings, so that they get the same checks as the values of flags. Given an integer for a
+    # path, click would treat it as a file descriptor.
     context.default_map = {name: str(value) for name, value in settings.items()} | dict(context.default_map or {})
 
 
@@ -168,16 +174,17 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     "--dry-run",
     is_flag=True,
     allow_from_autoenv=False,
-    help="Check the settings and the TLS files, and exit. Opens no port and no database, so the node may be running.",
+    help="Check the settings and the TLS files, and exit. This opens no port and no database, so it is safe while "
+    "the node is running.",
 )
 @click.version_option(package_name="paxos-kvstore", message="%(prog)s %(version)s", allow_from_autoenv=False)
 @click.pass_context
 def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> None:
     """Run one node of a replicated key-value store with the etcd v3 API.
 
-    A node talks to the other nodes on its address in --peers, and serves clients on a second port. Once it is ready, it
-    prints a kv-client command that reaches it. A new cluster starts when all of its nodes run. From then on, it serves
-    as long as a majority does.
+    A node talks to the other nodes on its address in --peers, and serves clients on a second port. Once the node is
+    ready, it prints a kv-client command that connects to it. A new cluster starts only when all of its nodes are
+    running. From then on, the cluster is available as long as a majority of its voters is running.
 
     \b
     Three nodes on this machine, each in its own terminal:
@@ -229,7 +236,11 @@ def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
 
 
 def _build_config(settings: dict[str, Any]) -> ServerConfig:
-    """Build the config. Refuse exposed plaintext ports without `--insecure`, and another user's embedded store."""
+    """Build the `ServerConfig`, or raise `ConfigError`.
+
+    Two setups are refused here: ports without TLS that other machines can reach, unless `--insecure` is given, and an
+    embedded store that belongs to another user.
+    """
     client_tls, peer_tls = TlsFlags.pop_from(settings).for_node(settings["id"] or 1)
     config = ServerConfig.build(client_tls=client_tls, peer_tls=peer_tls, **settings)
     exposed = () if config.insecure else config.exposed_plaintext_addresses()
@@ -249,7 +260,7 @@ def _build_config(settings: dict[str, Any]) -> ServerConfig:
 
 
 def _warn_of_unknown_variables(program: click.Command) -> None:
-    """Log the names of the variables that look like settings, but are none. Their values may be secret."""
+    """Warn of KV_ variables that match no setting. Log only their names, because their values may be secret."""
     known = _OTHER_VARIABLES | {variable_of(program, str(option.name)) for option in program.params}
     unknown = [
         name
@@ -276,8 +287,9 @@ def _run(config: ServerConfig) -> None:
         remedy = Remedy(f"If node {config.node_id} has lost its data", {**data_dir_flag, "replace": True})
         problem = (
             f"{error.problem}. Wrong folder or --data-dir? This node looked in {config.data_dir.absolute()}. If its "
-            "data is elsewhere, start it from the folder that it ran in before, or pass that directory as --data-dir, "
-            "because --replace retires it for good. A replacement needs a quorum of the old members; without one, see "
+            "data is elsewhere, start it from the folder that it ran in before, or pass its data directory as "
+            "--data-dir. Use --replace only if the data is lost, because the old data directory can never be used "
+            "again afterwards. A replacement needs a quorum of the old members; without one, see "
             "docs/guides/quorum-loss.md"
         )
         raise ClusterMismatch(problem, remedy) from error

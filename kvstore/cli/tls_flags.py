@@ -15,7 +15,7 @@ _VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.T
 
 
 class _Boolean(click.types.BoolParamType):
-    """Refuses an empty value, as etcd does. click would take it for false."""
+    """A boolean that refuses an empty value, as etcd does. click's own type would treat it as false."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if not str(value).strip():
@@ -33,7 +33,10 @@ _BOOLEAN: Final[dict[str, Any]] = {
 
 
 def _flag(description: str, metavar: str = "FILE", **option: Any) -> Any:
-    """Declare a field that is also a flag, by default of both programs. Its value is None if the flag is omitted."""
+    """Declare a field that is also a flag. Its value is None if the flag is omitted.
+
+    By default, both `kv-server` and `kvstore-etcd` have the flag.
+    """
     option.setdefault("programs", "both")
     return setting(None, description, metavar=metavar, **option)
 
@@ -44,33 +47,46 @@ class TlsFlags:
 
     certs_dir: str | None = setting(
         None,
-        "Use mutual TLS on both ports, with the files from `kv-admin certs`. Flags such as --cert-file override "
-        "single files. With --client-cert-auth=false, client certificates are optional.",
+        "Use mutual TLS on both ports, with the files that `kv-admin certs` created in this directory. Flags such as "
+        "--cert-file override single files. With --client-cert-auth=false, client certificates are optional.",
         metavar="DIR",
     )
     cert_file: str | None = _flag("Certificate of the client port. Reloaded when it changes.")
     key_file: str | None = _flag("Private key of --cert-file.")
-    trusted_ca_file: str | None = _flag("CAs that sign client certificates. Clients then need one.", cls=SingleOption)
-    client_cert_auth: bool | None = _flag("Require client certificates, and take the user from the CN.", **_BOOLEAN)
+    trusted_ca_file: str | None = _flag(
+        "CAs that sign client certificates. With this flag, every client needs a certificate.", cls=SingleOption
+    )
+    client_cert_auth: bool | None = _flag(
+        "Require client certificates, and use their common name (CN) as the user name.", **_BOOLEAN
+    )
     client_crl_file: str | None = _flag("Revocation list for the client port.", cls=SingleOption)
-    client_cert_allowed_hostname: str | None = _flag("Clients need one of these as a SAN.", "HOST,…")
-    peer_cert_file: str | None = _flag("Certificate for both ends of peer connections.")
+    client_cert_allowed_hostname: str | None = _flag(
+        "Accept only client certificates that have one of these hosts as a subject alternative name (SAN).", "HOST,…"
+    )
+    peer_cert_file: str | None = _flag("Certificate for incoming and outgoing peer connections.")
     peer_key_file: str | None = _flag("Private key of --peer-cert-file.")
     peer_trusted_ca_file: str | None = _flag("CAs that sign peer certificates.", cls=SingleOption)
     peer_client_cert_auth: bool | None = _flag(
         "Require peer certificates. Implied by peer TLS.", programs="kvstore-etcd", **_BOOLEAN
     )
     peer_crl_file: str | None = _flag("Revocation list for incoming and outgoing peer connections.", cls=SingleOption)
-    peer_cert_allowed_cn: str | None = _flag("Peers need one of these as their CN.", "NAME,…")
-    peer_cert_allowed_hostname: str | None = _flag("Peers need one of these as a SAN.", "HOST,…")
+    peer_cert_allowed_cn: str | None = _flag(
+        "Accept only peer certificates that have one of these names as their common name (CN).", "NAME,…"
+    )
+    peer_cert_allowed_hostname: str | None = _flag(
+        "Accept only peer certificates that have one of these hosts as a subject alternative name (SAN).", "HOST,…"
+    )
     peer_tls_mode: str | None = _flag(
-        "For turning peer TLS on or off one node at a time. allow: accept TLS and plaintext, and dial plaintext. "
-        "prefer: accept both, and dial TLS. Only require keeps strangers out.  [default: require]",
+        "Lets you turn peer TLS on or off one node at a time. With allow, the node accepts TLS and plaintext, and "
+        "connects to its peers with plaintext. With prefer, it accepts both, and connects with TLS. With require, it "
+        "uses only TLS. Only require keeps out callers that have no certificate.  [default: require]",
         "allow|prefer|require",
         type=click.Choice(["allow", "prefer", "require"]),
     )
-    tls_min_version: str | None = _flag("TLS1.2 or TLS1.3.  [default: TLS1.2]", "VERSION")
-    tls_max_version: str | None = _flag("TLS1.2 or TLS1.3.  [default: TLS1.3]", "VERSION", programs="kvstore-etcd")
+    tls_min_version: str | None = _flag("Lowest TLS version: TLS1.2 or TLS1.3.  [default: TLS1.2]", "VERSION")
+    tls_max_version: str | None = _flag(
+        "Highest TLS version: TLS1.2 or TLS1.3.  [default: TLS1.3]", "VERSION", programs="kvstore-etcd"
+    )
     cipher_suites: str | None = _flag(
         "TLS 1.2 cipher suites by IANA name.  [default: ECDHE with AES-GCM or ChaCha20]", "NAME,…"
     )
@@ -81,9 +97,11 @@ class TlsFlags:
         return cls(**pop_fields(cls, settings))
 
     def for_node(self, node_id: int) -> tuple[TlsConfig | None, TlsConfig | None]:
-        """Return the settings for the client port and for peers. `--certs-dir` supplies each file that no flag names.
+        """Return the TLS settings for the client port and for peers.
 
-        With `--client-cert-auth=false`, a client certificate that is presented still identifies the user.
+        `--certs-dir` supplies each file that no other flag specifies. With `--certs-dir` and
+        `--client-cert-auth=false`, a client certificate is optional. If a client does present one, it still identifies
+        the user.
 
         Raises:
             ConfigError: If the flags conflict.

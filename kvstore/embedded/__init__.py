@@ -8,7 +8,7 @@ Each runs a node for the directory in a child process, or shares a node that is 
 - `local_reads` answers gets without calling the node.
 """
 
-# ruff: noqa: A001  # `open`, as in `shelve` and `dbm`
+# ruff: noqa: A001  # `open` shadows the builtin on purpose, as it does in `shelve` and `dbm`
 
 import os
 from collections.abc import Generator
@@ -39,24 +39,26 @@ def open(path: str | os.PathLike[str], *, values: Literal["text"], **settings: A
 @overload
 def open(path: str | os.PathLike[str], *, values: Literal["json"], **settings: Any) -> "Client[Any]": ...
 def open(path: str | os.PathLike[str], *, values: object = None, **settings: Any) -> "Client[Any]":
-    """Open the store in a directory, creating it if necessary.
+    """Open the store in a directory, creating it if necessary, and return a client of it.
 
-    All processes that open one directory share one node. Any of them restarts the node if it dies, and it stops once
-    the last of them has closed its client or ended. A forked child can keep using the client.
+    All processes that open the same directory share one node. If the node dies, one of these processes restarts it. The
+    node stops once every process has closed its client or exited. A forked child can keep using the client.
 
-    The call returns once the node serves, or has to wait for other nodes of its cluster.
+    The call returns once the node is serving, or is waiting for other nodes of its cluster.
 
     Args:
         path: A data directory, as for `kv-server --data-dir`. With `auto_join` or `replace`, it must be absolute.
         values: The format of values, as for `Client`.
-        **settings: The flags of `kv-server`, with underscores: `id=1, peers={1: "db1:2380", 2: "db2:2380"}`. The
-            directory keeps them for later calls, and None restores a default. A node that runs with other settings or
-            an earlier release is replaced. `timeout`, `exactly_once`, `user` and `password` go to the client instead.
+        **settings: The flags of `kv-server`, with underscores: `id=1, peers={1: "db1:2380", 2: "db2:2380"}`. They are
+            saved in the directory, and still apply when a later call omits them. Pass None to restore a setting's
+            default. If the node is already running with different settings or an earlier release, it is stopped and
+            started anew. The keywords `timeout`, `exactly_once`, `user` and `password` configure the client instead of
+            the node.
 
     Raises:
-        OpenError: If the directory belongs to another user, is locked by `kv-server`, holds other files or cannot be
-            written, if the path looks like an address, if a setting is invalid or conflicts with the directory, or if
-            the program is frozen.
+        OpenError: If the directory belongs to another user, is locked by `kv-server`, holds unrelated files or cannot
+            be written. Also if `path` looks like a network address, if a setting is invalid or conflicts with the
+            directory's data, or if the program is a frozen executable, for example one built with PyInstaller.
     """
     return cast("Client[Any]", _open(path, settings | {"values": values}, is_async=False))
 
@@ -70,7 +72,7 @@ def open_async(path: str | os.PathLike[str], *, values: Literal["text"], **setti
 @overload
 def open_async(path: str | os.PathLike[str], *, values: Literal["json"], **settings: Any) -> "PendingClient[Any]": ...
 def open_async(path: str | os.PathLike[str], *, values: object = None, **settings: Any) -> "PendingClient[Any]":
-    """Open a store for asyncio, with the arguments and errors of `open`. The event loop keeps running meanwhile.
+    """Open a store for asyncio, without blocking the event loop. The arguments and errors are as for `open`.
 
     Write `async with kvstore.open_async(path) as kv`, or `kv = await kvstore.open_async(path)`.
     """
@@ -78,7 +80,7 @@ def open_async(path: str | os.PathLike[str], *, values: object = None, **setting
 
 
 class PendingClient(Generic[V]):
-    """The result of `open_async`, which yields an `AsyncClient` to `await` or `async with`."""
+    """The result of `open_async`. Use it with `await` or `async with` to get an `AsyncClient`."""
 
     def __init__(self, path: str | os.PathLike[str], settings: dict[str, Any]) -> None:
         self._path = path
@@ -93,7 +95,8 @@ class PendingClient(Generic[V]):
     async def __aenter__(self) -> "AsyncClient[V]":
         import asyncio  # noqa: PLC0415  # slow to import, and `open` should start its node first
 
-        # After a cancellation the thread still finishes. Its client is then collected, which releases the node.
+        # If this task is cancelled, the thread still runs to its end. The client that it returns is then
+        # garbage-collected, which releases the node.
         client = await asyncio.to_thread(_open, self._path, self._settings, is_async=True)
         self._client = cast("AsyncClient[V]", client)
         return self._client
@@ -107,7 +110,7 @@ def _open(path: str | os.PathLike[str], settings: dict[str, Any], *, is_async: b
     options: dict[str, Any] = {name: settings.pop(name) for name in _CLIENT_OPTIONS if name in settings}
     with ExitStack() as on_failure:
         node = on_failure.enter_context(EmbeddedNode(path, settings))
-        from kvstore.embedded import clients  # noqa: PLC0415  # loads while the node starts
+        from kvstore.embedded import clients  # noqa: PLC0415  # imported late, to overlap with the node's start
 
         client_class = clients.EmbeddedAsyncClient if is_async else clients.EmbeddedClient
         client = client_class(node, options)

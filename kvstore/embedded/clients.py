@@ -34,7 +34,8 @@ class EmbeddedClient(Client):
         try:
             super().close()
         finally:
-            if is_background_thread():  # a finalizer must not hold up a client while the node stops
+            # A finalizer may call this on a client's background thread, which must not block while the node stops.
+            if is_background_thread():
                 self._node.release()
             else:
                 self._node.close()
@@ -65,6 +66,6 @@ class EmbeddedAsyncClient(AsyncClient):
 def _read_locally(client: AsyncClient[Any], node: EmbeddedNode, *, is_async: bool) -> EmbeddedReads:
     """Create the local reader, and attach it to `client` unless the client logs in with a user name."""
     reads = EmbeddedReads(node, is_async=is_async)
-    if not client._context.credentials.user:  # noqa: SLF001  # only the node can judge a password
+    if not client._context.credentials.user:  # noqa: SLF001  # only the node can verify a password
         client._local_reads = reads  # noqa: SLF001
     return reads

@@ -5,46 +5,54 @@ long as clients may use it. Each key has a *cell* in the table, which holds the 
 `state.db`.
 
 A client caches *entries*. An entry is a key-value *pair*, read from `state.db` or from the node, together with the
-value that the key's cell had before the pair was read. A local read collects the entries of its keys, tests the table's
-lock, and then reads the cells again. If the lock is held and no cell has changed, the read returns the pairs. Otherwise
-it asks the node.
+value that the key's cell had before the pair was read. A local read collects the entries of its keys, tests whether the
+node still holds the table's lock, and then reads the cells again. If the lock is held and no cell has changed, the read
+returns the pairs. Otherwise it asks the node.
 
 Why this is linearizable
 ------------------------
 Define a write to take effect when the node has applied its whole transaction, which is before anyone can see it. Define
 a local read to take effect when it tests the lock.
 
-1. *While the lock is held, writes take effect only in this node.* The node takes the lock as the only member, after a
-   linearizable read, and releases it before it sends anything to a second member. It is a POSIX lock, which the kernel
-   releases before the lock on the directory. So no later node, of any version, has started while the lock is held. A
-   table is never published again once its lock was released. The node also releases the lock when it stops serving, and
-   before it acknowledges that authentication is on.
+1. *While the lock is held, writes take effect only in this node.* The node takes the lock only when it is the cluster's
+   only member, and after a linearizable read. It releases the lock before it sends anything to a second member. The
+   lock is a POSIX lock, so if the node dies, the kernel releases it before the lock on the data directory. So a later
+   node, of any version, cannot start in that directory while the table's lock is held. A table is never published again
+   once its lock was released. The node also releases the lock when it stops serving, and before it acknowledges that
+   authentication is on.
 2. *The node changes a key's cell before a write of the key takes effect,* and a cell never returns to an earlier value.
-3. *An entry's pair has taken effect, and is at least as new as the row in its cell.* `state.db` holds only whole
-   transactions. The row's slot was decided before the node was asked, so the node's answer includes it. An empty cell
-   means that the key has no row.
+3. *An entry's pair has taken effect, and is at least as new as the row in its cell.* A pair that was read from
+   `state.db` has taken effect because the file holds only whole transactions. A pair that came from the node is new
+   enough because the slot that wrote the row was decided before the node was asked. An empty cell means that the key
+   has no row.
 
-The pairs had taken effect before the test (3). The cells were unchanged after the test, so no later write of these keys
-had taken effect (1, 2). All the pairs were therefore current at the test, which also rules out seeing half a
-transaction. A write that has not returned yet is concurrent with the read, even if the same client made it. That is
-equally true of a read through the node.
+By (3), the pairs had taken effect before the lock was tested. The cells were unchanged after the test, so by (1) and
+(2), no later write of these keys had taken effect. All the pairs were therefore current at the time of the test, which
+also rules out seeing half a transaction. A write that has not returned yet is concurrent with the read, even if the
+same client made it, so the read need not see it. That is equally true of a read through the node.
 
-The argument does not rely on clocks. The table does have a deadline, but its expiry only sends more reads to the node.
-The deadline exists because a frozen node expires no leases, and clients must not go on seeing the keys of those leases.
-A dead node holds no lock, and `EmbeddedNode` restarts it.
+The argument does not rely on clocks. The table does have a deadline, which a working node keeps extending. But when the
+deadline passes, the only effect is that reads go to the node. The deadline exists because a frozen node expires no
+leases, and clients must not go on seeing the keys of leases that should have expired. A dead node holds no lock, and
+`EmbeddedNode` restarts it.
 
-Memory order: cells are aligned words, which a 64-bit process loads and stores whole. CPython releases and retakes the
-GIL around a system call, which orders the memory accesses before and after the call, on ARM too. The node stores the
-cells before the system call that reveals a new table or a write (in a response, an event or the file). The reader's
-test of the lock is also a system call, and comes after it has learned of the write and before it compares the cells.
+Memory order: cells are aligned words, which a 64-bit process loads and stores atomically. CPython releases and retakes
+the GIL around a system call, which orders the memory accesses before and after the call, on ARM too. The node stores
+the cells before the system call that reveals a new table or a write (in a response, an event or the file). The reader's
+test of the lock is also a system call. It comes after the reader has learned of the write, and before the reader
+compares the cells.
 
 Why reading `state.db` is safe
 ------------------------------
-The client opens the file as `immutable`, so SQLite takes no lock, maps nothing and ignores the WAL. A reader thus
-cannot hold up, run or recover a checkpoint, even if it is frozen, and has no lock to lose by a fork or a close. The
-price is that the reader may see stale or torn pages. But it asks only for a row by its id, rows never change, and their
-checksums cover the id. So the reader gets the right row or no row. SQLite defers closing the file while another
-connection of the process has locks on it.
+The client opens the file as `immutable`, so SQLite takes no lock, maps nothing and ignores the WAL. A reader therefore
+cannot delay, run or recover a checkpoint, even if the reader is frozen. It also holds no lock that it could lose by
+forking or by closing a file descriptor.
+
+The price is that the reader may see stale or torn pages. But it asks only for a row by its id, rows never change, and
+their checksums cover the id. So the reader gets the right row or no row.
+
+Closing the reader's connection does not drop the locks of other SQLite connections in the process, because SQLite
+defers closing the file while they hold locks on it.
 """
 
 import asyncio
@@ -68,14 +76,17 @@ from kvstore.system.platform import monotonic_clock
 
 CACHE_BYTES_MAX: Final = 32 << 20
 _ENTRY_BYTES: Final = 500  # the memory of an entry apart from its key and value
-# The node decides about longer keys and larger results, because they may exceed one of its limits.
+# Reads with longer keys or larger results go to the node, because they may exceed one of the node's limits.
 _KEY_BYTES_MAX: Final = 1024
 _RESULT_BYTES_MAX: Final = RESPONSE_BYTES_MAX // 2
-_SEARCH_INTERVAL_S: Final = 0.05  # between two searches for a table
-_KEYS_PER_PAUSE: Final = 100  # a task or greenlet that keeps reading must let the others run
+_SEARCH_INTERVAL_S: Final = 0.05  # the minimum time between a failed search for the node's table and the next search
+# A task or greenlet yields after reading this many keys. Local reads never wait, so a task that keeps reading could
+# otherwise starve all other tasks.
+_KEYS_PER_PAUSE: Final = 100
 
 _new_reentrant_lock = process.unpatched_by_gevent("_thread", "RLock")
-# Held while a cache changes or SQLite runs, so that a forked child inherits none of SQLite's own locks.
+# Held while a cache changes or SQLite runs, and acquired before each fork. A forked child thus never inherits one of
+# SQLite's internal locks in the locked state.
 _lock = _new_reentrant_lock()
 
 
@@ -102,11 +113,15 @@ class _Rows:
         self._node = node
         self._uri = f"{node.state_db.as_uri()}?immutable=1&mode=ro"
         self._connection: sqlite3.Connection | None = None
-        # `checkpointed_end` when the connection was opened. Its cached pages may lack the rows from this id on.
+        # The value of `checkpointed_end` when the connection was opened. The connection's cached pages may lack the
+        # rows from this id on.
         self._end = 0
 
     def read(self, row: int, *, checkpointed_end: int) -> KeyValue | None:
-        """Return a row as a pair, which has version 0 for a tombstone, or None if it is missing or damaged."""
+        """Return the row with id `row` as a key-value pair, or None if the row is missing or damaged.
+
+        A tombstone, which records a deletion, is returned with version 0.
+        """
         if row >= checkpointed_end:
             return None
         with _lock:
@@ -114,8 +129,9 @@ class _Rows:
                 if self._connection is None or row >= self._end:
                     self.close()
                     self._connection = sqlite3.connect(self._uri, uri=True, check_same_thread=False)
-                    self._connection.execute("PRAGMA mmap_size = 0")  # some builds map the file by default
-                    if not self._node.is_in_place():  # another store's rows would pass their checksums
+                    self._connection.execute("PRAGMA mmap_size = 0")  # some SQLite builds use mmap by default
+                    # If another store has replaced the directory, its rows would pass their checksums too.
+                    if not self._node.is_in_place():
                         self.close()
                         return None
                     self._end = checkpointed_end
@@ -123,7 +139,7 @@ class _Rows:
             except (sqlite3.Error, UnicodeDecodeError):
                 pair = None
             if pair is None:
-                self.close()  # its cached pages may be the cause
+                self.close()  # the connection's cached pages may be stale or torn
                 return None
         return KeyValue(pair.key, pair.value, pair.create_revision, pair.mod_revision, pair.version, pair.lease)
 
@@ -135,7 +151,7 @@ class _Rows:
 
 
 class _Cache:
-    """The entries that belong to one table. The oldest are evicted beyond `CACHE_BYTES_MAX`."""
+    """The entries that belong to one table. When they exceed `CACHE_BYTES_MAX`, the oldest entries are evicted."""
 
     def __init__(self, table: RowTableReader, node: EmbeddedNode) -> None:
         self.table = table
@@ -145,7 +161,10 @@ class _Cache:
         table.resources.callback(self._rows.close)
 
     def load(self, key: bytes) -> _Entry | None:
-        """Return an entry whose cell was unchanged a moment ago, or None if only the node has the pair."""
+        """Return the entry for `key` from the cache or from `state.db`, or None if the node must be asked.
+
+        The entry matched the key's cell during this call. The caller must still test the lock and recheck the cell.
+        """
         entry = self.entries.get(key)
         if entry is not None and self.table.words[entry.cell_index] == entry.cell:
             return entry
@@ -190,7 +209,10 @@ class EmbeddedReads:
         process.objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the table in a forked child, which may be about to close all its descriptors. Return the old cache."""
+        """Forget the table in a forked child, which may be about to close all its file descriptors.
+
+        Return the old cache. The caller keeps it alive, so that its finalizers do not run.
+        """
         inherited = self._cache
         self._cache = None
         self._search_at = -math.inf
@@ -265,7 +287,7 @@ class EmbeddedReads:
         cache = self._cache
         if cache is None or not cache.table.is_published():
             cache = self._cache = self._search()
-        if self._is_closed:  # perhaps meanwhile, by another thread
+        if self._is_closed:  # another thread may have closed the client during the search
             cache = None
             self._cache = None
         return cache
@@ -287,7 +309,7 @@ def _after_fork_in_child() -> None:
 
 
 os.register_at_fork(
-    before=lambda: _lock.acquire(),  # noqa: PLW0108  # a child replaces the lock
+    before=lambda: _lock.acquire(),  # noqa: PLW0108  # a lambda, because a forked child rebinds the name
     after_in_parent=lambda: _lock.release(),  # noqa: PLW0108
     after_in_child=_after_fork_in_child,
 )

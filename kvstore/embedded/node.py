@@ -1,16 +1,17 @@
 """Starts, shares and supervises the `kv-server` process of an embedded store.
 
 Each call of `kvstore.open` creates an `EmbeddedNode`, which is one *user* of the directory. The users may be in
-different processes. They coordinate only through file locks, which the kernel releases however a process ends:
+different processes. They coordinate only through file locks, which the kernel releases even if a process crashes:
 
 - Each user holds a shared lock on `owners.lock`, which makes it an *owner* (`kvstore.server.embedding.owners`). The
   node stops when no owner is left.
 - `embedded.toml` says how the node was started. The node inherits the locked file as its standard input, and so keeps
   it locked for as long as it lives. Each user polls that lock to see whether the node is running.
-- `node.lock` gives one user at a time the *turn* to start or replace the node. No user is special.
+- `node.lock` gives one user at a time the *turn*, which is the right to start or replace the node. Any user can take
+  the turn.
 
-The directory also gets `node.log`, the socket `node.sock`, and `settings.toml`, which holds the *kept* settings of the
-last successful `open`.
+The directory also gets `node.log`, the socket `node.sock`, and `settings.toml`. That last file holds the *kept*
+settings: the settings of the last successful `open`, which later calls reuse.
 
 No other Unix account can write to the directory, redirect its path (`kvstore.system.safe_paths`) or open a file in it.
 So no other account can take any of these locks.
@@ -71,7 +72,8 @@ _SOCKET_PATH_BYTES_MAX: Final = 100  # the limit is 108 on Linux and 104 on macO
 # A socket goes here if its path in the data directory would be too long. $TMPDIR is not used, as it may be long too.
 _SOCKETS_PREFIX: Final = "/tmp/kvstore-"  # noqa: S108  # checked by `_try_to_make_private`
 _KEPT_SETTINGS: Final = "settings.toml"
-_RESTORE_MARKER: Final = "state-from-backup"  # importing it from `acceptor_log` would slow down every open
+# This name is repeated here because importing it from `acceptor_log` would slow down every `open`.
+_RESTORE_MARKER: Final = "state-from-backup"
 _RELEASE_PREFIX: Final = "# release "
 # The store counts as deleted once none of these files exists.
 _STORE_FILES: Final = ("acceptor.db", "high-water", "state.db", _KEPT_SETTINGS)
@@ -83,9 +85,11 @@ _OWN_FILE: Final = re.compile(
 # Other files that a directory may hold before it has an acceptor log.
 _EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|reserve|audit\.log")
 
-# The open users in this process.
+# The `EmbeddedNode` objects in this process that have been opened and not yet released.
 _nodes: set["EmbeddedNode"] = set()
-_fork_lock = threading.RLock()  # held while a lock file is open, which a forked child would otherwise keep locked
+# Held while a lock file is briefly open, and acquired before each fork. Otherwise a forked child could inherit the file
+# descriptor, and keep the file locked.
+_fork_lock = threading.RLock()
 
 
 class EmbeddedNode:
@@ -96,7 +100,8 @@ class EmbeddedNode:
     """
 
     def __init__(self, path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
-        if getattr(sys, "frozen", False) or "__compiled__" in globals():  # PyInstaller and its like; Nuitka
+        # PyInstaller and similar tools set `sys.frozen`, and Nuitka defines `__compiled__`.
+        if getattr(sys, "frozen", False) or "__compiled__" in globals():
             raise OpenError(
                 "a frozen program has no Python interpreter to run the node with; run kv-server beside it, "
                 "and connect with kvclient.Client"
@@ -104,7 +109,8 @@ class EmbeddedNode:
         check_path(path, settings)
         self._directory = resolve(path, partial(resolve_directory, exclusive=True))
         self._given = convert(settings)
-        self._settings: Settings = {}  # the kept settings with the given ones, as of this user's last turn
+        # The settings from `settings.toml`, overridden by the arguments of `open`, as of this user's last turn.
+        self._settings: Settings = {}
         self._environment = processes.import_environment() | {JSON_START_ERROR_VARIABLE: "1"}
         self._config = self._directory / EMBEDDED_CONFIG
         self._log = self._directory / "node.log"
@@ -113,12 +119,13 @@ class EmbeddedNode:
         # Comparing them with the current files shows whether either has been replaced.
         self._identity: os.stat_result | None = None
         self._lock_identity: os.stat_result | None = None
-        # The descriptor of `owners.lock`, if held. It is in a list because `pop` is atomic, and a finalizer cannot take
-        # a lock.
+        # The file descriptor of `owners.lock`, if this user holds the lock. A finalizer may close the descriptor, and
+        # cannot take a thread lock. So the descriptor is kept in a list, whose `pop` is atomic.
         self._owner_fds: list[int] = []
         self._is_released = False
 
-        self._turn = ExitStack()  # an opener that starts a node keeps its turn until that node has started
+        # Holds `node.lock`. A user that starts a node in `open` keeps this lock until the node has started.
+        self._turn = ExitStack()
         self._child: Process | None = None  # the last node that this user started
         self._created: list[Path] = []  # the directories that this user created, outermost first
         # Whether `owners.lock` existed, and the earlier contents of `embedded.toml`, for `__exit__` to restore.
@@ -143,7 +150,10 @@ class EmbeddedNode:
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
-        """Give up after a failure, and remove what this user has added for a node that refused to start."""
+        """Release the node after a failed `open`, and remove any unused lock file or directory that this user created.
+
+        If this user started a node that has exited, also restore the earlier `embedded.toml` and `node.log`.
+        """
         with self._turn, suppress(OSError):
             if self._child is not None and not processes.is_alive(self._child):
                 self._config.write_bytes(self._previous_config)
@@ -155,29 +165,37 @@ class EmbeddedNode:
         with suppress(OSError), _fork_lock:
             if self._identity is not None and not self._had_lock_file:
                 remove_unused_lock(self._directory)
-        with suppress(OSError):  # a directory that is in use is not empty
+        with suppress(OSError):  # `rmdir` fails if the directory is in use, because it is then not empty
             for directory in reversed(self._created):
                 directory.rmdir()
 
     def wait_started(self) -> None:
-        """Wait until the node serves or waits for other nodes, then supervise it. Raise `OpenError` if it cannot."""
+        """Wait until the node is serving or is waiting for other nodes, and then start supervising it.
+
+        Raises:
+            OpenError: If the node exits or does not answer in time.
+        """
         # The status line and headers of the last response to the readiness probe.
         head = ""
 
         def has_started() -> bool:
             nonlocal head
-            if self._child is None:  # a second start would lose what `__exit__` must restore
+            # Start a node only if this user has not started one yet. A second start would overwrite the saved state
+            # that `__exit__` must restore.
+            if self._child is None:
                 if not self._is_running():
                     self._try_to_start_or_attach()
             elif not processes.is_alive(self._child):
                 raise OpenError(f"cannot open {self._directory}: {_explain_exit(self._child)}")
             if self._is_listening():
                 head, _ = processes.http_exchange(self.endpoint, "/readyz/serializable_read", timeout_s=5)
-            return bool(head) and "\r\nretry-after:" not in head.lower()  # the header of a node that is starting
+            # A node that is still starting sends a Retry-After header.
+            return bool(head) and "\r\nretry-after:" not in head.lower()
 
         with self._reporting_os_errors():
             is_started = wait_until(has_started, timeout_s=_TIMEOUT_S)
-            # A node that answers, but is still verifying or fetching its data, reports that to each call of the client.
+            # It is not an error if the node answers but is still verifying or fetching its data. The node then reports
+            # that state in response to each call of the client.
             if not is_started and not head:
                 raise OpenError(f"the node of {self._directory} is silent after {_TIMEOUT_S:g} s; see {self._log}")
             if self._child is not None:
@@ -199,20 +217,24 @@ class EmbeddedNode:
             return None
         pid = self._pid
 
-        def is_node() -> bool:  # the node may have ended, and any process can have its id by now
+        def is_node() -> bool:  # the node may have exited, and another process may have reused its pid
             return self._is_listening() and self._pid == pid and self.is_in_place()
 
         return open_table(pid, table_name(self._identity), confirm=is_node)
 
     def is_in_place(self) -> bool:
-        """Return whether the path still leads to the store that this user holds, and not to one that replaced it."""
+        """Return whether the path still leads to the store that this user opened, rather than to a replacement."""
         with suppress(OSError):
             lock_file = (self._directory / OWNERS_LOCK).lstat()
             return self._lock_identity is not None and os.path.samestat(self._lock_identity, lock_file)
         return False
 
     def resume_after_fork(self) -> None:
-        """Supervise the node from a forked child, which shares its parent's ownership but not its children."""
+        """Supervise the node from a forked child.
+
+        The child shares its parent's lock on `owners.lock`. But the node is not its child process, so it cannot reap
+        the node.
+        """
         self._child = None
         self._start_supervising()
 
@@ -239,11 +261,11 @@ class EmbeddedNode:
     # The directory
 
     def _check_directory(self) -> None:
-        """Raise an error unless the directory is a store of this Unix account, or can become one."""
+        """Raise an error unless the directory is a store that this Unix account owns, or can become such a store."""
         if not self._directory.exists():
             return
         status = self._directory.lstat()
-        if status.st_uid != 0:  # root owns the top of a volume
+        if status.st_uid != 0:  # allow a directory that root owns, such as the mount point of a volume
             check_own(self._directory, status)
         names = sorted(os.listdir(self._directory))
         for name in names:
@@ -264,14 +286,17 @@ class EmbeddedNode:
                 )
 
     def _refuse_outdated_data(self) -> None:
-        """Refuse outdated data early, so that a running node is not stopped for a new node that cannot start."""
+        """Raise `OpenError` if the directory's data has an outdated format.
+
+        This is checked early, so that a running node is not stopped in favor of a new node that cannot start.
+        """
         with _fork_lock:  # a forked child must not inherit an open SQLite connection
             if outdated.is_outdated_directory(self._directory):
                 raise OpenError(outdated.describe_refusal(self._directory))
 
     def _may_precede_store(self, path: Path) -> bool:
-        """Return whether a directory without an acceptor log can hold this file, and still become a store."""
-        if path.name == "state.db":  # from a restore
+        """Return whether a new store may be created in a directory that has this file but no acceptor log."""
+        if path.name == "state.db":  # a restore from a backup creates this file before the acceptor log
             return _is_state_database(path) or path.with_name(_RESTORE_MARKER).exists()
         if _OWN_FILE.fullmatch(path.name) or _EXPECTED_FILE.fullmatch(path.name):
             return True
@@ -281,10 +306,11 @@ class EmbeddedNode:
         return any(named.resolve().is_relative_to(path) for named in named_by_settings if named.is_absolute())
 
     def _check_entry(self, path: Path) -> None:
-        """Refuse a file that another account left in the directory while that account could write there."""
+        """Refuse a file that belongs to another Unix account, which may once have had write access to the directory."""
         status = path.lstat()
         is_store_file = path.name == _KEPT_SETTINGS or _OWN_FILE.fullmatch(path.name)
-        if is_store_file or status.st_uid not in (0, os.geteuid()):  # root may have put certificates here
+        # Files that root owns are allowed unless they are the store's own files. Root may have put certificates here.
+        if is_store_file or status.st_uid not in (0, os.geteuid()):
             check_own(path, status)
 
     def _try_to_create_and_own(self) -> bool:
@@ -294,7 +320,8 @@ class EmbeddedNode:
         with suppress(FileNotFoundError):
             self._identity = self._directory.lstat()
             if self._try_to_own():
-                self._check_directory()  # now that it is held, no failed user can remove it
+                # Check the directory again. Now that this user holds the lock, no other user can remove it.
+                self._check_directory()
                 return True
         return False
 
@@ -305,23 +332,25 @@ class EmbeddedNode:
             raise OpenError(f"cannot open {self._directory}: it has been replaced by a link to {target}")
 
     def _try_to_own(self) -> bool:
-        """Become an owner of the directory unless its node is stopping, and return whether this user is one.
+        """Become an owner of the directory unless its node is stopping. Return whether this user is now an owner.
 
-        An earlier lock is checked again, because a program that daemonizes closes its descriptors.
+        If this user already took the lock, check that its file descriptor is still open. A program that daemonizes
+        closes all its descriptors, and so loses the lock.
         """
         if any(map(self._is_lock_file, self._owner_fds)):
             return True
         return self._try_to_lock()
 
     def _try_to_lock(self) -> bool:
-        """Lock the current `owners.lock`, in place of any that this user holds. Return whether that succeeded."""
+        """Lock the current `owners.lock`, replacing any lock that this user holds. Return whether that succeeded."""
         with ExitStack() as on_failure:
             try:
                 fd = hold_directory(self._directory, blocking=False)
             except BlockingIOError:
                 return False
             on_failure.callback(os.close, fd)
-            # If a user still records this descriptor number, the application has closed that user's descriptor.
+            # If any user still has this descriptor number on record, the application must have closed that user's
+            # descriptor, and the number has been reused. Remove the stale record.
             for node in [*_nodes, self]:
                 with suppress(ValueError):
                     node._owner_fds.remove(fd)  # noqa: SLF001
@@ -337,7 +366,7 @@ class EmbeddedNode:
         self._unlock()
         self._lock_identity = status
         self._owner_fds.append(fd)
-        if self._is_released:  # meanwhile, by another thread
+        if self._is_released:  # another thread may have released this user during this call
             self.release()
         return not self._is_released
 
@@ -447,14 +476,18 @@ class EmbeddedNode:
     def _choose_endpoint(self) -> None:
         """Agree with the other users on the node's socket, and create its directory. This user must have the turn."""
         path = self._directory / "node.sock"
-        if len(os.fsencode(path)) > _SOCKET_PATH_BYTES_MAX or "," in str(path):  # a comma separates endpoints
+        # A client would take a comma in the path for a separator between endpoints.
+        if len(os.fsencode(path)) > _SOCKET_PATH_BYTES_MAX or "," in str(path):
             digest = hashlib.sha256(os.fsencode(self._directory)).hexdigest()
             earlier_endpoints = f"{self._read(EMBEDDED_CONFIG)}\n{self.endpoint}"
             path = _find_sockets_directory(earlier_endpoints) / f"{digest[:32]}.sock"
         self.endpoint = f"unix://{path}"
 
     def _try_settings(self) -> None:
-        """Raise `OpenError` if a node would refuse the settings, so that a typo does not interrupt the other users."""
+        """Raise `OpenError` if a dry run of the node refuses the settings.
+
+        This is checked before the running node is stopped, so that a typo does not interrupt the other users.
+        """
         with tempfile.TemporaryDirectory() as scratch:
             config = Path(scratch, "config")
             config.write_bytes(self._new_config())
@@ -473,7 +506,8 @@ class EmbeddedNode:
 
     def _start(self) -> None:
         """Start a node. This user must have the turn, and no node may be running."""
-        # A node whose files were deleted does not count as running, and takes a moment to notice.
+        # An old node whose files were deleted does not count as running, but it keeps listening until it notices the
+        # deletion. Wait for it to stop.
         wait_until(lambda: not self._is_listening(), timeout_s=_RESTART_DELAY_MAX_S)
         if self._child is not None:
             processes.reap(self._child)
@@ -483,7 +517,7 @@ class EmbeddedNode:
         with _fork_lock, ExitStack() as stack:
             fd = open_own(self._config, os.O_RDWR | os.O_CREAT)
             stack.callback(os.close, fd)
-            fcntl.flock(fd, fcntl.LOCK_EX)  # waits only for a user that is polling
+            fcntl.flock(fd, fcntl.LOCK_EX)  # blocks only briefly, while another user polls the lock
             self._previous_config = os.pread(fd, 1 << 20, 0)
             os.ftruncate(fd, 0)
             os.pwrite(fd, self._new_config(), 0)
@@ -503,7 +537,9 @@ class EmbeddedNode:
         restart_at = 0.0
         reaped_child: Process | None = None  # the last child that has been reaped
         was_dead = False
-        while pid == os.getpid():  # under gevent, this loop survives a fork
+        # Under gevent, this loop is a greenlet and survives a fork. It must stop in the child, which starts its own
+        # loop.
+        while pid == os.getpid():
             threading.Event().wait(_POLL_INTERVAL_S)
             child = self._child
             if child is not None and child != reaped_child and not processes.is_alive(child):
@@ -511,7 +547,8 @@ class EmbeddedNode:
                 delay_s = self._on_exit(child, last_delay_s=delay_s)
                 restart_at = monotonic_clock() + delay_s
             if self._is_released:
-                # While other users keep this user's child running, stay in order to reap it.
+                # If other users keep alive a node that this user started, keep polling, in order to reap it when it
+                # exits.
                 if child is None or child == reaped_child:
                     return
                 continue
@@ -531,11 +568,11 @@ class EmbeddedNode:
                 restart_at = monotonic_clock() + _RESTART_DELAY_MAX_S
 
     def _on_exit(self, child: Process, *, last_delay_s: float) -> float:
-        """Reap a node that has ended, and return the seconds to wait before starting another."""
+        """Reap a node that has exited, and return the seconds to wait before starting another node."""
         code = processes.reap(child)
         if code != 0 and not self._is_released:
             logger.warning("restarting the node of %s: %s", self._directory, _explain_exit(child))
-        # A node that fails by itself may do so again. One that was killed is restarted at once.
+        # A node that exited with an error may fail again, so back off. A node that was killed is restarted at once.
         has_failed = code is not None and code > 0
         return min(2 * last_delay_s + _POLL_INTERVAL_S, _RESTART_DELAY_MAX_S) if has_failed else 0.0
 
@@ -546,7 +583,8 @@ class EmbeddedNode:
             if not has_turn or self._is_running():
                 return
             with _fork_lock:
-                is_owner = self._try_to_lock()  # the file that this user has locked may have been deleted
+                # Lock again, because the `owners.lock` that this user locked may have been deleted.
+                is_owner = self._try_to_lock()
             if is_owner:
                 self._choose_endpoint()
                 kept = self._read(_KEPT_SETTINGS)
@@ -578,7 +616,7 @@ def _is_older(config: str) -> bool:
 
 
 def _parse_release(text: str) -> list[int] | None:
-    """Return the numbers of the release at the start of `text`, or None if it starts with none."""
+    """Parse the release number at the start of `text`, such as [1, 2, 0] for "1.2.0". Return None if it has none."""
     match = re.match(r"\d+(\.\d+)*", text)
     if match is None:
         return None
@@ -587,7 +625,8 @@ def _parse_release(text: str) -> list[int] | None:
 
 def _is_state_database(path: Path) -> bool:
     with path.open("rb") as file:
-        return int.from_bytes(file.read(72)[68:]) == APPLICATION_ID  # its place in SQLite's header
+        # SQLite's header has the application id in bytes 68 to 71.
+        return int.from_bytes(file.read(72)[68:]) == APPLICATION_ID
 
 
 def _find_sockets_directory(earlier_endpoints: str) -> Path:
@@ -609,7 +648,7 @@ def _try_to_make_private(directory: Path) -> bool:
     """Create the directory if it is missing, and return whether only this account has access to it."""
     with suppress(FileExistsError):
         directory.mkdir(mode=0o700)
-    with suppress(FileNotFoundError):  # its owner has removed it again
+    with suppress(FileNotFoundError):  # whoever created the directory has just removed it
         status = directory.lstat()
         return stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077
     return False
@@ -632,7 +671,7 @@ def _after_fork_in_child() -> None:
 
 
 os.register_at_fork(
-    before=lambda: _fork_lock.acquire(),  # noqa: PLW0108  # a child replaces the lock
+    before=lambda: _fork_lock.acquire(),  # noqa: PLW0108  # a lambda, because a forked child rebinds the name
     after_in_parent=lambda: _fork_lock.release(),  # noqa: PLW0108
     after_in_child=_after_fork_in_child,
 )

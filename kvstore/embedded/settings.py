@@ -19,7 +19,8 @@ Settings = dict[str, str | int]
 
 # The settings that `EmbeddedNode` derives from the directory's path. A caller cannot set them.
 OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
-# Giving `peers` or `join` discards the kept values of all these settings, because old and new values could conflict.
+# If a call passes `peers` or `join`, the kept values of all these settings are discarded, because the old and new
+# values could conflict.
 _MEMBERSHIP: Final = frozenset(("peers", "auto_join", "join", "replace", "learner"))
 
 
@@ -35,15 +36,16 @@ def convert(keywords: Mapping[str, Any]) -> dict[str, str | int | None]:
 
 
 def merge(kept: Settings, given: Mapping[str, str | int | None]) -> Settings:
-    """Override the kept settings with the given ones. A given None removes a setting."""
-    kept = {name: value for name, value in kept.items() if value != ""}  # a node may refuse an empty setting
+    """Override the kept settings with the settings given to this call. A given value of None removes the setting."""
+    # Drop kept settings that are empty, because a node may refuse an empty value.
+    kept = {name: value for name, value in kept.items() if value != ""}
     if any(given.get(name) for name in ("peers", "join")):
         kept = {name: value for name, value in kept.items() if name not in _MEMBERSHIP}
     return {name: value for name, value in {**kept, **given}.items() if value is not None}
 
 
 def to_toml(settings: Settings) -> str:
-    """Format settings as TOML. `json.dumps` serves for the values: its strings, numbers and booleans are TOML too."""
+    """Format settings as TOML. Values use `json.dumps`, whose strings, numbers and booleans are also valid TOML."""
     return "".join(f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in sorted(settings.items()))
 
 
@@ -66,8 +68,9 @@ def check_path(path: str | os.PathLike[str], settings: Mapping[str, Any]) -> Non
     may_replace_itself = settings.get("auto_join") or settings.get("replace")
     if may_replace_itself and not os.path.isabs(os.path.expanduser(text)):
         raise OpenError(
-            f"cannot open {text}: auto_join and replace need an absolute path. Otherwise a copy that is started from "
-            "another folder would find no data and replace itself, which retires its real directory for good"
+            f"cannot open {text}: auto_join and replace need an absolute path. With a relative path, a program that "
+            "is started in another working directory would find no data and rejoin the cluster as a replacement, "
+            "after which the node's real data directory could never be used again"
         )
 
 
@@ -78,8 +81,8 @@ def resolve(path: str | os.PathLike[str], resolve_links: Callable[[Path], Path] 
     """
     try:
         resolved = resolve_links(Path(path).expanduser())
-        str(resolved).encode()  # the node reads it from TOML
-    except (RuntimeError, UnicodeError) as error:  # ~NAME names no user, or a name is not UTF-8
+        str(resolved).encode()  # the path must be valid UTF-8, because the node reads it from a TOML file
+    except (RuntimeError, UnicodeError) as error:  # `~NAME` refers to an unknown user, or the path is not UTF-8
         raise OpenError(f"cannot resolve {os.fspath(path)!r}: {str(error).rstrip('.')}; use another path") from error
     except OSError as error:
         raise OpenError(f"cannot open {os.fspath(path)}: {error}") from error
@@ -92,7 +95,7 @@ def _to_setting(name: str, value: object) -> str | int:
         raise OpenError(f"{name} {KEY_TEXT_PROBLEM}")
     match value:
         case str() | os.PathLike() if name.endswith(("_dir", "_file", "_log")) and value not in ("", "-"):
-            return str(resolve(value))  # users may have different working directories
+            return str(resolve(value))  # the processes that share the node may have different working directories
         case str() | int():
             return value
         case timedelta():

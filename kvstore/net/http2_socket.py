@@ -19,7 +19,8 @@ from kvstore.net.http2.stream import ResponseData
 from kvstore.net.scheduled import scheduled_transport
 from kvstore.system.platform import limit_unsent_bytes
 
-# The events per slice for a caller that has not logged in. Each may start a task, and such callers get little memory.
+# The maximum number of events that are parsed in one slice for a caller that has not logged in. Each event may start a
+# task, and such callers are allowed little memory.
 _ANONYMOUS_EVENTS_MAX: Final = 32
 # Buffers up to this size, such as one small call, are covered by the fixed charge for a connection.
 _UNCOUNTED_BYTES: Final = 4 << 10
@@ -106,7 +107,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             self._calls.end_all(Code.UNAVAILABLE, reason)
             self._connection.close(text=reason)
         self.flush()
-        if self._transport.get_write_buffer_size():  # lingering would keep the memory
+        # The client is not reading. Waiting for it to read and disconnect would keep the buffer in memory.
+        if self._transport.get_write_buffer_size():
             self.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -122,7 +124,10 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self.flush()
 
     def _receive(self, data: bytes) -> list[Event]:
-        """Parse as much as fits into the slice, and arrange for `data_received` to be called again for the rest."""
+        """Parse `data` until the connection's time slice is over, and return the events.
+
+        If input is left over, `data_received` is called again in a later slice.
+        """
         events = self._connection.receive(data, self._should_stop)
         if self._connection.has_unread_frames:
             self._scheduled.defer(lambda: self.data_received(b""))
@@ -170,7 +175,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self.flush_soon()
 
     def _make_room(self) -> None:
-        """Let the next piece of the queued responses into the output."""
+        """Allow the next `_PIECE_BYTES` of the queued responses into the output."""
         for stream_id in self._connection.set_room(_PIECE_BYTES):
             self._resume_stream(stream_id)
 
@@ -184,7 +189,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._connection.close()
         self._close_waiter.set_result(None)
         on_closed = self._on_closed
-        self._on_closed = lambda: None  # a reference cycle would keep the buffers alive
+        self._on_closed = lambda: None  # Break the reference cycle, which would keep the buffers in memory.
         on_closed()
 
     def flush_soon(self) -> None:
@@ -202,7 +207,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             self.count_buffers()
 
     def _on_sent(self, size: int) -> None:
-        """Let a subclass count the bytes that are written."""
+        """Do nothing. A subclass overrides this method to count the bytes that are written."""
 
     def flush(self) -> None:
         """Write the output to the socket now."""
@@ -215,7 +220,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
                 self._on_sent(len(output))
                 self._transport.write(output)
             if self._is_write_buffer_full:
-                # Small responses and control frames are not held back, so stop the input that causes more of them.
+                # A full write buffer holds back large responses, but not small responses and control frames. If those
+                # pile up, stop reading the requests that cause them.
                 if self._transport.get_write_buffer_size() > 2 * _PIECE_BYTES:
                     self._transport.pause_reading()
                 break
@@ -239,5 +245,5 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             with contextlib.suppress(OSError):  # the client may have disconnected
                 self._transport.write_eof()
         else:
-            self._transport.close()  # TLS sends close_notify and waits for the client to do the same
+            self._transport.close()
         self._loop.call_later(_LINGER_S, self._transport.abort)

@@ -1,9 +1,11 @@
 """Listening sockets that keep their connections within a share of the process's file descriptors.
 
-A connection counts toward the limit from the moment it is accepted, before any TLS handshake. `loop.create_server`
-cannot count that early, and may accept a whole backlog before any of our code runs, so the accept loop is our own. At
-the limit, a new connection replaces a connection that is anonymous, is idle, or belongs to a caller with more than half
-of all connections. If there is no such connection, the new connection is closed.
+A connection counts toward the limit as soon as it is accepted, before any TLS handshake. This module has its own accept
+loop, because `loop.create_server` cannot count that early, and may accept a whole backlog before any of our code runs.
+
+At the limit, a new connection replaces an existing connection, which is *evicted*. That connection must be anonymous,
+be idle, or belong to a caller with more than half of all connections. If there is no such connection, the new
+connection is closed.
 
 A connection is *anonymous* until its caller logs in. A port's anonymous connections share one budget of time and
 memory, the *anonymous pool* (see `kvstore.callers`). Accepting, the TLS handshake and all input before the login are
@@ -36,26 +38,32 @@ logger = logging.getLogger(__name__)
 
 _BACKLOG: Final = 4096  # Linux's default maximum
 _TLS_HANDSHAKE_TIMEOUT_S: Final = 60.0
-"""Long, because a client that opens thousands of connections at once is slow to finish each handshake.
+"""The time limit of a TLS handshake.
 
-A connection is evicted sooner if a new one needs its place.
+It is long, because a client that opens thousands of connections at once is slow to finish each handshake. An unfinished
+connection is evicted sooner if a new connection needs its place.
 """
-# How many connections of one host may compete to begin a TLS handshake. More would only delay each other.
+# How many connections of one host may wait in the scheduler at once to begin a TLS handshake. More would only delay
+# each other.
 _STARTING_MAX: Final = 16
 _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
 """Approximate memory of an idle connection."""
 _TLS_BYTES: Final = 40 << 10  # the additional memory of a connection with TLS
-# If more than the limit divided by this number are anonymous, anonymous connections are evicted first.
+# Anonymous connections are evicted first if there are more of them than the connection limit divided by this number.
+# With a limit of 800 connections, that is if more than 100 are anonymous.
 _ANONYMOUS_DIVISOR: Final = 8
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
-"""Accepts per event loop iteration. Small, because an evicted connection frees its descriptor one iteration later."""
+"""How many connections are accepted in one iteration of the event loop.
+
+It is small, because an evicted connection frees its file descriptor only in the next iteration.
+"""
 _EVICTION_SAMPLE: Final = 256  # connections examined in one search for an idle one
 _EVICTABLE_AFTER_IDLE_S: Final = 0.1
 """A connection that was accepted or used within this many seconds is not evicted."""
 _LOGIN_GRACE_S: Final = 2.0
-"""How long an anonymous connection may keep its memory while new connections wait for it."""
+"""How long a connection has to log in before it may be evicted to free memory for new connections."""
 
 
 class ConnectionLimits(NamedTuple):
@@ -137,7 +145,10 @@ class _Connection:
     host: str
     accepted_at: float
     grace_from: float = math.inf
-    """The loop time at which the client's grace period for logging in started, or infinity while it waits for us."""
+    """The loop time at which the client's grace period for logging in started.
+
+    It is infinity while the connection waits for this node, so that the wait is not held against the client.
+    """
     account: Account = field(init=False)
     transport: asyncio.Transport | None = None
     """None until the TLS handshake, if any, is complete."""
@@ -154,13 +165,14 @@ class _Connection:
         if protocol is not None:
             protocol.evict(reason)
             return
-        if self.transport is not None:  # it is closing, but may wait for ever to write its buffer
+        if self.transport is not None:  # The transport is already closing, but could wait forever to write its buffer.
             self.transport.abort()
             return
         if self.handshake is not None:
             self.handshake.cancel()
             return
-        with contextlib.suppress(OSError):  # the event loop owns the socket, and closes it on end of file
+        # The event loop owns the socket, so only shut it down. The loop closes it when it reads the end of file.
+        with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)
 
     def _protocol(self) -> Evictable | None:
@@ -182,8 +194,8 @@ class Listener:
     Args:
         make_protocol: Creates the `Evictable` protocol of a connection. It receives a function to call once the
             connection has ended.
-        scheduler: Charges the connections.
-        name: Names the port's anonymous pool.
+        scheduler: Accounts for the time and memory that each connection uses.
+        name: The name of the port's anonymous pool.
         limit: Maximum number of connections. It is lowered if that many idle connections exceed the memory limit.
         tcp_timeout_s: Seconds without a TCP acknowledgement after which the kernel drops a connection.
         check_certificate: Returns why a verified client certificate must still be rejected, or None to accept it.
@@ -284,7 +296,7 @@ class Listener:
                 await asyncio.sleep(_ACCEPT_RETRY_S)
 
     async def _accept(self, listening: socket.socket) -> None:
-        """Accept one connection and start setting it up, or close it if no room can be made for it."""
+        """Accept one connection and start setting it up, or close it if the connection limit does not allow it."""
         sock, remote = listening.accept()
         host, _ = unix.host_and_port(remote)
         host = host.removeprefix("::ffff:")  # an IPv4 client of a dual-stack socket
@@ -311,7 +323,7 @@ class Listener:
         account.hold(_idle_bytes(tls))
 
     async def _wait_for_room_in_pool(self) -> None:
-        """Wait until an eighth of the anonymous pool's memory is free, as room for the connections' input.
+        """Wait until an eighth of the anonymous pool's memory is free, so that connections can buffer their input.
 
         Meanwhile, evict connections that have not logged in within `_LOGIN_GRACE_S`.
         """
@@ -335,8 +347,11 @@ class Listener:
             # Collect candidates for eviction, each with the time since which it counts as idle.
             if self._pool.connections > max(1, self._limit // _ANONYMOUS_DIVISOR):
                 anonymous_connection = self._by_account[self._pool.pick_victim()]
-                candidates = {anonymous_connection: anonymous_connection.accepted_at}  # even if it has a call open
-                arrived_at = math.inf  # the new connection will find room, so it waits for as long as that takes
+                # An anonymous connection counts as idle since it was accepted, even if it has a call open.
+                candidates = {anonymous_connection: anonymous_connection.accepted_at}
+                # The anonymous connection will soon be old enough to evict, so let the new connection wait without a
+                # time limit.
+                arrived_at = math.inf
             else:
                 candidates = _sample_idle(self._connections) or self._connection_of_hoarder(for_host=host)
 
@@ -345,7 +360,8 @@ class Listener:
                 logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
                 self._evict(victim, f"kvstore: the limit of {self._limit} connections is reached")
             elif candidates and arrived_at > cutoff:  # the new connection has waited less than _EVICTABLE_AFTER_IDLE_S
-                await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)  # too early to tell whether the others stay idle
+                # It is too early to tell whether the candidates stay idle.
+                await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)
             else:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
                 return False
@@ -354,7 +370,7 @@ class Listener:
     def _connection_of_hoarder(self, *, for_host: str) -> dict[_Connection, float]:
         """Return a connection to evict, with its accept time, if one caller holds over half of the connection limit.
 
-        The result is empty if that caller is `for_host`, the host of the new connection.
+        The result is empty if there is no such caller, or if that caller is `for_host`, the host of the new connection.
         """
         callers = [child for child in self._scheduler.root.children.values() if isinstance(child, Group)]
         caller = max(callers, key=lambda group: group.connections)
@@ -366,7 +382,10 @@ class Listener:
         return {} if victim is None else {victim: victim.accepted_at}
 
     async def _establish(self, connection: _Connection, tls: TlsCredentials | None) -> None:
-        """Perform the TLS handshake, if any, and attach the connection's protocol. On failure, release its place."""
+        """Perform the TLS handshake, if any, and attach the connection's protocol.
+
+        On failure, the connection no longer counts toward the limit.
+        """
 
         def make_protocol() -> asyncio.Protocol:
             return self._make_protocol(lambda: self._release(connection))
@@ -428,9 +447,11 @@ class Listener:
             connection.handshake = None
 
     async def _wait_to_start(self, account: Account) -> None:
-        """Wait for a slice in which to begin a handshake. If many wait, the handshakes already in progress go first.
+        """Wait for a time slice in which to begin a TLS handshake.
 
-        Otherwise thousands of handshakes would take their costly first step before any took its second, and time out.
+        If many connections of the host are waiting, the handshakes that are already in progress go first. Otherwise
+        thousands of handshakes would all take their costly first step before any of them took its second step, and they
+        would time out.
         """
         starting = self._starting.setdefault(account.host, asyncio.Semaphore(_STARTING_MAX))
         is_crowded = starting.locked()
@@ -451,7 +472,7 @@ class Listener:
         if connection.account.is_anonymous:
             self._evict(connection, reason)
         else:
-            connection.evict(reason)  # it keeps its descriptor for a moment, so that the client can read the reason
+            connection.evict(reason)  # The socket stays open briefly, so that the client can read the reason.
 
     def _release(self, connection: _Connection) -> None:
         """Stop counting a connection, and close its account. Further calls do nothing."""
@@ -482,7 +503,10 @@ async def _starts_with_tls(connection: _Connection) -> bool:
 
 
 def _sample_idle(connections: OrderedDict[_Connection, None]) -> dict[_Connection, float]:
-    """Examine the first connections and move them to the end. Return the idle ones, with the time they became idle."""
+    """Return the idle connections among the first `_EVICTION_SAMPLE`, each with the time at which it became idle.
+
+    The examined connections are moved to the end, so that the next call examines different connections.
+    """
     idle = {}
     for connection in list(islice(connections, _EVICTION_SAMPLE)):
         connections.move_to_end(connection)

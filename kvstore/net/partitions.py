@@ -1,7 +1,7 @@
 """Simulated network partitions for local clusters.
 
-The program that controls the cluster blocks links, and each node consults `can_send` for its peer messages. All of them
-map the same file into memory, so a change takes effect everywhere at once.
+The program that controls the cluster blocks links, and each node consults `can_send` for its peer messages. That
+program and the nodes all map the same file into memory, so a change takes effect everywhere at once.
 """
 
 import mmap

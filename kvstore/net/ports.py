@@ -21,12 +21,17 @@ _CLIENT_AND_PEER_OFFSETS: Final = (0, 1)  # from a node's first port
 class ReservedBasePort(int):
     """The first port of a block, reserved against other callers of `free_base_port` while this object lives.
 
-    The TCP ports of a stopped node look free, so the reservation binds the base port for UDP, which works across
-    processes. Pass `int(port)` to `getaddrinfo`, which rejects subclasses of int.
+    The TCP ports of a stopped node look free, so they cannot show that the block is taken. The reservation therefore
+    binds a UDP socket to the base port, which makes the same reservation fail in any other process.
+
+    Pass `int(port)` to `getaddrinfo`, which rejects subclasses of int.
     """
 
     _reservation_fd: int
-    """The UDP socket's descriptor. A socket object would emit a ResourceWarning when collected."""
+    """The UDP socket's file descriptor.
+
+    The socket object is not kept, because it would emit a ResourceWarning when it is garbage collected.
+    """
 
     def __new__(cls, port: int) -> "ReservedBasePort":
         """Reserve `port`, or raise `OSError` if it is already reserved."""

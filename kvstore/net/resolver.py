@@ -10,7 +10,8 @@ from kvstore.net import unix
 from kvstore.net.listener import is_wildcard
 from kvstore.system.threads import run_in_own_thread
 
-_PATIENCE_S: Final = 0.25  # how long to wait for a name's new addresses, if earlier ones are known
+# How long to wait for a lookup before falling back on the name's earlier addresses, if there are any.
+_PATIENCE_S: Final = 0.25
 
 
 def look_up(host: str) -> list[str]:
@@ -71,7 +72,10 @@ class Resolver:
         return self._addresses[host]
 
     async def _look_up(self, host: str) -> Exception | None:
-        """Update the addresses of `host`. Return the error for `resolve` to raise, or None if addresses are known."""
+        """Look up `host` and update its addresses. Return the error for `resolve` to raise, or None.
+
+        A temporary failure of the name server is not an error if earlier addresses are known. They then stay in use.
+        """
         try:
             self._addresses[host] = await run_in_own_thread(look_up, host)
         except (OSError, ValueError) as error:

@@ -23,9 +23,9 @@ logger = logging.getLogger(__name__)
 
 _READ_BYTES_MAX: Final = 256 << 10
 _READ_BYTES_MIN: Final = 16 << 10
-# Memory is reserved for an upload only if more than this is still missing.
+# Memory is reserved for an upload only if more than this many bytes of it have yet to arrive.
 _LARGE_UPLOAD_BYTES: Final = 64 << 10
-_UPLOAD_COPIES: Final = 2  # an upload reserves twice its size, to leave room for parsing it
+_UPLOAD_COPIES: Final = 2  # an upload reserves twice its size, because parsing it needs memory too
 
 
 class _ReadBuffer(threading.local):
@@ -60,7 +60,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._is_waiting = False  # whether `_steps` wait for their turn; the socket is not read meanwhile
         self._is_paused = False  # whether the layer above has called `pause_reading`
         self._memory_wait: asyncio.Task[None] | None = None
-        # The most memory to wait for. A larger amount may never be free at once.
+        # The largest amount of memory that an upload waits for. A larger amount may never be free all at once.
         self._awaitable_bytes = account.scheduler.memory.gauge.usable_bytes // 2
 
     def defer(self, step: Callable[[], object]) -> None:
@@ -72,9 +72,10 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
                 asyncio.get_running_loop().call_soon(self.account.run, self._run_step)
 
     def expect(self, missing_bytes: int) -> None:
-        """Reserve memory for the rest of the requests that are arriving, or stop reading until there is enough.
+        """Reserve memory for the `missing_bytes` of the requests that have arrived in part.
 
-        Otherwise the node could fill up with parts of requests, none of which can be served.
+        If there is not enough memory, stop reading until there is. Otherwise the node's memory could fill up with parts
+        of requests, none of which can be served.
         """
         account = self.account
         size = _UPLOAD_COPIES * missing_bytes
@@ -87,12 +88,17 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         if account.can_reserve_upload(size - account.reserved_bytes):
             self._reserve(size)
         else:
-            self._reserve(0)  # release first, or connections could wait for each other's reservations
+            # Release the current reservation before waiting. Otherwise connections could deadlock, each waiting for
+            # memory that another has reserved.
+            self._reserve(0)
             awaited_bytes = min(size, self._awaitable_bytes)
             self._wait_for_memory(lambda: account.can_reserve_upload(awaited_bytes), reserve_bytes=size)
 
     def can_expect(self, missing_bytes: int) -> bool:
-        """Return whether the memory for `missing_bytes` more of an upload is available, or small enough to wait for."""
+        """Return whether the memory for `missing_bytes` more of an upload is available now, or can be waited for.
+
+        It can be waited for if it is at most half of the usable memory.
+        """
         size = _UPLOAD_COPIES * missing_bytes
         reserved_bytes = self.account.reserved_bytes
         if size <= max(reserved_bytes, self._awaitable_bytes):
@@ -138,7 +144,10 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._continue()
 
     def _take_input(self, step: Callable[[], object]) -> None:
-        """Call `step`. If memory is then short, stop reading until there is enough or the step's memory is freed."""
+        """Call `step`, and pause reading if it has taken memory while the node is short of memory.
+
+        Reading resumes when there is enough memory again, or when the memory that the step took has been freed.
+        """
         account = self.account
         held_bytes_before = account.held_bytes - account.unsent_bytes
 
@@ -160,12 +169,13 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         elif not self._is_paused:
             self._socket.resume_reading()
 
-    # The socket's protocol
+    # The asyncio protocol methods, which the socket's transport calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Connect the layer above."""
         self._socket = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass asyncio's
-        # These are called for every response, and need nothing from this layer.
+        # Bind these methods directly to the socket's methods, to save a call. They are used for every response, and
+        # need nothing from this layer.
         self.write = self._socket.write  # type: ignore[method-assign]
         self.is_closing = self._socket.is_closing  # type: ignore[method-assign]
         self._protocol.connection_made(self)
@@ -173,7 +183,9 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
     def get_buffer(self, _size_hint: int) -> memoryview:
         """Return the buffer for one read. When memory is short, limit it to a connection's share of the free memory."""
         account = self.account
-        if account.is_anonymous:  # TLS decrypts a whole read without pausing, and tiny records are slow
+        # Keep an anonymous caller's reads small. TLS decrypts a whole read without pausing, which takes long if the
+        # read consists of tiny records.
+        if account.is_anonymous:
             return _read_buffer.view[:_READ_BYTES_MIN]
         if account.scheduler.memory.is_under_pressure and not account.is_exempt:
             root = account.scheduler.root
@@ -203,7 +215,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
             scheduler.run_slice(account, self._protocol.data_received, data)
 
     def _deliver(self, data: bytes) -> None:
-        self._protocol.data_received(data)  # the protocol may have been replaced since `data` arrived
+        # Look up the protocol only now, because it may have been replaced since `data` arrived.
+        self._protocol.data_received(data)
 
     def eof_received(self) -> bool | None:
         """Pass the end of the input on. It cannot overtake queued steps: the socket is not read while they wait."""
@@ -225,7 +238,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         protocol, self._protocol = self._protocol, asyncio.Protocol()  # break the reference cycle
         protocol.connection_lost(error)
 
-    # The transport of the layer above
+    # The asyncio transport methods, which the layer above calls
 
     def pause_reading(self) -> None:
         """Stop reading from the socket. Input that is already waiting is still handed on."""

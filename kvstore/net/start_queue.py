@@ -1,11 +1,14 @@
-"""Paces the set-up of new connections, so that a crowd that arrives at once does not starve those who are connected.
+"""Paces the set-up of new connections, so that a burst of them does not starve the established connections.
 
-The scheduler shares time among all connections that wait. If hundreds of new ones did, each would finish its set-up
-late. An established connection that was charged for a stall of the process would wait for that stall times their
-number, and could lose its lease. So a new connection starts only when few of its predecessors are waiting.
+The scheduler shares time among all connections that have work waiting. Letting hundreds of new connections in at once
+would cause two problems. First, each of them would finish its set-up late. Second, if the process stalls while it
+serves an established connection, that connection is charged for the stall. It then waits until every other waiting
+connection has had as much time, that is, for the length of the stall times their number. Its client could lose a lease
+meanwhile. So a new connection starts only when few other new connections are waiting in the scheduler.
 
-The kernel's backlog cannot be the queue: it has one order for everybody, so a caller that kept its new connections busy
-would keep all others out. Here hosts take turns, and nobody waits for more than `WAIT_MAX_S`.
+The kernel's backlog cannot serve as the queue, because it has a single order for all callers. A caller that kept its
+new connections busy would keep all other callers out. In this queue, hosts take turns, and no connection waits for more
+than `WAIT_MAX_S`.
 """
 
 import asyncio
@@ -17,8 +20,12 @@ from kvstore.callers import Account, Scheduler
 NEW_WAITING_MAX: Final = 16
 """How many new connections may wait in the scheduler before further ones are held back."""
 WAIT_MAX_S: Final = 3.0
-"""Below the usual timeout of a call, since a flood and its victim may share the address of a proxy."""
-_SET_UP_S: Final = 0.01  # a connection that has used more of the node's time is no longer new
+"""The longest time for which a connection is held back.
+
+It is below the usual timeout of a call. Taking turns by host does not help a client that shares a proxy's address with
+a flood of connections, and that client's call should still succeed.
+"""
+_SET_UP_S: Final = 0.01  # A connection no longer counts as new once it has used this much of the node's time.
 _POLL_S: Final = 0.01
 
 
@@ -45,7 +52,7 @@ class StartQueue:
         self.release(account)
 
     def release(self, account: Account) -> None:
-        """End a connection's wait, if it is in the queue, and give its host the last turn."""
+        """End a connection's wait, if it is in the queue, and move its host to the end of the order of turns."""
         queue = self._queues.get(account.host, {})
         if account in queue:
             queue.pop(account).set_result(None)
@@ -61,7 +68,10 @@ class StartQueue:
         return NEW_WAITING_MAX - sum(1 for new in self._newest if new.waiting and new.used_s < _SET_UP_S)
 
     def _start_next(self) -> None:
-        """Start as many connections as there is room for. One always starts, so that a flood cannot stop the queue."""
+        """Start as many connections as `_count_room` allows.
+
+        At least one connection always starts, so that a flood cannot stop the queue.
+        """
         for _ in range(max(self._count_room(), 1)):
             if self._queues:
                 queue = next(iter(self._queues.values()))

@@ -13,7 +13,11 @@ SCHEME: Final = "unix://"
 
 
 def bind(path: str) -> socket.socket:
-    """Bind a socket to `path`, replacing a socket file on which nobody listens. Raise `OSError` for any other file."""
+    """Bind a socket to `path`. A stale socket file, on which no process listens, is replaced.
+
+    Raises:
+        OSError: If any other file exists at `path`.
+    """
     if Path(path).is_socket():
         # A refused connection shows that the file is stale. `BlockingIOError` means a live server with a full backlog.
         with socket.socket(socket.AF_UNIX) as probe, suppress(BlockingIOError):

@@ -30,8 +30,9 @@ class Acceptor:
 
     Attributes:
         promised: Highest ballot promised, possibly not yet durable.
-        accepted: Latest record of each undecided or recently decided slot.
-        first_slot: Start of the log. Earlier slots exist only in the state machine.
+        accepted: Latest vote or learned value of each undecided or recently decided slot.
+        first_slot: The oldest slot that is still in the log. Earlier slots have been applied and then deleted from the
+            log.
     """
 
     def __init__(
@@ -43,14 +44,23 @@ class Acceptor:
         self.promised = recovered.promised
         self.accepted = {slot: stored for slot, stored in recovered.accepted.items() if slot >= recovered.decided_end}
         self.first_slot = recovered.first_slot
-        # Slots that may still hold a different value on disk, with the write that replaces it.
+        # Slots whose value has been replaced in memory, while the disk may still hold the old value. Each slot maps to
+        # the log write that stores the new value.
         self._pending_overwrites: dict[Slot, WriteId] = {}
 
     def on_prepare(self, sender: AcceptorId, message: Prepare, *, decided_end: Slot) -> bool:
-        """Run phase 1b: promise the ballot and report one page of votes. Return False if no promise is made."""
+        """Run phase 1b: promise the ballot and report this acceptor's votes, or reject the ballot with a Nack.
+
+        The Promise holds one *page* of votes: as many as fit in one message. The candidate requests each further page
+        with another Prepare.
+
+        Returns:
+            Whether the ballot was promised.
+        """
         if message.ballot < self.promised:
-            # If this node promised its own ballot, its Prepare is still waiting for the disk. A Nack that overtook that
-            # Prepare would make the sender campaign again, and start a duel.
+            # Safety would allow sending this Nack at once. It waits for the disk because this node may be a candidate
+            # itself, whose own Prepare is still waiting for the disk. If the Nack arrived before that Prepare, the
+            # rejected node would campaign again, and the two candidates would keep preempting each other.
             self._outbox.send_when_durable(sender, Nack(self.promised))
             return False
         self._promise(message.ballot)
@@ -69,11 +79,11 @@ class Acceptor:
         return True
 
     def on_accept(self, sender: AcceptorId, message: Accept, *, decided_end: Slot) -> bool:
-        """Run phase 2b: vote for the value, abstain, or reject the ballot.
+        """Run phase 2b: vote for the value, ignore the Accept (abstain), or reject the ballot with a Nack.
 
         Returns:
-            Whether the ballot is current (not below the promise), so that this node may follow the sender. It does not
-            say whether the acceptor voted, which only an `Accepted` message tells.
+            Whether the ballot is current, meaning that it is not below the promised ballot. If it is current, this node
+            may treat the sender as its leader. The result is True both after a vote and after an abstention.
         """
         ballot = message.ballot
         slot = message.slot
@@ -84,7 +94,8 @@ class Acceptor:
         stored = self.accepted.get(slot)
         if self._must_abstain(message, stored, decided_end):
             return True  # no vote in this slot, but the ballot is current
-        if stored is None or stored.ballot != ballot or stored.learned:  # otherwise this is a retransmission
+        # A retransmitted Accept whose vote is already recorded needs no new record, only another reply.
+        if stored is None or stored.ballot != ballot or stored.learned:
             self._promise(ballot)
             self._barrier.record(AcceptRecord(slot, ballot, value))
             self._store(slot, AcceptedValue(ballot, value, learned=stored is not None and stored.learned))
@@ -98,15 +109,18 @@ class Acceptor:
 
     def _must_abstain(self, message: Accept, stored: AcceptedValue | None, decided_end: Slot) -> bool:
         """Return whether to ignore an Accept that the promise allows. Not voting is always safe (§2.2)."""
-        # Slots below this range are decided and truncated. Votes beyond it would fill the memory without bound.
+        # Slots below `first_slot` are already decided and have been deleted from the log. Slots far ahead of
+        # `decided_end` are refused because every undecided vote stays in memory, which would grow without bound.
         if not self.first_slot <= message.slot < decided_end + self._config.lookahead_slots:
             return True
         # A vote must not overwrite a decided value. The promise alone does not prevent that, because the value may have
         # been chosen in a higher ballot that this node never promised.
         if stored is None:
-            return message.slot < decided_end  # a decided value that has left memory cannot be compared
+            # If the slot is decided, its value has been evicted from memory and cannot be compared, so abstain.
+            return message.slot < decided_end
         # The stored value must not change if it is known to be chosen (learned or decided), or if it was accepted in
-        # this same ballot. A ballot can carry a second value if its proposer's disk was rolled back.
+        # this same ballot. A proposer normally sends only one value per slot and ballot. But if its disk was rolled
+        # back to an old copy, it can reuse a ballot with a different value.
         is_fixed = stored.learned or message.slot < decided_end or stored.ballot == message.ballot
         return is_fixed and stored.value != message.value
 
@@ -153,7 +167,11 @@ class Acceptor:
         self._pending_overwrites.pop(slot, None)
 
     def _store(self, slot: Slot, newest: AcceptedValue) -> None:
-        """Keep the latest record of `slot`. If it replaces another value, note its write for `is_safe_to_decide`."""
+        """Keep `newest` as the latest record of `slot`.
+
+        If it replaces a different value, also remember which log write stores it. `is_safe_to_decide` returns False
+        until that write is durable.
+        """
         stored = self.accepted.get(slot)
         if stored is not None and (stored.value != newest.value or slot in self._pending_overwrites):
             self._pending_overwrites[slot] = self._barrier.latest_write_id

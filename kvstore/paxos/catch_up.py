@@ -15,16 +15,17 @@ from kvstore.paxos.types import AcceptorId, PaxosConfig, Slot
 class CatchUpScheduler:
     """Chooses when and from which peer to fetch missing slots, one request at a time.
 
-    A request is repeated only after a silence, not while its response is arriving.
+    A request is repeated only if it times out. It does not time out while parts of its response are still arriving.
 
-    `learned_end` is the first slot whose chosen value this node does not know. It is ahead of the node's own
-    `decided_end` while a chosen value that overwrites a different one is still being written to disk.
+    Requests start at `learned_end`, the first slot whose chosen value this node does not know. That is usually the
+    node's `decided_end`. It is higher while a chosen value is known but cannot be decided yet, because the value is
+    still being written to disk (see `Acceptor.is_safe_to_decide`).
     """
 
     def __init__(self, config: PaxosConfig, timeouts: AdaptiveTimeouts) -> None:
         self._config = config
         self._timeouts = timeouts
-        self.peers_decided_end = Slot(0)  # the highest that any peer has reported
+        self.peers_decided_end = Slot(0)  # the highest `decided_end` that any peer has reported
         self._source: AcceptorId | None = None
         self.retry_at: float | None = None  # earliest time of the next request; None means immediately
         self._page_start: Slot | None = None  # the first slot of the request in flight, or None without a request
@@ -45,7 +46,10 @@ class CatchUpScheduler:
         return decided_end >= self.peers_decided_end and self.retry_at is None
 
     def start_request(self, *, learned_end: Slot, peers: tuple[AcceptorId, ...], now: float) -> AcceptorId | None:
-        """Return the peer to send CatchUp to, or None if no request is due. A timeout moves on to the next peer."""
+        """Return the peer to send CatchUp to, or None if no request is due.
+
+        If the previous request has timed out, the next peer in `peers` is chosen.
+        """
         if learned_end >= self.peers_decided_end or not peers:
             self.retry_at = None
             self._page_start = None
@@ -68,17 +72,21 @@ class CatchUpScheduler:
         return self._source
 
     def on_partial_response(self, sender: AcceptorId, now: float) -> None:
-        """Keep waiting while a page is arriving, however long it takes."""
+        """Postpone the request's timeout, because part of a response has arrived from `sender`."""
         if self._page_start is not None and self.retry_at is not None and sender in self._asked_at:
             self.retry_at = max(self.retry_at, now + self._timeouts.election_timeout_s)
 
     def on_response(
         self, sender: AcceptorId, entries: tuple[DecidedEntry, ...], *, peers: tuple[AcceptorId, ...], now: float
     ) -> None:
-        """Allow the next request immediately, to another peer if this one had nothing.
+        """Handle a response to CatchUp, and determine when and to which peer the next request goes.
 
-        After every peer has failed to help, wait until `retry_at` to avoid a busy loop over the network. A late
-        response to an earlier request is ignored: otherwise each would start a further series of requests.
+        If the response has the requested slots, the next request may be sent immediately. If the response is empty, the
+        next request goes to another peer, also immediately. Once every peer has sent an empty response, the next
+        request waits until `retry_at`, to avoid a busy loop over the network.
+
+        A late response to an earlier request changes nothing here. Otherwise each late response would trigger an extra
+        request, and several requests would be in flight from then on.
         """
         if entries and entries[0].slot == self._page_start and sender in self._asked_at:
             self._source = sender

@@ -13,15 +13,15 @@ from kvstore.paxos.types import AcceptorId, Configuration
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfiguration(Configuration):
-    """The members of a kvstore cluster. Each change derives a new instance in `kvstore.replica.membership.changes`.
+    """The members of a kvstore cluster. `kvstore.replica.membership.changes` builds a new instance for each change.
 
     Attributes:
         addresses: Peer address (`host:port`) of each member.
         storage_ids: For each member that has started, the id generated when its log was created.
         promoting: Learners that become voters once they have caught up.
         leaving: Learners that were voters and are being removed.
-        removed: The last acceptor id of each node id that is no longer in use.
-        version: The cluster version, which names the formats that every member supports.
+        removed: For each node that has been removed and not added again, the last acceptor id that it had.
+        version: The cluster version: the version of the commands and formats in use, which every member supports.
         change_ids: Request ids of the most recent configuration changes, oldest first. The id is empty for a change
             that the leader made by itself, such as an automatic promotion.
     """

@@ -2,11 +2,13 @@
 
 A configuration is a list of members. Its *epoch* is its sequence number.
 
-A configuration decided in slot s takes effect at slot s + α. No slot ≥ s + α is proposed before s is decided, so the
-leader always knows the voters of a slot that it proposes in.
+A configuration decided in slot s takes effect at slot s + α. With α = 64, a configuration decided in slot 100 applies
+from slot 164 on. No slot ≥ s + α is proposed before s is decided, so the leader always knows the voters of a slot that
+it proposes in.
 
-A configuration is *active* while it applies to an undecided slot, and *retired* afterwards. Phase 1 and leadership
-confirmation cover all undecided slots, so they need a *joint quorum*: a majority of every active configuration.
+A configuration is *active* while it applies to an undecided slot, and *retired* afterwards. In the example, both the
+old and the new configuration are active until slot 163 is decided. Phase 1 and the confirmation of leadership for a
+read cover all undecided slots, so they need a *joint quorum*: a majority of every active configuration.
 
 The paper's α is `reconfig_delay_slots`, which is fixed at cluster bootstrap.
 """
@@ -33,7 +35,10 @@ class ConfigurationSchedule:
         self._assert_ordered()
 
     def at(self, slot: Slot) -> Configuration:
-        """Return the configuration in effect at `slot`. The result is final once slot - α is decided."""
+        """Return the configuration in effect at `slot`.
+
+        The result can still change until the slot α positions earlier is decided.
+        """
         for entry in reversed(self._entries):
             if entry.from_slot <= slot:
                 return entry.configuration
@@ -53,8 +58,10 @@ class ConfigurationSchedule:
     def decide(self, slot: Slot, configuration: Configuration) -> bool:
         """Schedule a configuration decided in `slot` to take effect α slots later, unless it is outdated.
 
-        Phase 1 can recover a deposed leader's proposal after another configuration with the same epoch was decided.
-        The recovered proposal would undo that change, so it counts as a no-op.
+        A configuration is outdated if its epoch is not higher than the newest decided epoch. For example, a leader
+        proposes epoch 5 and is deposed, and its successor gets a different epoch 5 decided. A later phase 1 can still
+        find the first proposal and get it chosen. That proposal would undo the successor's change, so it is treated as
+        a no-op.
 
         Returns:
             Whether the configuration was scheduled.
@@ -80,9 +87,10 @@ class ConfigurationSchedule:
         return all(is_quorum(configuration, nodes) for configuration in self.active(decided_end))
 
     def highest_reached_by_quorum(self, decided_end: Slot, values: Mapping[AcceptorId, float]) -> float:
-        """Return the highest value that a joint quorum has reached.
+        """Return the highest number that a joint quorum of the voters has reached or exceeded in `values`.
 
-        For three voters with values 5, 7 and 9, the result is 7. A voter missing from `values` counts as -inf.
+        For three voters with values 5, 7 and 9, the result is 7, because two of the three have at least 7. A voter
+        missing from `values` counts as -inf.
         """
         floors = []
         for configuration in self.active(decided_end):

@@ -1,7 +1,7 @@
-"""The consensus core: one node's proposer, acceptor and learner behind a single sans-I/O interface.
+"""The consensus core: one node's proposer, acceptor and learner behind a single interface that performs no I/O.
 
-A node's messages to itself pass through the same wait for fsync as all others, so a leader's own vote counts only
-once it is on disk.
+A node also sends messages to itself. For example, the leader's acceptor answers the leader's Accept with an Accepted.
+These messages wait for the fsync just as messages to peers do, so a leader's own vote counts only once it is on disk.
 """
 
 from random import Random
@@ -66,8 +66,9 @@ class Paxos:
         now: Current time in seconds. All calls must use the same monotonic clock.
 
     Attributes:
-        context: Opaque bytes that this node's heartbeats and their replies carry. The driver may set them at any time,
-            for example to report its health, and the leader finds each member's in `progress`.
+        context: Opaque bytes that this node includes in its heartbeats and heartbeat replies. The driver may set them
+            at any time, for example to report the node's health. On the leader, `progress` returns the latest context
+            of each member.
     """
 
     def __init__(self, config: PaxosConfig, recovered: RecoveredState, *, rng: Random, now: float) -> None:
@@ -123,23 +124,32 @@ class Paxos:
         self._make_progress()
 
     def heard_from(self, peer: AcceptorId, now: float, *, may_be_decided: bool = False) -> None:
-        """Report that more of an incomplete message has arrived, so that a slow link is not taken for a dead one.
+        """Report that part of a large message has arrived, so that `peer` is not taken for dead on a slow link.
 
-        Call this about once per heartbeat interval while the message is arriving. Set `may_be_decided` if the
-        connection carries `Decided` messages, so that their slots are not requested again meanwhile.
+        Call this about once per heartbeat interval while the message is arriving.
+
+        Set `may_be_decided` if the incomplete message could be a `Decided` message, because it arrives on the
+        connection that carries catch-up. This node then keeps waiting for it, instead of requesting the same slots
+        again.
         """
         self._advance_clock(now)
         self._on_sign_of_life(peer)
-        self._outbox.send(peer, Receiving())  # the peer gets no answers meanwhile, because its requests are held up
+        # The peer's later messages are queued behind the large one, so it gets no replies for now. Tell it that this
+        # node is alive.
+        self._outbox.send(peer, Receiving())
         if may_be_decided:
             self._catch_up.on_partial_response(peer, self._now)
 
     def propose(self, value: bytes | Value, now: float, *, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
-        """Propose `value` in the next free slot. A `Configuration` takes effect `reconfig_delay_slots` after its slot.
+        """Propose `value` in the next free slot.
 
-        Values must be unique: if equal bytes are decided in the slot, they count as this proposal. The followers in
-        `awaited_by` are sent this node's vote if that lets them decide the slot a round trip sooner, and are
-        otherwise told of the decision at once.
+        Values must be unique: if equal bytes are decided in the slot, they count as this proposal. If the value is a
+        `Configuration`, it takes effect `reconfig_delay_slots` slots after the slot in which it is decided.
+
+        `awaited_by` lists the followers whose clients are waiting for this value. If such a follower and the leader
+        form a quorum, the leader sends its own vote to the follower, which can then decide the slot a round trip sooner
+        (see `shared_votes`). Otherwise the leader announces the decision as soon as it is made, without waiting for
+        `announce_delay_s`.
 
         Returns:
             An id that later appears in `Effects.decided` or `Effects.proposals_lost`.
@@ -164,8 +174,10 @@ class Paxos:
     def confirm_leadership(self, now: float, asker: Asker | None = None) -> ReadId:
         """Request a read index for a linearizable read (Raft thesis, §6.4).
 
-        An `asker`, the follower that requested the index, counts towards the quorum. The index is then valid only for
-        the reads that this follower asked for.
+        The index is reported once a quorum has confirmed that this node is still the leader. If a follower has
+        requested the index, pass that follower as `asker`. The follower then counts towards the quorum without
+        answering a heartbeat, unless it has promised a higher ballot. The index is therefore valid only for the reads
+        that were waiting at that follower when it sent the request.
 
         Returns:
             An id that later appears in `Effects.reads_ready` or `Effects.reads_failed`.
@@ -177,10 +189,14 @@ class Paxos:
         return self._proposer.confirm_leadership(asker, self._now)
 
     def confirm_ballot(self, now: float) -> ReadId:
-        """Have a quorum confirm that no higher ballot had won phase 1 when this call was made.
+        """Ask a quorum to confirm that no higher ballot had completed phase 1 when this call was made.
 
-        Unlike `confirm_leadership`, this waits for no disk once the leader has recovered its slots, except during a
-        change of configuration. In return, its index covers only the values that other leaders proposed.
+        This is a weaker check than `confirm_leadership`. The index in its result covers the values that were chosen
+        under earlier leaders. It need not cover this leader's own proposals, so it cannot serve a linearizable read.
+
+        In return, the check needs only heartbeat replies and waits for no disk write. There are two exceptions: a new
+        leader must first decide the slots that it found in phase 1, and during a change of configuration this method
+        behaves like `confirm_leadership`.
 
         Returns:
             An id that later appears in `Effects.reads_ready` or `Effects.reads_failed`.
@@ -196,7 +212,10 @@ class Paxos:
         self._election.observe_ballot(ballot)
 
     def transfer_leadership(self, target: AcceptorId, now: float, *, at_once: bool = False) -> None:
-        """Stop proposing, and make `target` campaign once all slots in flight are decided, or now if `at_once`.
+        """Stop proposing, and ask `target` to campaign so that it becomes the next leader.
+
+        Normally the request is sent once all slots in flight are decided. With `at_once`, it is sent immediately and
+        this node steps down.
 
         Raises:
             NotLeader: If this node is not the leader.
@@ -206,7 +225,10 @@ class Paxos:
         self._make_progress()
 
     def on_link_lost(self, acceptor_id: AcceptorId, now: float) -> None:
-        """Report a broken connection. If `acceptor_id` is the leader, a pre-vote starts before the election timeout."""
+        """Report a broken connection to a peer.
+
+        If that peer is the leader, this node starts a pre-vote soon, without waiting for the election timeout.
+        """
         self._advance_clock(now)
         if self._proposer.role is Role.FOLLOWER and self._election.leader == acceptor_id:
             self._follower.on_leader_disconnected(self._now)
@@ -303,7 +325,10 @@ class Paxos:
         return self._barrier.durable_promise
 
     def read_decided(self, start: Slot, end: Slot) -> Decided | SnapshotOffer | LogRead:
-        """Return a page of the decided slots in [`start`, `end`) as a lagging peer gets it. Changes nothing."""
+        """Return what this node would answer if a lagging peer requested the decided slots in [`start`, `end`).
+
+        See `Learner.serve_catch_up` for the possible results. Nothing is sent, and no state changes.
+        """
         return self._learner.serve_catch_up(self._acceptor_id, CatchUp(start, end - start, self.config.page_bytes_max))
 
     @property
@@ -338,7 +363,7 @@ class Paxos:
 
     @property
     def proposal_configuration(self) -> Configuration:
-        """The configuration of the slot that `propose` would fill next. Only a leader has one."""
+        """The configuration in effect at the slot that `propose` would fill next. Read this only on the leader."""
         leader_state = self._proposer.leader_state
         assert leader_state is not None, "only a leader proposes"
         return self._learner.configurations.at(leader_state.next_slot)
@@ -350,7 +375,11 @@ class Paxos:
 
     @property
     def may_reconfigure(self) -> bool:
-        """Whether this node can propose now and knows that the configuration in effect is the newest."""
+        """Whether this node can propose a new configuration now.
+
+        The node must be the leader and be able to propose. It must also know that no earlier change of configuration is
+        still pending.
+        """
         return self._proposer.may_reconfigure
 
     @property
@@ -425,7 +454,11 @@ class Paxos:
             self._follower.follow(sender, message, self._now)
 
     def _on_accepted(self, sender: AcceptorId, message: Accepted) -> None:
-        """Count a vote. A peer's vote in that peer's own ballot is a leader's shared vote (see `shared_votes`)."""
+        """Count a vote, either as the leader or as a follower that receives the leader's vote.
+
+        If a peer sends a vote in a ballot that it leads itself, that peer is a leader that shares its vote with this
+        node (see `shared_votes`). Every other vote goes to this node's proposer.
+        """
         is_from_peer = sender != self._acceptor_id
         is_in_own_ballot = sender == message.ballot.acceptor_id
         if is_from_peer and is_in_own_ballot:
@@ -444,8 +477,8 @@ class Paxos:
     def _advance_own_proposals(self) -> None:
         """Handle this node's messages to itself, and decide the proposals that are chosen.
 
-        This needs a loop: deciding a slot lets a new leader propose another of the values that it recovered in
-        phase 1, and this node is among the receivers of that Accept.
+        This needs a loop. Deciding a slot lets a new leader propose another of the values that it recovered in phase 1.
+        The leader sends that Accept to itself too, so there is a new message to handle.
         """
         while True:
             while self._outbox.to_self:
@@ -467,10 +500,14 @@ class Paxos:
             self._outbox.send(source, CatchUp(learned_end, missing, self._catch_up.window.bytes))
 
     def _on_sign_of_life(self, peer: AcceptorId) -> None:
-        """Keep waiting for `peer`, because a large message to or from it is on its way."""
+        """Count `peer` as alive and postpone any election timeout that waits for it.
+
+        This is called while a large message to or from `peer` is in transit, which delays the usual messages.
+        """
         election = self._election
         election.detector.heard_from(peer, self._now)
-        # Without a leader, the large message is a Promise, or the first Accept of a candidate with our promise.
+        # A large message can also delay an election. If this node is a candidate, the message may be a long Promise. If
+        # this node has promised the peer's ballot, the message may be the peer's first Accept as leader.
         is_electing = self._proposer.role is Role.CANDIDATE or peer == self._acceptor.promised.acceptor_id
         if election.leader == peer:
             election.follow(election.ballot, self._now)
@@ -478,7 +515,7 @@ class Paxos:
             election.restart_timer(Delay.CAMPAIGN, self._now)
 
     def _on_election_timeout(self) -> None:
-        # Even a node that cannot campaign gives up on the leader.
+        # Forget the leader, which has timed out, even if this node turns out to be unable to campaign.
         self._election.set_leader(None, self._election.ballot)
         if self._acceptor.promised > self._barrier.durable_promise:
             # This node's promise is not durable yet. A new campaign would only wait for the same disk.
@@ -511,7 +548,9 @@ class Paxos:
             self._outbox.send(sender, response)
 
     def _on_decided(self, sender: AcceptorId, message: Decided) -> None:
-        # A follower fetches only what its leader has announced. The Accepts for later slots may be on their way.
+        # A follower with a live leader ignores the sender's `decided_end`, and fetches only the slots that its leader
+        # has announced as decided. The Accepts for later slots may already be on their way, so fetching those slots
+        # could transfer them twice.
         if self._proposer.role is not Role.FOLLOWER or not self._election.has_live_leader(self._now):
             self._catch_up.record_peer_progress(sender, message.decided_end)
         self._learner.learn(message.entries)

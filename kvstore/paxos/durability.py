@@ -1,8 +1,11 @@
 """Stable storage: log records and the durability barrier ("Paxos Made Simple", §2.5).
 
-A Promise, an Accepted or a new ballot may leave a node only after its record is on disk (the "Persist before send"
-invariant). The `Paxos` class enforces this itself: it withholds such a message until its caller, which does all I/O,
-has reported the write as durable.
+A Promise, an Accepted or the Prepare of a new ballot may leave a node only after the corresponding log record is on
+disk (the "Persist before send" invariant). Otherwise a crash could make the node forget a promise or vote that other
+nodes rely on, or use a ballot twice.
+
+The `Paxos` class enforces this itself: it withholds such a message until its caller, which does all I/O, has reported
+the write as durable.
 """
 
 from collections import deque
@@ -172,7 +175,11 @@ class DurabilityBarrier:
         return released
 
     def _coalesce_accepted(self, write_id: WriteId, to: AcceptorId, new: Message) -> bool:
-        """Try to merge an Accepted into the last waiting message. Their slot ranges must be adjacent."""
+        """Merge `new` into the last waiting message if possible, and return whether it was merged.
+
+        Two Accepted messages can be merged if they have the same receiver and ballot, wait for the same write, and
+        cover adjacent slots. For example, votes for [5, 7) and [7, 8) become one message for [5, 8).
+        """
         if not self._waiting:
             return False
         last_write_id, last_to, previous = self._waiting[-1]

@@ -30,9 +30,9 @@ class DecidedValue:
 
 @immutable
 class ReadReady:
-    """The read is linearizable once the state machine has applied every slot below `index`.
+    """A confirmed read. It is linearizable once the state machine has applied every slot below `index`.
 
-    Those slots are in the `decided` of the same `Effects` or of earlier ones.
+    All those slots have already been handed to the driver, in `Effects.decided` of the same or an earlier `Effects`.
     """
 
     read_id: ReadId
@@ -41,9 +41,10 @@ class ReadReady:
 
 @immutable
 class LogRead:
-    """Instructs the driver to send `requester` the decided slots [start, end) from the log on disk.
+    """Instructs the driver to read the decided slots [start, end) from the log on disk and send them to `requester`.
 
-    The `Decided` message ends before the slot that would exceed `bytes_max`, but holds at least one slot.
+    The driver sends one `Decided` message, with as many of these slots as fit in `bytes_max`. It must include the first
+    slot even if that slot alone is larger.
     """
 
     requester: AcceptorId
@@ -85,7 +86,10 @@ class Effects:
 
 
 class Outbox:
-    """Collects the next `effects`. Messages to this node go to `to_self` instead, which `Paxos` handles as input."""
+    """Collects outgoing messages and other work in `effects`, until `Paxos.take_effects` hands them to the driver.
+
+    A message that this node addresses to itself is queued in `to_self` instead, and `Paxos` handles it as input.
+    """
 
     def __init__(self, acceptor_id: AcceptorId, barrier: DurabilityBarrier) -> None:
         self._acceptor_id = acceptor_id
@@ -112,7 +116,7 @@ class Status:
     """A node's consensus state.
 
     Attributes:
-        ballot: The leader's ballot or, without a leader, that of the latest leader or candidate.
+        ballot: The leader's ballot. If no leader is known, this is the ballot of the latest leader or candidate.
         promised: The highest ballot whose promise is durable.
         proposal_capacity: How many more values this node can propose now.
         is_catching_up: Whether a peer is known to have decided slots that this node must still fetch.
@@ -137,7 +141,7 @@ class MemberReport(NamedTuple):
     decided_end: Slot
     lag_slots: int
     context: bytes  # the member's `Paxos.context`
-    is_syncing: bool = False  # its votes may be waiting for its disk
+    is_syncing: bool = False  # the member has unsynced log records, so its votes may be waiting for its disk
     round_trip_s: float = 0.0  # how long the reply took
 
 
@@ -146,10 +150,11 @@ class ClusterProgress:
     """The leader's view of the cluster.
 
     Attributes:
-        reports: One for the leader, and one for each member that has replied to a heartbeat.
+        reports: A report for the leader itself, and for each member that has replied to a heartbeat.
         alive: The leader, and the members that it has heard from within the election timeout.
-        waiting_since: Since when the leader has had slots in flight without deciding one, or None if it has none.
-        election_timeout_s: The configured value, stretched on a slow network to cover two round trips.
+        waiting_since: The time since which the leader has had slots in flight without deciding any. None if no slots
+            are in flight.
+        election_timeout_s: The configured election timeout, raised on a slow network to cover two round trips.
     """
 
     leader: AcceptorId
@@ -165,7 +170,11 @@ class ClusterProgress:
         return [member for member, report in self.reports.items() if report.sent_at > since]
 
     def is_silent(self, member: AcceptorId, now: float) -> bool:
-        """Return whether `member` has stopped answering, or has not answered in the leader's first election timeout."""
+        """Return whether the leader has not heard from `member` for an election timeout.
+
+        A member that has not yet replied to a newly elected leader counts as silent only once that leader has been in
+        office for an election timeout.
+        """
         return member not in self.alive and (
             member in self.reports or now - self.leader_since >= self.election_timeout_s
         )

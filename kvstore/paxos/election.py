@@ -17,10 +17,11 @@ class FailureDetector:
     """Counts a peer as alive for one election timeout after each sign of life.
 
     There are two signs of life: a message of the current ballot between a leader and its follower, and a large message
-    that is still arriving. Other messages do not count, because a deposed leader still sends PreVote, and so does a
-    follower that hears nothing.
+    that is still arriving. Other messages do not show that the peer still leads or follows. For example, a deposed
+    leader sends PreVote, and so does a follower that no longer hears the leader.
 
-    The timeout does not adapt to the round-trip time, because latency delays messages without spacing them out.
+    This timeout does not adapt to the round-trip time. High latency delays all heartbeats alike, so the gaps between
+    them stay the same.
     """
 
     def __init__(self, config: PaxosConfig) -> None:
@@ -33,7 +34,7 @@ class FailureDetector:
         self._silent_at[peer] = now + self._timeout_s
 
     def expect(self, peer: AcceptorId, *, until: float) -> None:
-        """Count `peer` as alive for now, because its first reply takes a whole round trip."""
+        """Count `peer` as alive until the time `until`, to allow for the round trip that its first reply takes."""
         self._silent_at[peer] = until
 
     def suspect(self, *peers: AcceptorId) -> None:
@@ -55,7 +56,7 @@ class Unit(enum.Enum):
 
     HEARTBEAT = enum.auto()
     TIMEOUT = enum.auto()  # the configured election timeout
-    ADAPTIVE_TIMEOUT = enum.auto()  # the same, stretched on a slow network so that an election fits into it
+    ADAPTIVE_TIMEOUT = enum.auto()  # the election timeout, raised on a slow network to cover two round trips
 
 
 @enum.unique
@@ -65,12 +66,17 @@ class Delay(enum.Enum):
     Each value is (lowest factor, highest factor, unit). The delay is the unit times a random factor in that range.
     """
 
-    STARTED = 1.5, 3.0, Unit.HEARTBEAT  # time for a heartbeat to arrive; an early pre-vote is harmless
+    # After the node starts, this leaves time for a leader's heartbeat to arrive. A short delay is enough, because a
+    # pre-vote cannot depose a live leader.
+    STARTED = 1.5, 3.0, Unit.HEARTBEAT
     LEADER_HEARD = 1.0, 2.0, Unit.TIMEOUT
-    LEADER_DISCONNECTED = 0.1, 1.0, Unit.HEARTBEAT  # only so that the followers do not all start at once
-    PRE_VOTE = 0.5, 1.0, Unit.ADAPTIVE_TIMEOUT  # time for a pre-vote, this node's or a peer's, to be answered
-    CAMPAIGN = 1.0, 2.0, Unit.ADAPTIVE_TIMEOUT  # time for a candidate, this node or a peer, to win
-    PREEMPTED = 0.1, 0.6, Unit.ADAPTIVE_TIMEOUT  # so that duelling candidates stop preempting each other
+    # After the connection to the leader breaks, the only reason to wait is that the followers should not all start at
+    # once.
+    LEADER_DISCONNECTED = 0.1, 1.0, Unit.HEARTBEAT
+    PRE_VOTE = 0.5, 1.0, Unit.ADAPTIVE_TIMEOUT  # leaves time for the replies to this node's or a peer's pre-vote
+    CAMPAIGN = 1.0, 2.0, Unit.ADAPTIVE_TIMEOUT  # leaves time for the candidate (this node or a peer) to win
+    # After a Nack, a random wait keeps two candidates from preempting each other again and again.
+    PREEMPTED = 0.1, 0.6, Unit.ADAPTIVE_TIMEOUT
 
 
 class Election:
@@ -80,8 +86,9 @@ class Election:
         leader: The presumed leader, which may be this node.
         ballot: The leader's ballot. While there is no leader, it is the ballot of the latest leader or candidate.
         highest_seen: Highest ballot in any message. The next campaign uses a higher one.
-        pre_votes: Nodes that granted the current pre-vote, including this one; None if none is running.
-        rejected_pre_votes: The latest `pre_vote_id` of each peer rejected since the last contact with the leader.
+        pre_votes: Nodes that have granted the current pre-vote, including this node. None if no pre-vote is running.
+        rejected_pre_votes: The peers whose pre-votes this node has rejected since it last heard from the leader, each
+            with its latest `pre_vote_id`.
         deadline: When to start a pre-vote, abandoning any campaign in progress.
     """
 
@@ -105,13 +112,19 @@ class Election:
         self.deadline = now + self._draw_s(delay)
 
     def on_promise_durable(self, now: float) -> None:
-        """Leave the candidate a whole timeout to win, because only now can it get this node's promise."""
+        """Postpone the next pre-vote until at least one election timeout from now.
+
+        This node's Promise has been waiting for the disk and is sent only now. The candidate needs time to receive it
+        and win.
+        """
         self.deadline = max(self.deadline, now + self._timeouts.election_timeout_s)
 
     def _draw_s(self, delay: Delay) -> float:
         lowest, highest, unit = delay.value
         factor: float = self._rng.uniform(lowest, highest)
-        if unit is Unit.ADAPTIVE_TIMEOUT:  # no `campaign_delay_s`: an election is already under way
+        # The adaptive delays apply when an election is already under way. They therefore leave out `campaign_delay_s`,
+        # whose purpose is to let other voters campaign first.
+        if unit is Unit.ADAPTIVE_TIMEOUT:
             return factor * self._timeouts.election_timeout_s
         unit_s = self._config.heartbeat_s if unit is Unit.HEARTBEAT else self._config.election_timeout_s
         return factor * unit_s + self._config.campaign_delay_s
@@ -119,7 +132,7 @@ class Election:
     # The leader
 
     def set_leader(self, leader: AcceptorId | None, ballot: Ballot) -> None:
-        """Record the leader of `ballot`, or None if that ballot is still in phase 1."""
+        """Record the current ballot and its leader. `leader` is None during phase 1, or if the leader has timed out."""
         self.leader = leader
         self.ballot = ballot
         self.highest_seen = max(self.highest_seen, ballot)
@@ -130,8 +143,9 @@ class Election:
 
     def follow(self, ballot: Ballot, now: float) -> None:
         """Follow the leader of `ballot`, unless a leader with a higher ballot is still live."""
-        # Returning to a lower ballot is safe: the caller has checked that it is not below the promised ballot, and
-        # following a leader does not change what this node has promised.
+        # This can switch from a silent leader to a leader with a lower ballot. That is safe: the caller has checked
+        # that `ballot` is not below the promised ballot, and following a leader does not change what this node has
+        # promised.
         if ballot >= self.ballot or not self.has_live_leader(now):
             if self.leader is None or ballot != self.ballot:
                 self.set_leader(ballot.acceptor_id, ballot)
@@ -169,9 +183,10 @@ class Election:
         return True
 
     def on_pre_vote_granted(self, now: float) -> None:
-        """Postpone the local pre-vote after granting a peer's, to give that peer time to win.
+        """Postpone this node's own pre-vote after granting a peer's pre-vote, to give that peer time to win.
 
-        Further grants do not postpone it again, because this node may be the only one that can reach a quorum.
+        Only the first grant postpones it. Otherwise a peer that keeps trying in vain could hold this node back forever,
+        although this node may be the only one that can reach a quorum.
         """
         if not self._has_postponed_pre_vote:
             self._has_postponed_pre_vote = True

@@ -1,7 +1,10 @@
 """Flow control: how much log data may be on its way to a node.
 
-Data that a link cannot carry at once waits in its queues, and heartbeats wait behind that data. Accepts and catch-up
-are therefore each limited to a *window* of bytes that adapts to the delay it causes, as in LEDBAT (RFC 6817).
+Data that a link cannot carry at once waits in the link's queues, and heartbeats wait behind that data. If they wait too
+long, a follower starts an election. The Accepts to each member, and the responses to catch-up, are therefore limited to
+a *window*: a number of bytes that may be in flight. As in LEDBAT (RFC 6817), the window grows while round trips stay
+short, and shrinks when they get long.
+
 This affects only liveness.
 """
 
@@ -16,9 +19,10 @@ _ACCEPT_WINDOW_BYTES_MAX: Final = 32 << 20
 
 
 class Window:
-    """An adaptive limit, `bytes`, on the data in flight on one link.
+    """An adaptive limit on the data in flight on one link. The attribute `bytes` is the current limit.
 
-    The limit aims at the amount of data that adds a quarter of the election timeout to the link's idle round trip.
+    The limit is adjusted so that queued data adds about a quarter of the election timeout to the round-trip time of the
+    idle link. For example, with a timeout of 1 s and an idle round trip of 10 ms, the target is 260 ms.
     """
 
     def __init__(self, config: PaxosConfig, *, bytes_max: int) -> None:
@@ -29,19 +33,21 @@ class Window:
         self.bytes = self._bytes_min
 
     def add_sample(self, size_bytes: int, round_trip_s: float) -> None:
-        """Adapt to a round trip that had to wait for `size_bytes` of data."""
+        """Adjust the limit after a round trip that included the transfer of `size_bytes` of data."""
         self._idle_round_trip_s = min(self._idle_round_trip_s, round_trip_s)
         if not size_bytes:
             return
         allowed_s = self._idle_round_trip_s + self._delay_max_s
         if round_trip_s <= allowed_s:
-            # A window that is mostly unused must not grow: nothing shows that the link could carry it.
+            # The window grows to at most four times the data that was actually sent. If the window is mostly unused, a
+            # fast round trip does not show that the link could carry more.
             grown = max(self.bytes, size_bytes) * allowed_s / max(round_trip_s, allowed_s / 2)
             self.bytes = max(self.bytes, min(int(grown), 4 * size_bytes, self._bytes_max))
         elif self.bytes > self._bytes_min:
             self.bytes = max(self._bytes_min, min(self.bytes, int(size_bytes * allowed_s / round_trip_s)))
         else:
-            # The delay remains at the smallest window, so other traffic causes it. Do not yield the whole link to that.
+            # The round trip is too long even with the smallest window, so other traffic must be causing the delay.
+            # Raise the estimate of the idle round trip, so that the window can grow again and get a share of the link.
             self._idle_round_trip_s = max(self._idle_round_trip_s, min(round_trip_s, 2 * self._delay_max_s))
 
 
@@ -62,16 +68,18 @@ class AcceptFlow:
 
     def __init__(self, config: PaxosConfig) -> None:
         self._window = Window(config, bytes_max=_ACCEPT_WINDOW_BYTES_MAX)
-        # Running totals of the Accepts: sent, sent before the latest heartbeat, and known to have left the link.
+        # Running totals of the bytes in Accepts: all that were sent, those that were sent before the latest heartbeat,
+        # and those that are known to have left the link.
         self._sent_bytes = 0
         self._marked_bytes = 0
         self._delivered_bytes = 0
         self._marks: deque[_Mark] = deque()
 
     def try_send(self, size_bytes: int) -> bool:
-        """Count an Accept as sent, or return False if the window is full.
+        """Count an Accept as sent and return True, or return False if the window is full.
 
-        The last Accept may overfill the window, so that an Accept of any size can pass.
+        An Accept is allowed as long as any part of the window is free, even if the Accept does not fit. Otherwise an
+        Accept that is larger than the window could never be sent.
         """
         if self._sent_bytes - self._delivered_bytes >= self._window.bytes:
             return False
@@ -80,7 +88,10 @@ class AcceptFlow:
 
     @property
     def needs_heartbeat(self) -> bool:
-        """Whether the window could fill up unless a heartbeat asks for a reply now."""
+        """Whether half a window of Accepts has been sent since the last heartbeat.
+
+        Only a heartbeat reply frees space in the window, so the next heartbeat should then be sent early.
+        """
         return 2 * (self._sent_bytes - self._marked_bytes) >= self._window.bytes
 
     def on_heartbeat_sent(self, heartbeat_number: int) -> None:
@@ -90,7 +101,7 @@ class AcceptFlow:
             self._marks.append(_Mark(heartbeat_number, self._sent_bytes, self._sent_bytes - self._delivered_bytes))
 
     def on_heartbeat_reply(self, heartbeat_number: int, round_trip_s: float) -> None:
-        """Free the room of the Accepts that preceded this heartbeat, and adapt the window."""
+        """Count the Accepts that preceded this heartbeat as no longer in flight, and adapt the window."""
         ahead_bytes = 0
         while self._marks and self._marks[0].heartbeat_number <= heartbeat_number:
             _, self._delivered_bytes, ahead_bytes = self._marks.popleft()

@@ -51,12 +51,17 @@ class Follower:
     # Following
 
     def on_promised(self, ballot: Ballot, *, is_new: bool, now: float) -> None:
-        """Give way to the peer whose Prepare the acceptor has answered. `is_new` means that the promise rose."""
+        """Give a candidate time to win, after the local acceptor has answered its Prepare with a Promise.
+
+        `is_new` means that `ballot` is higher than any ballot promised before. In that case this node forgets its
+        leader, and steps down if it is leading or campaigning in a lower ballot.
+        """
         if is_new:
             self._proposer.step_down_if_preempted(ballot, now)
             self._election.set_leader(None, ballot)
         if self._election.leader is None:
-            # Each Prepare asks for one page of the promise and so shows progress. Give the candidate more time.
+            # A candidate fetches a long promise in pages, with one Prepare per page. Each Prepare therefore shows that
+            # the campaign is making progress, so give the candidate more time.
             self._election.restart_timer(Delay.CAMPAIGN, now)
 
     def follow(self, sender: AcceptorId, message: Accept | Heartbeat, now: float) -> None:
@@ -69,9 +74,14 @@ class Follower:
             self._learner.decide_below(message.decided_end, ballot=message.ballot)
 
     def decide_announced(self) -> None:
-        """Decide the slots that the leader has announced and that waited only for a gap before them to be filled."""
+        """Decide the slots that the leader has announced as decided, after catch-up has filled a gap before them.
+
+        Slots are decided in order. If this node has votes in slots 8 and 9 but lacks slot 7, it can act on the
+        announcement of all three only once it has fetched slot 7.
+        """
         ballot, end = self._announced
-        if ballot >= self._acceptor.promised:  # as if the leader's announcement arrived again now
+        # As in `on_heartbeat`, ignore a leader whose ballot is below the promised ballot.
+        if ballot >= self._acceptor.promised:
             self._learner.decide_below(end, ballot=ballot)
 
     def on_heartbeat(self, sender: AcceptorId, message: Heartbeat, context: bytes, now: float) -> None:
@@ -105,9 +115,10 @@ class Follower:
         )
 
     def on_leader_disconnected(self, now: float) -> None:
-        """Give up on the leader, and grant the pre-votes of the peers that did so first.
+        """Stop counting the leader as alive, and grant the pre-votes that this node has just rejected.
 
-        A peer that is closer to the leader notices sooner, and would otherwise have to wait for its next attempt.
+        Another follower may have noticed the leader's failure first. This node rejected that follower's pre-vote,
+        because the leader still seemed alive. Granting it now saves that follower the wait for its next attempt.
         """
         self._election.on_leader_disconnected(now)
         rejected, self._election.rejected_pre_votes = self._election.rejected_pre_votes, {}
@@ -126,7 +137,7 @@ class Follower:
         return True
 
     def on_pre_vote_reply(self, sender: AcceptorId, message: PreVoteReply, now: float) -> None:
-        """Count a reply to a pre-vote, and campaign once there are enough."""
+        """Count a reply to this node's pre-vote, and campaign once a quorum has granted the pre-vote."""
         self._election.observe_ballot(message.promised)
         # The time until a quorum has replied is a round-trip sample for the adaptive timeouts.
         responders = self._timeouts.on_pre_vote_reply(message.pre_vote_id, sender)

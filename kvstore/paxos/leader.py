@@ -23,7 +23,9 @@ from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.read_index import PendingReads
 from kvstore.paxos.types import AcceptorId, Configuration, Noop, PaxosConfig, Slot, Value
 
-_VOTE_WAIT_HEARTBEATS: Final = 1.5  # how soon a member that did not vote is asked again, in heartbeat intervals
+# If a member answers a heartbeat but has not voted for an earlier Accept, the leader waits this many heartbeat
+# intervals for the vote before it repeats the Accept.
+_VOTE_WAIT_HEARTBEATS: Final = 1.5
 
 
 @dataclass(slots=True)
@@ -31,9 +33,11 @@ class Proposal:
     """A proposed but undecided value, with its votes.
 
     Attributes:
-        awaited_by: The followers whose clients wait for the value, and that will not learn it from a shared vote.
-        sent_after: For each member that was sent the Accept, the number of the last heartbeat before it.
-        resend_at: When the Accept counts as lost, for each member that has answered a later heartbeat without voting.
+        awaited_by: The followers whose clients wait for the value, and that must therefore be told of the decision at
+            once. A follower is removed from this tuple if it can decide the slot itself (see `shared_votes`).
+        sent_after: For each member that was sent the Accept, the number of the last heartbeat sent before that Accept.
+        resend_at: For each member that has answered a later heartbeat without voting, the time from which the Accept
+            counts as lost and is sent again.
     """
 
     value: Value
@@ -49,9 +53,10 @@ class FollowerProgress:
     """What the leader knows about one follower, like `Progress` in etcd's raft library.
 
     Attributes:
-        flow: The Accepts that are on their way to it.
-        acked_heartbeat: The number of the latest heartbeat that it has answered. Only this confirms reads.
-        report: What it said in that answer.
+        flow: The Accepts that are on their way to the follower.
+        acked_heartbeat: The number of the latest heartbeat that the follower has answered. The leader uses these
+            answers, and not votes, to confirm its leadership for reads.
+        report: The content of that answer.
     """
 
     flow: AcceptFlow
@@ -74,7 +79,8 @@ class LeaderState:
     Attributes:
         next_slot: The next slot to propose in.
         in_flight: The proposals that are not decided yet, in slot order.
-        progress_at: When a slot was last decided, or the first of those in flight was proposed.
+        progress_at: When the leader last made progress: it decided a slot, or proposed a value while no other proposal
+            was in flight.
         heartbeat_number: The number of the latest heartbeat.
         announced_end: The last `decided_end` that was sent to the followers.
     """
@@ -118,13 +124,15 @@ class LeaderState:
         return tuple(c for c in active if not is_quorum(c, self.phase_one.promised_by))
 
     def skip_reported_slots(self) -> None:
-        """Move `next_slot` past the slots that a late promise has reported as decided."""
+        """Move `next_slot` past the slots reported as decided by a promise that arrived after the election."""
         self.next_slot = max(self.next_slot, self.phase_one.reported_decided_end)
 
     def next_recovered_value(self) -> Value | None:
         """Return the value that phase 1 dictates for the next slot, or None if the leader is free to choose.
 
-        Gaps before the last reported slot are filled with no-ops ("Paxos Made Simple", §3).
+        Gaps before the last reported slot are filled with no-ops ("Paxos Made Simple", §3). For example, if the
+        promises report votes in slots 5 and 7 only, the leader proposes those two values again, and a no-op in slot 6.
+        From slot 8 on it is free to choose.
         """
         if self.next_slot >= self.phase_one.recovered_end:
             return None
@@ -156,9 +164,11 @@ class LeaderState:
     def decision_implies_higher_ballot(self, slot: Slot, value: Value) -> bool:
         """Return whether `value` being chosen in `slot` proves that a higher ballot exists.
 
-        Phase 1 finds every value chosen in a lower ballot, so a value that this leader neither found nor proposed was
-        chosen in a higher one. The leader must then step down: announcing the slot as decided would make followers
-        decide the value that they accepted from this leader, breaking the Agreement invariant.
+        Phase 1 finds every value chosen in a lower ballot. So if this leader neither found nor proposed the chosen
+        value, the value was chosen in a higher ballot.
+
+        The leader must then step down. Its followers may have accepted a different value from it in that slot. If it
+        announced the slot as decided, they would decide that different value and break the Agreement invariant.
         """
         proposal = self.in_flight.get(slot)
         if proposal is not None:
@@ -181,9 +191,11 @@ class LeaderState:
     # Sending and repeating Accepts
 
     def try_send(self, slot: Slot, member: AcceptorId) -> bool:
-        """Count the Accept of `slot` as sent to `member`, unless its window is full or it lags too far to vote.
+        """Return whether the Accept of `slot` may be sent to `member` now, and if so, count it as sent.
 
-        A withheld Accept is sent later if the slot is still undecided. Otherwise the member fetches the slot.
+        The Accept is withheld if the member's flow control window is full, or if the member lags so far behind that it
+        would not vote. `take_accepts_due` returns a withheld Accept later, if the slot is still undecided by then. If
+        the slot has been decided meanwhile, the member fetches it with catch-up.
         """
         proposal = self.in_flight[slot]
         follower = self._follower(member)
@@ -197,10 +209,13 @@ class LeaderState:
         return True
 
     def take_accepts_due(self, member: AcceptorId, reply: HeartbeatReply, now: float) -> list[tuple[Slot, Value]]:
-        """Return the withheld and the lost Accepts to send to a member that has answered a heartbeat.
+        """Return the Accepts to send to a member that has just answered a heartbeat.
 
-        A timer alone would repeat Accepts that still wait on a slow link. An Accept therefore counts as lost only if a
-        later heartbeat has reached the member, and the vote is not waiting for the member's disk.
+        These are the Accepts that `try_send` withheld earlier, and the Accepts that were lost.
+
+        A timer alone cannot tell that an Accept was lost, because the Accept may still be queued on a slow link. An
+        Accept therefore counts as lost only if the member has answered a heartbeat that was sent after it, and the
+        member's vote cannot still be waiting for the member's disk.
         """
         due = []
         for slot, proposal in self.in_flight.items():
@@ -220,13 +235,15 @@ class LeaderState:
         return due
 
     def _has_voted_for_later_accept(self, member: AcceptorId, slot: Slot) -> bool:
-        """Return whether `member` has voted in a higher slot whose Accept was sent after the latest one of `slot`.
+        """Return whether `member` has voted in a higher slot, for an Accept that was sent after the Accept of `slot`.
 
-        Votes leave in the order in which the Accepts arrived, so the vote in `slot` is then not waiting for the disk.
-        `is_syncing` cannot show that, because later Accepts can keep a slow disk busy.
+        A member sends its votes in the order in which the Accepts arrived. So if a later vote has arrived, the missing
+        vote in `slot` is not waiting for the member's disk. The flag `is_syncing` is not enough to find that out,
+        because new Accepts can keep a slow disk busy all the time.
 
-        Sends are dated by heartbeat number, so an Accept is later only if a heartbeat lies between the two. On a link
-        that reorders messages, the worst result is a needless repeat.
+        The leader records only the number of the last heartbeat before each Accept, or before its latest repetition. An
+        Accept therefore counts as later only if a heartbeat was sent between the two Accepts. If the link reorders
+        messages, the worst result is that an Accept is repeated needlessly.
         """
         sent_after = self.in_flight[slot].sent_after[member]
         return any(
@@ -237,7 +254,7 @@ class LeaderState:
     # Heartbeats
 
     def is_heartbeat_due(self, now: float) -> bool:
-        """Return whether the interval has passed, an announcement is due or a read needs confirming."""
+        """Return whether to send a heartbeat: its timer has expired, or an announcement or a read needs it now."""
         return now >= min(self._heartbeat_at, self._announce_at) or self.reads.needs_heartbeat(self.heartbeat_number)
 
     def start_heartbeat(self, now: float) -> None:
@@ -280,7 +297,10 @@ class LeaderState:
         return {member: follower.acked_heartbeat for member, follower in self._followers.items()}
 
     def sample_round_trip(self, decided_end: Slot, now: float) -> float | None:
-        """Return the age of the newest heartbeat that a quorum has answered, at most once per heartbeat interval."""
+        """Return the round-trip time to a quorum: the age of the newest heartbeat that a quorum has answered.
+
+        Return None if there is no new sample yet. At most one sample is taken per heartbeat interval.
+        """
         due_at = self._rtt_sampled_at + self._config.heartbeat_s
         if now < due_at:
             return None

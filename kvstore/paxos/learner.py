@@ -1,15 +1,18 @@
 """The learner: deciding slots and serving them to lagging peers ("Paxos Made Simple", §2.3).
 
+This is the learner role of Paxos, which every node has. A member without a vote is also called a learner, but that is a
+different meaning.
+
 A node learns that a value is chosen in one of four ways:
 
 - As leader, it counts a quorum of votes (`decide_chosen`).
 - As follower, it voted for the value and then receives the leader's `decided_end` (`decide_below`).
-- As follower, it counts its own vote and one that the leader shares, if the two are a quorum (module `shared_votes`).
+- As follower, it receives the leader's vote, and that vote and its own are a quorum (module `shared_votes`).
 - It fetches the value from a peer (`learn`) when it has fallen behind.
 
-A value is *chosen* once a quorum has accepted it. A slot (log position) is *decided* once this node knows its chosen
-value and all earlier ones; `decided_end` is the first slot that is not. A stored value is marked `learned` if it is
-known to be chosen.
+A value is *chosen* once a quorum has accepted it. A slot (log position) is *decided* once this node knows the chosen
+values of that slot and of all earlier slots. `decided_end` is the first slot that is not decided. A stored value is
+marked `learned` if it is known to be chosen.
 
 If a chosen value overwrites a different one in the log, the slot is decided only once that write is durable, which
 `Acceptor.is_safe_to_decide` checks. Otherwise, after a crash, the node could serve the old value as the decided one.
@@ -76,7 +79,7 @@ class Learner:
             self._evict_oldest()
 
     def _settle_proposals(self, slot: Slot, value: Value) -> ProposalId | None:
-        """Return the local proposal that has won `slot` with `value`, if any, and report the others as lost."""
+        """Return the id of this node's proposal that won `slot`, if any. Report its other proposals there as lost."""
         winner = None
         for proposal_id, proposed in self._proposals.pop(slot, ()):
             if proposed == value:
@@ -88,7 +91,9 @@ class Learner:
     def decide_chosen(self, value: Value, *, ballot: Ballot) -> bool:
         """Decide the next slot, in which a quorum accepted `value`. Return False if a log write must finish first."""
         stored = self._acceptor.accepted.get(self.decided_end)
-        if stored is None or stored.value != value:  # This node leads, but is not a voter for this slot.
+        # The local acceptor may not have the value, for example if the leader is not a member of this slot's
+        # configuration and so did not send the Accept to itself.
+        if stored is None or stored.value != value:
             self._acceptor.learn(DecidedEntry(self.decided_end, ballot, value))
         if not self._acceptor.is_safe_to_decide(self.decided_end):
             return False
@@ -113,8 +118,10 @@ class Learner:
     def decide_below(self, end: Slot, *, ballot: Ballot) -> None:
         """Decide the slots below `end`, which the leader of `ballot` reports as decided.
 
-        Only a vote in `ballot` or higher is certain to hold the chosen value ("Paxos Made Simple", §2.2, P2b). An older
-        vote may have lost, so deciding stops there and catch-up fetches the slot.
+        The leader reports only that the slots are decided, and not their values, so this node takes each value from its
+        own vote. A vote in `ballot` or higher is certain to hold the chosen value ("Paxos Made Simple", §2.2, P2b). A
+        vote in a lower ballot may be for a value that was never chosen. Deciding stops at the first slot that has such
+        a vote or no vote, and catch-up then fetches that slot.
         """
         slot = self.decided_end
         while slot < end:
@@ -129,9 +136,10 @@ class Learner:
         self.decide_learned()
 
     def count_missing(self, end: Slot, *, ballot: Ballot | None) -> int:
-        """Count the slots from `learned_end` on that must be fetched, up to `end` or the size of a page.
+        """Return how many consecutive slots to fetch from a peer, starting at `learned_end`.
 
-        The count stops at a slot that this node has learned, or has accepted from the current leader's `ballot`.
+        The count stops at `end`, and never exceeds `page_entries_max`. It also stops at a slot whose value this node
+        already has, because it has learned the value or has accepted it in `ballot`, the current leader's ballot.
         """
         start = self.learned_end
         end = Slot(min(end, start + self._config.page_entries_max))
@@ -166,7 +174,8 @@ class Learner:
             read them from disk; or a `SnapshotOffer` if the log no longer has them.
         """
         start = request.page_start
-        # Until it is truncated, the log below an installed snapshot may hold votes for values that were never chosen.
+        # Slots below an installed snapshot are not served from the log, even if the log has not been truncated yet.
+        # This node skipped those slots, so its votes there may be for values that were never chosen.
         first_slot = max(self._acceptor.first_slot, self._snapshot_end)
         if start < first_slot:
             return SnapshotOffer(first_slot, self.decided_end)

@@ -1,7 +1,9 @@
 """Messages between consensus nodes. Phase numbers follow "Paxos Made Simple", §2.2.
 
-A `decided_end` field is always the sender's. Prepare, Promise and Accepted are sent only once the
-sender's log is on disk; all other messages are sent immediately.
+A `decided_end` field is always the first slot that the message's sender has not decided.
+
+Four messages are sent only once the sender's log is on disk: Prepare, Promise, Accepted, and a Nack that answers a
+Prepare. All other messages are sent immediately.
 """
 
 from typing import Generic, TypeVar
@@ -18,7 +20,10 @@ class PreVote:
 
 @immutable
 class PreVoteReply:
-    """Grants the pre-vote unless `has_live_leader`. `promised` lets the candidate choose a ballot that can win."""
+    """Reply to PreVote, which grants the pre-vote unless `has_live_leader` is set.
+
+    `promised` is the sender's promised ballot. It lets the receiver choose a ballot that is high enough to win.
+    """
 
     pre_vote_id: int
     has_live_leader: bool
@@ -28,7 +33,11 @@ class PreVoteReply:
 
 @immutable
 class Prepare:
-    """Phase 1a for all slots ≥ `page_start`. Also requests the page of accepted values that starts there."""
+    """Phase 1a: a candidate asks the receiver to promise `ballot` and to report its votes.
+
+    One Prepare covers all slots from `page_start` on. If the votes do not fit in one Promise, the candidate sends
+    another Prepare with a higher `page_start` to get the next page of votes.
+    """
 
     ballot: Ballot
     page_start: Slot
@@ -45,7 +54,9 @@ class AcceptedEntry:
 
 @immutable
 class Promise:
-    """Phase 1b. An acceptor with many votes reports them in several pages, each requested by its own Prepare.
+    """Phase 1b: the sender will accept nothing below `ballot`, and reports the votes that it has cast so far.
+
+    An acceptor with many votes reports them in several pages, each requested by its own Prepare.
 
     Attributes:
         accepted: The sender's votes in the undecided slots from `page_start` on.
@@ -94,8 +105,9 @@ class Nack:
 class Heartbeat:
     """Shows that the leader is alive and requests confirmation of its leadership.
 
-    The reply echoes `heartbeat_number` and `sent_at`. The latter is on the leader's clock.
-    `round_trip_timeout_s` is the leader's retransmission timeout for a round trip to a quorum, or 0 until measured.
+    The reply echoes `heartbeat_number` and `sent_at`. `sent_at` is a time on the leader's clock, from which the leader
+    computes the round-trip time. `round_trip_timeout_s` is the leader's retransmission timeout for a round trip to a
+    quorum, or 0 until measured.
     """
 
     ballot: Ballot
@@ -123,15 +135,18 @@ class HeartbeatReply:
 
 @immutable
 class Receiving:
-    """Says that a large message from the receiver is still arriving.
+    """Tells a peer that a large message which it sent is still arriving at this node.
 
-    This shows that the sender is alive, but does not confirm the receiver's leadership.
+    This shows the peer that this node is alive. Unlike a HeartbeatReply, it does not confirm the peer's leadership.
     """
 
 
 @immutable
 class CatchUp:
-    """Requests the decided slots from `page_start` on, up to these limits. The first slot may exceed `bytes_max`."""
+    """Requests the decided slots from `page_start` on: at most `entries_max` slots and `bytes_max` bytes.
+
+    The reply includes the first slot even if that slot alone exceeds `bytes_max`.
+    """
 
     page_start: Slot
     entries_max: int = 1

@@ -1,7 +1,17 @@
 """Phase 1: collecting promises and selecting the values that a new leader must propose again.
 
-This is the "Value selection" invariant, P2c in "Paxos Made Simple", §2.2. If a lower ballot has chosen a value in a
-slot, that is the value of the highest-ballot vote that any quorum reports for that slot. `Proposer` sends the messages.
+In each slot for which the promises report votes, the leader must propose the value of the vote with the highest ballot.
+For example, if one acceptor reports value A in ballot 2.1 and another reports value B in ballot 3.2, the leader
+proposes B. This is the "Value selection" invariant, P2c in "Paxos Made Simple", §2.2.
+
+The rule preserves any value that was already chosen. Suppose that value V was chosen in an earlier ballot b. A quorum
+voted for V, and any two quorums overlap, so at least one promise reports a vote in ballot b or higher. The leaders of
+all ballots above b followed the same rule, so they too proposed V. The vote with the highest ballot is therefore for V.
+
+An acceptor that has already decided a slot reports no vote for it, but only that it is decided. The leader proposes
+nothing in that slot, even if other acceptors report votes there (see `PhaseOne.reported_decided_end`).
+
+This module only keeps track of the promises. `Proposer` sends the messages.
 """
 
 from dataclasses import dataclass, field
@@ -13,7 +23,7 @@ from kvstore.paxos.types import AcceptorId, Ballot, Slot
 
 @dataclass(slots=True)
 class _PartialPromise:
-    """The pages received so far of one acceptor's promise."""
+    """The part of one acceptor's promise that has arrived so far, while more pages are to come."""
 
     next_page_start: Slot
     entries: list[AcceptedEntry] = field(default_factory=list)
@@ -25,9 +35,9 @@ class PhaseOne:
     Attributes:
         resend_at: When to retransmit Prepare to the voters that have not promised.
         promised_by: Nodes whose promise has arrived in full. A promise can span several pages.
-        reported_decided_end: One past the highest slot that the sender of any promise has decided or truncated from
-            its log. That sender reports no votes for the slots below this bound, so the leader must learn their decided
-            values and never propose in them.
+        reported_decided_end: The highest `decided_end` or `first_slot` in any promise. The slots below it are already
+            chosen, but the acceptor that decided or truncated them reports no votes for them. The leader must therefore
+            never propose in those slots, and fetches their values with catch-up instead.
         recovered_end: One past the highest slot reported as accepted or decided.
         adopted: The highest-ballot vote reported for each slot. The leader must propose its value (§2.2, P2c).
     """

@@ -1,8 +1,10 @@
 """The proposer: phase 1 once for all slots, then phase 2 per slot ("Paxos Made Simple", §2.2 and §3).
 
-`Follower` decides when to campaign. The candidate becomes leader once a quorum has promised, proposes again the values
-recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses its quorum. The
-local acceptor gets the same messages as any other.
+`Follower` decides when to campaign. A candidate becomes leader once a quorum has promised. It first proposes again the
+values that it recovered in phase 1, and then takes new proposals. It steps down when it sees a higher ballot or loses
+contact with a quorum.
+
+The proposer sends Prepare and Accept to its own node's acceptor too, just as to the acceptors of its peers.
 """
 
 from collections.abc import Collection, Iterable
@@ -143,7 +145,9 @@ class Proposer:
         elif self.role is Role.CANDIDATE and self._is_quorum(phase_one.promised_by):
             self._become_leader(phase_one, now)
         elif self.role is Role.CANDIDATE and sender == self._acceptor_id:
-            self._election.deadline += now - self._campaign_started_at  # the others' disks may be as slow as this one
+            # The local promise has just become durable. Extend the campaign by the time that this took, because the
+            # peers may need just as long to write their promises.
+            self._election.deadline += now - self._campaign_started_at
 
     def _become_leader(self, phase_one: PhaseOne, now: float) -> None:
         self.role = Role.LEADER
@@ -225,7 +229,8 @@ class Proposer:
             is_decided = self._learner.decide_chosen(proposal.value, ballot=leader_state.ballot)
             if not is_decided:
                 break  # A write to the local log must finish first.
-            # Any follower may have clients that wait for a recovered value.
+            # Announce the decision at once if a follower is waiting for it. For a value recovered in phase 1, the
+            # leader does not know which followers are waiting, so it assumes that one is.
             is_awaited = proposal.awaited_by or self._learner.decided_end <= leader_state.phase_one.recovered_end
             leader_state.schedule_announcement(now if is_awaited else now + self._config.announce_delay_s)
 
@@ -237,7 +242,7 @@ class Proposer:
         if self.leader_state is not None:
             self.leader_state.on_decided(slot, now=now)
         if isinstance(value, Configuration) and self.phase_one is not None:
-            self.phase_one.resend_at = now  # Extend phase 1 to the new voters.
+            self.phase_one.resend_at = now  # the new configuration's voters must promise too, so send Prepare again
             if self.leader_state is not None:
                 known = self._configurations.members_of_undecided_slots(slot)
                 self._expect_replies([member for member in value.members if member not in known], now)
@@ -254,7 +259,11 @@ class Proposer:
 
     @property
     def may_reconfigure(self) -> bool:
-        """Whether the leader can propose, has decided the slots found in phase 1 and has no pending configuration."""
+        """Whether the leader can propose a new configuration now.
+
+        It must be able to propose, must have decided all slots that it recovered in phase 1, and must have no pending
+        configuration.
+        """
         if self.leader_state is None or self._learner.decided_end < self.leader_state.phase_one.recovered_end:
             return False
         return self.proposal_capacity > 0 and self.pending_configuration is None
@@ -272,7 +281,10 @@ class Proposer:
             self._send_accepts(self.leader_state, Noop(), now)
 
     def progress(self, context: bytes, now: float) -> ClusterProgress | None:
-        """Return the leader's view of the cluster, with `context` in its own report. None if it is not the leader."""
+        """Return the leader's view of the cluster, or None if this node is not the leader.
+
+        `context` is this node's `Paxos.context`, which goes into the leader's own report.
+        """
         leader_state = self.leader_state
         if leader_state is None:
             return None
@@ -309,7 +321,10 @@ class Proposer:
         return deadline if self.phase_one is None else min(deadline, self.phase_one.resend_at)
 
     def flush(self, context: bytes, now: float) -> None:
-        """Release confirmed reads, and send a heartbeat if due. One call serves all inputs since the last effects."""
+        """Report the reads that a quorum has confirmed, and send a heartbeat if one is due.
+
+        `Paxos.take_effects` calls this, so all reads that have arrived since its previous call share one heartbeat.
+        """
         leader_state = self.leader_state
         if leader_state is None:
             return
@@ -341,7 +356,7 @@ class Proposer:
 
     def _cannot_make_progress(self, leader_state: LeaderState, now: float) -> bool:
         if not self._is_quorum([self._acceptor_id, *self._detector.alive(now)]):
-            return True  # CheckQuorum (Raft thesis, §6.2)
+            return True  # this leader has lost contact with a quorum (CheckQuorum in the Raft thesis, §6.2)
         # The leader must fetch the slots that a promise reported as decided, but the only node that decided them may be
         # down. Stepping down leads to a new phase 1, which can recover those slots from the votes of the remaining
         # acceptors.
@@ -379,13 +394,18 @@ class Proposer:
             read_id, decided_end=decided_end, latest_heartbeat=leader_state.heartbeat_number, voucher=voucher
         )
         if asker is not None and leader_state.announced_end < decided_end:
-            leader_state.schedule_announcement(now)  # the asker cannot serve its reads until it learns `decided_end`
+            # The follower that asked cannot serve its reads until it learns the leader's `decided_end`.
+            leader_state.schedule_announcement(now)
         return read_id
 
     def confirm_ballot(self, now: float) -> ReadId:
         """Queue a check of the ballot. See `Paxos.confirm_ballot` for the result and errors."""
         leader_state = self.leader_state
-        # A follower may have decided new voters before this leader has, and those may have elected another.
+        # During a change of configuration, use the full check. A follower may have decided the new configuration from a
+        # shared vote before this leader has, and the new voters may have elected another leader. Heartbeat replies from
+        # the old voters would not reveal that. The full check waits until this leader has decided the slots whose votes
+        # it has shared, so that the new voters must reply too. It also raises `NotLeader` if this node is not the
+        # leader.
         if leader_state is None or self.pending_configuration is not None:
             return self.confirm_leadership(None, now)
         read_id = self._new_read_id()

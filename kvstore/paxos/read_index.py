@@ -1,11 +1,15 @@
 """The leader's part of a linearizable read: the read index (Raft thesis, §6.4).
 
-A read must see every slot that any node had decided when it arrived (the "Linearizable reads" invariant). The leader
-notes how far its own ballot may have got by then: that is the *read index*. It then confirms that no higher ballot can
-have chosen anything, by hearing from a quorum that has promised none.
+A read must see every slot that any node had decided when the read arrived (the "Linearizable reads" invariant). The
+leader ensures this in two steps:
 
-A node *vouches* for the ballot by saying so after the read arrived. The leader vouches for itself, a follower that
-asks for the index can do so in its request, and any other voter does by answering a heartbeat sent after the read.
+1. It computes the *read index*, a slot number. Every slot that was decided before the read, in this leader's ballot or
+   in a lower ballot, is below the index. The read must wait until all slots below the index are applied.
+2. It confirms that no higher ballot had chosen a value when the read arrived. For that, a quorum must *vouch* for the
+   leader's ballot: each node of the quorum states, after the read arrived, that it has promised no higher ballot.
+
+The leader vouches for its own ballot. A follower that asks for the index can vouch in its request. Any other voter
+vouches by answering a heartbeat that was sent after the read arrived.
 """
 
 from collections.abc import Mapping
@@ -22,13 +26,13 @@ class WaitingRead:
     """A read that no quorum has confirmed yet."""
 
     read_id: ReadId
-    heartbeat_number: int  # of the first heartbeat that can confirm the read
+    heartbeat_number: int  # the number of the first heartbeat whose replies can confirm the read
     index: Slot  # the read must see all slots below this one
-    voucher: AcceptorId  # has already vouched for this ballot since the read arrived
+    voucher: AcceptorId  # a node that has already vouched: the follower that asked, or else the leader itself
 
 
 class PendingReads:
-    """The reads that wait at a leader, in `waiting`, in order of arrival."""
+    """The reads that wait for confirmation at a leader. `waiting` lists them in order of arrival."""
 
     def __init__(self, phase_one: PhaseOne, configurations: ConfigurationSchedule) -> None:
         self._phase_one = phase_one
@@ -54,21 +58,28 @@ class PendingReads:
         return bool(self.waiting) and self.waiting[-1].heartbeat_number > latest_heartbeat
 
     def take_confirmed(self, decided_end: Slot, acked: Mapping[AcceptorId, int]) -> list[ReadReady]:
-        """Remove and return the confirmed reads. `acked` has the latest heartbeat that each follower has answered."""
+        """Remove and return the reads that a quorum has confirmed.
+
+        `acked` maps each follower to the number of the latest heartbeat that it has answered.
+        """
         if not self._has_finished_recovery(decided_end):
             return []
-        # The voters of a retired configuration are not asked to confirm the read, yet they may have chosen values
-        # under another leader before the read arrived. The read index must therefore cover all their slots.
+        # The index must cover the slots that were recovered in phase 1, and all slots of earlier configurations. Only
+        # the voters of the active configurations confirm a read. Their replies do not rule out that the voters of an
+        # earlier configuration chose values under another leader before the read arrived.
         index_min = max(self._phase_one.recovered_end, self._configurations.effective_from(decided_end))
-        confirmed: dict[AcceptorId, float] = {}  # by voucher: the latest heartbeat that a quorum has answered
+        # For each `voucher`, this caches the number of the latest heartbeat that a quorum has answered.
+        confirmed: dict[AcceptorId, float] = {}
         ready = []
         still_waiting = []
         for read in self.waiting:
             if read.voucher not in confirmed:
                 confirmed[read.voucher] = self._latest_confirmed(acked, read.voucher, decided_end)
             is_confirmed = read.heartbeat_number <= confirmed[read.voucher]
-            # The index may cover undecided slots whose votes the leader has shared. Wait until they are decided,
-            # because they may change the voters, or never be filled.
+            # The index may cover slots that the leader has not decided yet, because it has shared its votes in those
+            # slots with a follower. There are two reasons to wait until the leader has decided them. First, such a slot
+            # may hold a configuration, whose new voters must confirm the read too. Second, if this leader fails, those
+            # slots may stay empty, and the read would then keep waiting for them to be applied.
             is_decided = read.index <= decided_end
             if is_confirmed and is_decided:
                 ready.append(ReadReady(read.read_id, max(read.index, index_min)))
@@ -80,14 +91,18 @@ class PendingReads:
     def _has_finished_recovery(self, decided_end: Slot) -> bool:
         """Return whether this leader has decided every value that a lower ballot may have chosen.
 
-        The slots recovered in phase 1 may contain a configuration with new voters. Those may have chosen values in
-        later slots, which no promise has reported until a quorum of the new voters has promised too.
+        Deciding the slots recovered in phase 1 is not always enough. One of them may contain a configuration with new
+        voters, and those voters may have chosen values in later slots. The leader finds such values only once a quorum
+        of the new voters has promised too.
         """
         if decided_end < self._phase_one.recovered_end:
             return False
         return self._configurations.is_joint_quorum(decided_end, self._phase_one.promised_by)
 
     def _latest_confirmed(self, acked: Mapping[AcceptorId, int], voucher: AcceptorId, decided_end: Slot) -> float:
-        """Return the latest heartbeat that a quorum has answered, if the leader and `voucher` need not answer."""
+        """Return the number of the latest heartbeat that a quorum has answered.
+
+        The leader and `voucher` have already vouched, so they count as having answered every heartbeat.
+        """
         leader = self._phase_one.ballot.acceptor_id
         return self._configurations.highest_reached_by_quorum(decided_end, {**acked, leader: inf, voucher: inf})

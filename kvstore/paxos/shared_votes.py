@@ -6,15 +6,18 @@ Any node that knows of a quorum of votes in one ballot knows that the value is c
 up to three voters, the leader and one follower are a quorum. The leader therefore *shares* its own vote: it sends its
 `Accepted` to the follower whose clients wait for the slot, and the follower counts that vote together with its own.
 
-This preserves Agreement, because the follower counts exactly what the leader would count:
+This preserves the Agreement invariant, because the follower counts votes by the same rules as the leader:
 
-1. Both votes are durable. A crash could erase any other vote, and a later phase 1 would then miss the value. The
-   leader's `Accepted` has passed its `DurabilityBarrier`, and the follower waits for its own write.
+1. Both votes are durable. A vote that is not yet on disk could be lost in a crash, and a later phase 1 could then miss
+   the value. The leader shares its vote only after its `DurabilityBarrier` has released the `Accepted`, and the
+   follower waits for its own write.
 2. Both votes are in the same ballot, and so for the same value.
-3. The two nodes are a quorum of that slot's voters. The follower knows those only for the α slots from its
-   `decided_end` on, because a configuration in an undecided slot may change the later ones.
+3. The two nodes are a quorum of that slot's voters. The follower knows the voters only for the first α slots
+   (`reconfig_delay_slots`) from its `decided_end` on, because an undecided slot may hold a configuration that changes
+   the voters of later slots. It ignores shared votes beyond those α slots.
 
-A follower can now decide a slot, and answer a client, before the leader does. To preserve Linearizable reads:
+A follower can thus decide a slot, and answer a client, before the leader does. The "Linearizable reads" invariant
+therefore needs one more rule:
 
 4. The read index covers every slot whose vote the leader has shared (`PendingReads.on_votes_shared`).
 """
@@ -32,11 +35,14 @@ from kvstore.paxos.types import AcceptorId, PaxosConfig, Slot, WriteId
 
 
 def share_votes(leader: LeaderState, own: Accepted, outbox: Outbox) -> None:
-    """Send the leader's `own` durable votes to each follower that awaits one of them and can decide with it."""
+    """Send the leader's votes `own`, which have just become durable, to the followers that can use them.
+
+    A follower can use a vote if its clients are waiting for that slot, and if it forms a quorum with the leader.
+    """
     for follower, end in _awaited_ends(leader, own).items():
-        # Slots are decided in order, so the follower also needs the votes for the undecided slots before its own.
+        # Slots are decided in order, so the follower also needs the leader's votes in the earlier undecided slots.
         start = _start_of_own_votes(leader, before=own.start)
-        leader.reads.on_votes_shared(end)  # rule 4
+        leader.reads.on_votes_shared(end)  # rule 4 in the module docstring
         outbox.send(follower, Accepted(leader.ballot, start, end))
         knows_earlier_decisions = start <= leader.announced_end
         if knows_earlier_decisions:
@@ -44,7 +50,10 @@ def share_votes(leader: LeaderState, own: Accepted, outbox: Outbox) -> None:
 
 
 def _awaited_ends(leader: LeaderState, own: Accepted) -> dict[AcceptorId, Slot]:
-    """Return, by follower, the end of the slots of `own` that it awaits and can decide with a shared vote."""
+    """Map each follower that can use a vote in `own` to one past the last slot in which it can use one.
+
+    A follower can use a vote if its clients are waiting for that slot, and if it forms a quorum with the leader.
+    """
     ends = {}
     for slot, proposal in leader.in_flight.items():
         if own.start <= slot < own.end:
@@ -55,9 +64,10 @@ def _awaited_ends(leader: LeaderState, own: Accepted) -> dict[AcceptorId, Slot]:
 
 
 def _start_of_own_votes(leader: LeaderState, *, before: Slot) -> Slot:
-    """Return the start of the consecutive slots just below `before` that are in flight and have the leader's vote.
+    """Return the lowest slot such that the leader has voted in every slot from there up to `before`.
 
-    The leader's vote counts only once it is durable.
+    Only slots in flight count, and only votes that are durable. For example, if `before` is 10, and slots 8 and 9 are
+    in flight with the leader's vote but slot 7 is decided, the result is 8.
     """
     start = before
     while True:
@@ -68,7 +78,7 @@ def _start_of_own_votes(leader: LeaderState, *, before: Slot) -> Slot:
 
 
 def _waive_announcement(leader: LeaderState, follower: AcceptorId, end: Slot) -> None:
-    """Note that `follower` will decide the slots below `end` by itself, so it need not be told of them at once."""
+    """Note that `follower` will decide the slots below `end` by itself, so it needs no immediate announcement."""
     for slot, proposal in leader.in_flight.items():
         if slot < end and _is_quorum_with(leader, follower, slot):
             proposal.awaited_by = tuple(other for other in proposal.awaited_by if other != follower)
@@ -97,20 +107,20 @@ class SharedVoteCounter:
     def count(self, leader: AcceptorId, votes: Accepted) -> None:
         """Note the slots in which the leader's votes and this node's make a quorum."""
         decided_end = self._learner.decided_end
-        known_end = decided_end + self._config.reconfig_delay_slots  # rule 3
+        known_end = decided_end + self._config.reconfig_delay_slots  # rule 3 in the module docstring
         pair = (leader, self._config.acceptor_id)
         for slot in map(Slot, range(max(votes.start, decided_end), min(votes.end, known_end))):
             own = self._acceptor.accepted.get(slot)
-            if own is None or own.ballot != votes.ballot:  # rule 2
+            if own is None or own.ballot != votes.ballot:  # rule 2: both votes are in the same ballot
                 continue
-            if is_quorum(self._learner.configurations.at(slot), pair):  # rule 3
+            if is_quorum(self._learner.configurations.at(slot), pair):  # rule 3: the two nodes are a quorum
                 entry = DecidedEntry(slot, own.ballot, own.value)
                 self._chosen_once_durable.setdefault(slot, (self._barrier.latest_write_id, entry))
 
     def learn_chosen(self) -> None:
-        """Mark the values that `count` noted as learned, where this node's own vote is durable by now."""
+        """Learn the values that `count` has noted, each as soon as this node's own vote for it is durable."""
         for slot, (write_id, entry) in list(self._chosen_once_durable.items()):
-            if self._barrier.is_durable(write_id):  # rule 1
+            if self._barrier.is_durable(write_id):  # rule 1: both votes are durable
                 del self._chosen_once_durable[slot]
                 if slot >= self._learner.decided_end:
                     self._acceptor.learn(entry)

@@ -29,7 +29,9 @@ class AdaptiveTimeouts:
 
     def __init__(self, config: PaxosConfig) -> None:
         self._config = config
-        self._rto_max_s = _GROWTH_MAX * config.election_timeout_s / 2  # an election is allowed two round trips
+        # The adaptive election timeout is twice the RTO, so this limit keeps it within `_GROWTH_MAX` times the
+        # configured timeout.
+        self._rto_max_s = _GROWTH_MAX * config.election_timeout_s / 2
         self._samples: deque[float] = deque(maxlen=_SAMPLE_WINDOW)
         self._smoothed_s: float | None = None
         self._variation_s = 0.0
@@ -49,8 +51,9 @@ class AdaptiveTimeouts:
     def add_sample(self, round_trip_s: float) -> None:
         """Update the estimate with one round trip (RFC 6298, §2).
 
-        To filter out pauses of the process or network, use the minimum of the recent samples, and restart the estimate
-        when that minimum falls below half the smoothed round-trip time.
+        Two additions to the RFC keep a pause of the process or the network from inflating the estimate. First, the
+        update uses the minimum of the recent samples instead of the latest sample. Second, if that minimum is below
+        half the smoothed round-trip time, the estimate starts over from that minimum.
         """
         self._samples.append(min(round_trip_s, self._rto_max_s))
         round_trip_s = min(self._samples)
@@ -70,7 +73,10 @@ class AdaptiveTimeouts:
             self.round_trip_timeout_s = min(round_trip_timeout_s, self._rto_max_s)
 
     def on_pre_vote_sent(self, pre_vote_id: int, acceptor_id: AcceptorId, now: float) -> None:
-        """Start timing a pre-vote by the local `acceptor_id`, unless replies to an earlier one may still arrive."""
+        """Start timing a pre-vote of this node, whose id is `acceptor_id`.
+
+        If an earlier pre-vote is being timed and its replies may still arrive, keep timing that pre-vote instead.
+        """
         if self._pre_vote is None or now - self._pre_vote.sent_at > self._rto_max_s:
             self._pre_vote = _TimedPreVote(pre_vote_id, now, {acceptor_id: None})
 

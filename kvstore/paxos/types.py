@@ -67,11 +67,15 @@ class Ballot(NamedTuple):
 
 
 ZERO_BALLOT = Ballot(0, AcceptorId(0))
-"""Below every ballot that a node can propose in."""
+"""A ballot that is lower than every real ballot. It stands for "no ballot yet"."""
 
 
 class Asker(NamedTuple):
-    """A follower that asks for a read index, and its `Paxos.latest_promise` at some time after its reads arrived."""
+    """A follower that asks the leader for a read index.
+
+    `promised` is the follower's `Paxos.latest_promise`. The follower must take that value after the arrival of the
+    reads for which it asks.
+    """
 
     acceptor_id: AcceptorId
     promised: Ballot
@@ -79,7 +83,11 @@ class Asker(NamedTuple):
 
 @immutable
 class Noop:
-    """Fills a slot in which a new leader found nothing ("Paxos Made Simple", §3)."""
+    """A value that does nothing ("Paxos Made Simple", §3).
+
+    A new leader proposes it to fill a gap between the slots that it recovered in phase 1. A leader also proposes it to
+    reach the slot at which a new configuration takes effect.
+    """
 
 
 @immutable
@@ -144,8 +152,10 @@ class PaxosConfig:
     Attributes:
         heartbeat_s: Heartbeat interval.
         election_timeout_s: A follower starts a pre-vote after one to two times this long without leader contact.
-        campaign_delay_s: How much longer this node waits, so that other voters campaign first.
-        announce_delay_s: How long the leader waits to piggyback a decision on an Accept before it sends a heartbeat.
+        campaign_delay_s: Extra time that this node waits before it starts a pre-vote, so that other voters campaign
+            first.
+        announce_delay_s: After deciding a slot, the leader waits this long for an Accept that can carry the news to the
+            followers. If there is no Accept, it sends a heartbeat.
         reconfig_delay_slots: Number of slots after which a decided configuration takes effect (α in "Paxos Made
             Simple", §3).
         inflight_slots_max: The leader's limit on proposed but undecided slots.
@@ -181,9 +191,10 @@ class PaxosConfig:
 
     @cached_property
     def lookahead_slots(self) -> int:
-        """How far beyond its `decided_end` an acceptor votes.
+        """How many slots beyond its `decided_end` an acceptor is willing to vote in.
 
-        This is at least twice the leader's limit on slots in flight, because a follower learns that slots are decided
-        only from the Accepts of later ones.
+        This is at least twice the leader's limit on slots in flight. A follower learns that slots are decided from the
+        Accepts of later slots, so its `decided_end` can trail the leader's by that limit. The leader in turn proposes
+        up to that limit beyond its own `decided_end`.
         """
         return max(self.cached_slots_max, 2 * self.inflight_slots_max)

@@ -1,16 +1,21 @@
 """Detection of on-disk corruption: verification after an unclean shutdown, and a periodic background scrub.
 
-A corrupt SQLite page can hide rows without any read failing. Missing key revisions are noticed at start-up, when the
-in-memory key index is loaded. The server verifies the other tables before serving from them, unless a clean shutdown
-left a marker with the file's current size and mtime.
+A corrupt SQLite page can hide rows without any read failing. Missing key revisions are noticed at every start, when the
+in-memory key index is loaded. The server verifies the other tables before serving from them. It skips that verification
+if a clean shutdown left a marker file that matches the database's current size and mtime.
 
-After an unclean shutdown, SQLite's pages are checked too, before anything is written. Checksums cannot replace that:
-a wrong list of free pages lets a write overwrite intact rows, and a wrong interior page hides a row from garbage
-collection but not from a scan, so that a deleted key returns at the next start.
+After an unclean shutdown, the structure of SQLite's pages is checked too, before anything is written. This finds damage
+that leaves all row checksums intact:
 
-The marker does not rule out bit rot. The *scrub* finds bit rot by re-reading both databases, at about 2% of one core.
-Nothing is repaired here: a node with a corrupt state still votes, but serves no clients until the state is rebuilt.
-A node with a corrupt log stops voting, since it may have forgotten earlier votes.
+- A wrong list of free pages lets a later write overwrite intact rows.
+- A wrong interior page of a B-tree hides a row from garbage collection, but not from the scan that loads the key index.
+  A deleted key can then return at the next start.
+
+A clean shutdown does not rule out bit rot. The *scrub* finds bit rot by re-reading both databases, at about 2% of one
+core.
+
+Nothing is repaired here. A node with a corrupt state still votes, but serves no clients until the state is rebuilt. A
+node with a corrupt log stops voting, since it may have forgotten earlier votes.
 """
 
 import asyncio
@@ -42,7 +47,8 @@ _ROWS_PER_STEP: Final = 5000  # amortizes opening the database and switching thr
 _SCRUB_ROWS_PER_STEP: Final = 500  # small, because a step competes with client requests for the GIL
 _LOG_READ_BYTES: Final = 64 << 10
 _LOG_READ_PAUSE_S: Final = 0.1
-_SCRUB_CPU_SHARE: Final = 0.0125  # for the state's rows; checking its pages and the log costs extra
+# The fraction of one core for checking the state's rows. Checking its pages and the log costs extra.
+_SCRUB_CPU_SHARE: Final = 0.0125
 _SCRUB_INTERVAL_S: Final = 600.0
 
 _OPEN_RETRY_S: Final = 5.0  # the pause before a check tries again to open the database
@@ -98,7 +104,8 @@ async def scrub(
     Args:
         read_decided: Reads the log, given a start, an end and a limit in bytes.
         status: Returns the current Paxos status, which gives the range of decided slots in the log.
-        are_pages_checked: Whether the first round can skip the check of the pages, which runs at full speed.
+        are_pages_checked: Whether `check_pages` has just been run at startup. The first round then skips that check,
+            which is not throttled like the other checks.
 
     Raises:
         StateCorrupt: If the state database is corrupt.

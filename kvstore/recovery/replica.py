@@ -1,11 +1,11 @@
 """Start-up and crash recovery: builds a replica from the files in a node's data directory.
 
-`open_log` and `open_store` open the acceptor log and the state database. Each replaces its database if that is corrupt.
-`recover_replica` reconciles the log with the state and builds the replica. It needs no files, clock or network of its
-own, so the server, the simulator and the tests all run the same recovery.
+`open_log` and `open_store` open the acceptor log and the state database. Each replaces its database if the database is
+corrupt. `recover_replica` reconciles the log with the state and builds the replica. It needs no files, clock or network
+of its own, so the server, the simulator and the tests all run the same recovery.
 
-An *unlogged* record belongs to a slot that was applied before the record was durable in this node's log. The state
-database keeps a copy of such records, from which recovery completes the log.
+A node can apply a decided slot before the slot's record is durable in its own log. Such a record is called *unlogged*.
+The state database keeps a copy of it, so that recovery can append it to the log after a crash.
 """
 
 import logging
@@ -77,8 +77,8 @@ from kvstore.system.timing import StageTimers
 logger = logging.getLogger(__name__)
 
 _LOG_READ_BYTES: Final = 1 << 20
-_PROGRESS_INTERVAL_S: Final = 5.0  # between the log lines of a long start
-_BALLOT: Final = struct.Struct("<QQ")  # precedes the value of an unlogged record
+_PROGRESS_INTERVAL_S: Final = 5.0  # the time between progress messages during a long start
+_BALLOT: Final = struct.Struct("<QQ")  # an unlogged record is stored as this ballot, followed by its value
 # Marker files that make the next start replace a database.
 _CORRUPT_STATE_MARKER: Final = "state-corrupt"
 _LOG_ROLLBACK_MARKER: Final = "log-rolled-back"
@@ -91,7 +91,10 @@ _UNFINISHED_SWAP: Final = "kv-admin force-new-cluster has not finished; run it a
 
 
 class HistoryDiverged(Exception):
-    """The node's timeline is not the cluster's. It must neither vote nor serve, and its files must be kept."""
+    """The node has applied different values than its cluster in some slots.
+
+    The node must neither vote nor serve, and its files must be kept.
+    """
 
 
 class SnapshotNeeded(Exception):
@@ -110,10 +113,11 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
 
     Args:
         node_id: The node that must own the log.
-        has_peers: Whether the command line names other nodes. This matters only if the log's member list is unreadable.
+        has_peers: Whether the command line lists other nodes. This matters only if the log's member list is unreadable.
 
     Raises:
-        UnrecoverableLog: If the log needs a reset, but the peers lack a quorum or the node's identity is lost too.
+        UnrecoverableLog: If the log needs a reset, but the other members are not a quorum without this node, or the
+            files no longer show which node they belong to.
         StorageError: If the directory is unusable, or belongs to another node or cluster.
         DirectoryUnusable: If `kv-admin force-new-cluster` was interrupted.
     """
@@ -147,9 +151,13 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
 
 
 def describe_missing_data(directory: Path) -> str | None:
-    """Return why a directory with an empty or missing state is no new store, and what to do. Return None if it is one.
+    """Check a directory whose state is empty or missing for signs that it once held data, or was meant to.
 
-    A node must not found a cluster on such a directory (*Never empty*). It would have no keys, and no passwords.
+    A node must not found a cluster in such a directory (the invariant *Never empty*). The new cluster would have no
+    keys, and would let in clients without a password.
+
+    Returns:
+        A message that says what was found and what the operator should do, or None if the directory is really new.
     """
 
     def find(*patterns: str) -> str | None:
@@ -208,7 +216,7 @@ def knows_peers(directory: Path) -> bool:
 
 
 def advise_without_peers(directory: Path) -> str:
-    """Return the remedy for a damaged or missing state, if neither a known peer nor the log can rebuild it."""
+    """Return advice for the operator if the state is damaged or missing, and no known peer or log can rebuild it."""
     meta = try_read_log_metadata(directory)
     if meta is None or meta.cluster_info is None:
         return f"if the node has peers, start it while they run, and it repairs itself; otherwise {_ONLY_COPY_ADVICE}"
@@ -230,10 +238,13 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
             reason = "there is no quorum without it"
             remedy = "run kv-admin force-new-cluster on another node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
-    elif not has_peers:  # a cluster that grew from one node may still have no peers on its command line
+    # The log's member list is unreadable, and the command line lists no peers. Check the state too, because a cluster
+    # that grew from one node may still be started with that node's original flags.
+    elif not has_peers:
         has_peers = _state_has_peers(data.state)
 
-    if not has_peers and not isinstance(error, UnfinishedReset):  # a reset that has begun cannot be taken back
+    # An interrupted reset must be finished even without peers.
+    if not has_peers and not isinstance(error, UnfinishedReset):
         reason = "there is no peer to recover from"
         remedy = f"keep the rest with `kv-admin force-new-cluster {directory}`, or restore a backup: kv-admin restore"
         raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
@@ -254,7 +265,11 @@ def mark_log_rolled_back(directory: Path, reason: str) -> None:
 
 
 def mark_diverged(directory: Path, finding: str) -> HistoryDiverged:
-    """Durably mark a data directory as being on another timeline, and return the error that its next start raises."""
+    """Durably mark a data directory as having a history that has diverged from its cluster's.
+
+    Returns:
+        The error that every later start on this directory raises.
+    """
     reason = (
         f"{finding}; this node serves nothing and keeps its files, which may hold acknowledged writes that the others "
         f"lack; stop it, save those with `kv-admin force-new-cluster {directory} --to-backup FILE`, then run "
@@ -294,8 +309,8 @@ def open_store(
 
     Args:
         log: The open acceptor log in the same data directory.
-        timers: Measure the store's SQLite commits.
-        after_crash: Check the file's pages in a second thread while the key index loads.
+        timers: Timers that measure the store's SQLite commits.
+        after_crash: Whether to check the file's pages, which is done in a second thread while the key index loads.
 
     Raises:
         StateFailed: If the database is corrupt or lost, and neither the log nor a peer can rebuild it.
@@ -311,7 +326,8 @@ def open_store(
         raise StateFailed(f"{state_db} is missing or empty; {_ONLY_COPY_ADVICE}")
     try:
         if is_only_copy and marker.exists():
-            # The state cannot be rebuilt, so check it again: the fault may have been in memory, and not on the disk.
+            # The state is marked as corrupt, but it cannot be rebuilt. Check it again before giving up, because the
+            # earlier fault may have been in memory and not on the disk.
             check_pages(state_db, with_indexes=True)
             verify_rows(state_db)
             logger.warning("state.db was marked as corrupt, but passes every check; using it")
@@ -335,7 +351,13 @@ def open_store(
 
 
 def set_state_aside(directory: DataDirectory) -> Path | None:
-    """Rename the closed state database of a locked directory, and return its new path, or None if there was none."""
+    """Rename the state database to `state.db.damaged` or a numbered variant, and remove the corruption marker.
+
+    The database must be closed, and the directory must be locked.
+
+    Returns:
+        The new path, or None if there was no database.
+    """
     with translate_os_errors(directory.state):
         old_file = set_aside(directory.state)
         (directory.path / _CORRUPT_STATE_MARKER).unlink(missing_ok=True)
@@ -346,10 +368,10 @@ def set_state_aside(directory: DataDirectory) -> Path | None:
 def _load_store(
     state_db: Path, timers: StageTimers | None, *, after_crash: bool = False, min_applied_end: int = 0
 ) -> tuple[sqlite3.Connection, Store]:
-    """Open the state database and load its store. See `open_store` for the first arguments.
+    """Open the state database and load its store. See `open_store` for `timers` and `after_crash`.
 
     Raises:
-        StateCorrupt: If the database is corrupt, or lacks a slot below `min_applied_end`.
+        StateCorrupt: If the database is corrupt, or has not applied all slots below `min_applied_end`.
     """
     with ExitStack() as on_failure:
         connection = open_state(state_db)
@@ -358,10 +380,11 @@ def _load_store(
             check = thread.submit(check_pages, state_db) if after_crash else None
             store = Store(connection, timers=timers, on_progress=_progress_logger())
             if check is not None:
-                while wait([check], timeout=_PROGRESS_INTERVAL_S).not_done:  # SQLite does not tell how far it is
+                while wait([check], timeout=_PROGRESS_INTERVAL_S).not_done:  # SQLite reports no progress
                     logger.info("checking the pages of state.db, which was not closed cleanly")
                 check.result()
-        # Recovery needs these rows. Find corruption in them while the state can still be replaced.
+        # Recovery needs these rows later. Read them now, so that any corruption in them is found while `open_store` can
+        # still replace the database.
         store.configurations()
         store.unlogged_records()
         if store.applied_end < min_applied_end:
@@ -371,7 +394,7 @@ def _load_store(
 
 
 def _progress_logger() -> Callable[[float], None]:
-    """Return a function that logs the share of the rows that has been loaded, at intervals."""
+    """Return a progress callback for loading the store. It logs the percentage of loaded rows at intervals."""
     next_line_at = time.monotonic() + _PROGRESS_INTERVAL_S
 
     def log_if_due(share: float) -> None:
@@ -397,7 +420,7 @@ def recover_replica(
     """Build a replica from its acceptor log and its state.
 
     Args:
-        log: The open log of a bootstrapped cluster. Its `missing_records` are appended to it.
+        log: The open log of a bootstrapped cluster. Any records that `missing_records` finds are appended to it.
         paxos_config: Consensus settings. The acceptor id and `reconfig_delay_slots` (how many slots later a decided
             configuration takes effect) are taken from the log.
         replica_config: Replica settings. The acceptor id and incarnation (start count) are taken from the log.
@@ -407,8 +430,8 @@ def recover_replica(
         make_paxos: Called like `Paxos`; the simulator passes an instrumented subclass.
 
     Raises:
-        SnapshotNeeded: If slots are missing between the state and the log, or the node has joined and has no state
-            yet. Install a snapshot and call again.
+        SnapshotNeeded: If the log starts after the first slot that the state has not applied, or if the node has joined
+            an existing cluster and has no state yet. Install a snapshot and call again.
     """
     identity = log.identity
     cluster = log.cluster_info
@@ -472,9 +495,12 @@ def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, 
 
 
 def _find_downtime(log: AcceptorLog, durable: RecoveredState, clock: ClusterClock | None) -> Downtime | None:
-    """Return how to measure the time since a sole voter's last batch, or None if that batch has no usable time.
+    """Return a `Downtime` that measures the time since the last batch of a node that is the only voter.
 
-    Every vote of a sole voter is a decision, so the last batch in its log counts even if it is not applied yet.
+    The result is None if there is no such batch in the log, or if the batch has no reading of this node's clock.
+
+    The last batch in the log counts even if it is not applied yet, because the only voter's vote is enough to choose a
+    value.
     """
     if clock is None:
         return None
@@ -504,15 +530,16 @@ def load_configurations(store: StoreReader) -> tuple[EffectiveConfiguration, ...
 
 
 def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
-    """Append to the log or truncate it, until it has the decided value of every applied slot ≥ its `first_slot`.
+    """Make the log consistent with the state, by appending missing records or by truncating the log.
 
-    This establishes the invariant *Whole log* of `docs/internals/protocol.md`.
+    Afterwards the log has the decided value of every applied slot from its `first_slot` on. This is the invariant
+    *Whole log* of `docs/internals/protocol.md`.
 
     Returns:
         The log's promise and first slot, and its votes in the slots that are not applied yet.
 
     Raises:
-        SnapshotNeeded: If slots are missing between the state and the log.
+        SnapshotNeeded: If the log starts after the first slot that the state has not applied.
     """
     if missing := missing_records(log, store):
         log.append(LogWrite(WriteId(0), missing))
@@ -525,9 +552,11 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
     # Drop the slots that a peer's snapshot covered. The values that this node accepted there may differ from the
     # decided ones, so passing them on to a peer could make two nodes apply different values in one slot.
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
-    # Applied slots lack records only after a restore or the loss of the log. A crash never shortens the log.
+    # If some applied slots have no record, truncate the log past them. This happens only after a restore or the loss of
+    # the log, and never after a mere crash.
     if not _is_replayable(log, Slot(first_slot), applied_end):
-        store.checkpoint()  # sync the state before dropping log records, which could not be replayed afterwards
+        # Sync the state first, because the deleted slots cannot be replayed from the log afterwards.
+        store.checkpoint()
         first_slot = max(first_slot, store.durable_end)  # the synced state covers all slots below `durable_end`
         logger.info("truncating the log, which cannot replay all applied slots", extra={"first_index": first_slot})
     if first_slot == recovered.first_slot:
@@ -549,11 +578,14 @@ def _is_replayable(log: AcceptorLog, start: Slot, end: Slot) -> bool:
 def _mark_decided(
     accepted: dict[Slot, AcceptedValue], latest: ClusterConfiguration, acceptor_id: AcceptorId
 ) -> dict[Slot, AcceptedValue]:
-    """Mark the slots before the configuration `latest` as decided, if `latest` makes this node the only voter.
+    """If the configuration `latest` makes this node the only voter, mark the values in earlier slots as chosen.
 
-    A node that is rebuilding its state cannot run Paxos for those slots again, because their other voters have left.
-    The values in its log are the decided ones, because the node proposed `latest` itself, and did so only after it had
-    durably decided all earlier slots.
+    The result is `accepted` with those values marked as `learned`. For any other configuration, `accepted` is returned
+    unchanged.
+
+    A node that rebuilds its state must decide those slots again. It cannot run Paxos for them, because their other
+    voters have left the cluster. But the values in its log are the decided ones: the node proposed `latest` itself, and
+    only after it had durably decided all earlier slots.
     """
     if latest.voters != (acceptor_id,) or latest.leaving:  # `leaving`: former voters still being removed
         return accepted

@@ -7,7 +7,7 @@ The replica's loop calls four subpackages. Each imports only the subpackages tha
     membership/   who is a member
     leadership/   who leads
 
-They share the settings (`config.py`), the steps that the loop yields (`steps.py`), the messages between replicas
-(`messages.py`) and their retries (`leader_requests.py`). If the state is found to be corrupt, `quarantine.py` replaces
-the parts that use the state.
+The subpackages share the settings (`config.py`), the steps that the loop yields (`steps.py`), the messages between
+replicas (`messages.py`) and the code that retries requests to the leader (`leader_requests.py`). If the state is found
+to be corrupt, `quarantine.py` replaces the parts that use the state.
 """

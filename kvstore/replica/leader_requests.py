@@ -16,9 +16,9 @@ Content = TypeVar("Content")
 class LeaderRequests(Generic[Content]):
     """The unanswered messages of one kind: forwarded writes, lease renewals or membership changes.
 
-    A message is never resent as it is. A retry forgets the message and passes its content to `requeue`. The owner then
-    builds a new message from the requests that still need an answer, including any new requests. A late answer to the
-    old message still counts, because the owner keeps its own record of each request.
+    A message is never resent as it is. A retry forgets the message and passes its content to `requeue`. The owner (see
+    the module's docstring) then builds a new message from the requests that still need an answer, including any new
+    requests. A late answer to the old message still counts, because the owner keeps its own record of each request.
 
     Attributes:
         next_message_id: The id that `track` will return next. Ids increase, even across restarts.

@@ -31,8 +31,9 @@ class ForwardRejected:
 class ReadIndex:
     """A follower's request for a read index, on behalf of its pending linearizable reads.
 
-    `promised` is the follower's promised ballot, as of a time after those reads arrived. The leader can therefore count
-    the request like a heartbeat reply when it confirms that a quorum still follows it.
+    `promised` is the ballot that the follower had promised when it sent this request, which was after those reads
+    arrived. The leader can therefore count the request like a heartbeat reply when it confirms that a quorum still
+    follows it.
     """
 
     message_id: int
@@ -41,7 +42,11 @@ class ReadIndex:
 
 @immutable
 class ReadIndexReply:
-    """The read index, valid only if leadership was `confirmed` after the request arrived."""
+    """A reply to a `ReadIndex`.
+
+    `index` is valid only if `confirmed` is true, which means that the sender confirmed its leadership after the request
+    arrived.
+    """
 
     message_id: int
     confirmed: bool
@@ -61,7 +66,7 @@ class RenewLeases:
 class RenewLeasesReply:
     """The TTLs of renewed leases by id, with -1 for an unknown lease. A request may get several partial replies.
 
-    An empty reply is a rejection: the sender is overloaded or not the leader.
+    An empty reply is a rejection: the replying node is overloaded or is not the leader.
     """
 
     message_id: int
@@ -70,7 +75,10 @@ class RenewLeasesReply:
 
 @immutable
 class LeaseAge:
-    """A question to the leader: how long ago did it renew this delegated lease? Any other node ignores it."""
+    """A question to the leader: how long ago did it renew this delegated lease in its memory?
+
+    A node that is not the leader ignores the question.
+    """
 
     message_id: int
     lease_id: int
@@ -78,7 +86,11 @@ class LeaseAge:
 
 @immutable
 class LeaseAgeReply:
-    """The time since the lease was renewed, or None if the leader has recalled or inherited it."""
+    """A reply to a `LeaseAge`: the time since the lease was last renewed.
+
+    `age_ms` is None if the lease is no longer delegated, because the leader has recalled or inherited it and so given
+    it a deadline in the log.
+    """
 
     message_id: int
     age_ms: int | None

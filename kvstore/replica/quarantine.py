@@ -1,8 +1,8 @@
 """What a replica's loop does once its state machine is found to be corrupt.
 
-Consensus does not depend on the state, so the node still votes, and leads until it has handed over. But the node must
-not read the state to answer clients, must not write to the state, and must not base a proposal on it, such as the
-expiry of a lease.
+Consensus does not depend on the state, so the node still votes. If it is the leader, it leads until it has handed over.
+But the node must not read the state to answer clients, and must not write to the state. Nor may it propose anything
+that is based on the state, such as the expiry of a lease.
 """
 
 from collections.abc import Iterator, Sequence
@@ -73,7 +73,7 @@ class Quarantine:
     is_full = False
 
     def apply(self, decided: Sequence[DecidedValue], _now: float) -> None:
-        """Discard the slots, after looking in them for a new configuration and for the alarm."""
+        """Discard the decided slots without applying them, but take note of a new configuration and of the alarm."""
         self._proposals.discard(slot.proposal_id for slot in decided if slot.proposal_id is not None)
         self._membership.adopt_newest_configuration()
         if not self._is_alarm_decided and any(map(self._contains_alarm, decided)):
@@ -91,7 +91,7 @@ class Quarantine:
     propose_at = inf  # `propose_due` is never due
 
     def maintain(self, _now: float) -> Iterator[Step]:
-        """Ask the driver to have the state rebuilt."""
+        """Yield the pending `StateQuarantined` steps, which ask the driver to rebuild the state."""
         while self._reports:
             yield self._reports.pop(0)
 
@@ -99,7 +99,10 @@ class Quarantine:
         """Propose no maintenance."""
 
     def on_leadership_changed(self, change: LeadershipChanged, _now: float) -> None:
-        """Propose the alarm to a new leader too. The alarm has no retry session, so nothing else would resend it."""
+        """Submit the alarm again for a new leader, unless it is decided or still queued.
+
+        The alarm has no retry session, so nothing else would resend it.
+        """
         has_left_queue = self._alarm_write.attempts > 0
         if change.leader is not None and has_left_queue and not self._is_alarm_decided:
             self._alarm_write = self._writes.submit_without_deduplication(self._alarm)

@@ -7,16 +7,17 @@ ended.
 
 A put gets its answer as follows. The numbers refer to the stages of `run_loop_iteration`.
 
-- The driver queues the put with `writes.add`, which numbers it in a *retry session*, so that it is applied only once.
-  A put of kvclient already has its number, and is queued with `writes.submit`.
+- The driver queues the put with `writes.add`, which numbers it in a *retry session*, so that it is applied only once. A
+  put from kvclient already has its number, and is queued with `writes.submit`.
 - A leader proposes the put in a batch (1), sends `Accept` (2) and logs its own vote (3). A follower forwards the put to
   the leader, and keeps a copy to resend after a timeout or a change of leader (4).
-- Iterations later, `receive` has brought a quorum's votes or the leader's decision, and `Paxos` reports the slot as
-  decided. Every node applies the slot (5). If the put was decided twice, the session skips the duplicate.
-- The node that queued the put finds it among the results, and responds (6). The state reaches the disk later (7),
-  because the logs are the durable copy.
+- Some iterations later, the driver has passed a quorum's votes or the leader's decision to `receive`, and `Paxos`
+  reports the slot as decided. Every node applies the slot (5). If the put was decided twice, the session skips the
+  duplicate.
+- The node that queued the put finds it among the results, and responds (6). The response need not wait for the state to
+  reach the disk (7), because the logs are the durable copy.
 
-Paxos makes a leader step down (`Proposer` in `kvstore.paxos.proposer`) when it
+Paxos makes a leader step down (`Proposer` in `kvstore.paxos.proposer`) when the leader
 
 - learns of a higher ballot (`step_down_if_preempted`, `on_nack`), or of a slot decided in a higher ballot
   (`on_decided`);
@@ -25,12 +26,13 @@ Paxos makes a leader step down (`Proposer` in `kvstore.paxos.proposer`) when it
 - skips ahead to a peer's snapshot (`Paxos.on_snapshot_installed`); or
 - was told to transfer leadership, even if the successor then fails to take over (`transfer_leadership`, `tick`).
 
-Two methods here start such a transfer: `transfer_leadership` for an operator, and `check_health` when another voter is
-fitter, by health and then by priority (`leadership/handover.py`):
+Two methods of `Replica` start a transfer of leadership. `transfer_leadership` does so at an operator's request.
+`check_health` does so when another voter is fitter, which means healthier, or as healthy and of higher priority
+(`leadership/handover.py`). Such an automatic transfer starts
 
-- at once, if this node is stopping, being removed, corrupt, or about to pause for a copy of its state;
-- after a wait, and only to a caught-up voter that a working quorum can elect, if this node's disk is stalled, slow or
-  nearly full, it gets nothing decided, or its priority is lower.
+- at once, if this node is stopping, is being removed, is corrupt, or is about to pause to copy its state;
+- after a wait, if this node's disk is stalled, slow or nearly full, if the node gets nothing decided, or if its
+  priority is lower. The successor must then have caught up, and enough voters must be working to elect it.
 
 `VERDICTS` in `leadership/health.py` lists these impairments.
 """
@@ -103,19 +105,21 @@ from kvstore.state.store import Store
 class Replica:
     """One member of the cluster. The driver passes in events, calls `run_loop_iteration` and performs its steps.
 
-    A client request returns an id (for a write, in a `Write`) that reappears in a `Respond` step, or raises
-    `Overloaded` if too many are pending. The constructor, which only connects the parts, comes last.
+    A method that starts a client request returns a request id or, for a write, a `Write`. That value later identifies
+    the response in a `Respond` step. The method raises `Overloaded` if too many requests are pending.
+
+    The constructor only connects the parts, and is at the end of the class.
     """
 
     store: Store  # the state machine
-    writes: WriteTracker  # takes the clients' writes
-    membership: Membership  # takes membership changes
-    lease_ages: AgeQueries  # takes questions about delegated leases
-    log_queue: LogQueue  # takes reads of the log, and holds its writes during a sync
-    health: Health  # takes the impairments that the driver finds
+    writes: WriteTracker  # the driver submits the clients' writes here
+    membership: Membership  # the driver submits membership changes here
+    lease_ages: AgeQueries  # the driver asks here when a delegated lease was last renewed
+    log_queue: LogQueue  # The driver queues reads of the log here. It also holds the log's writes during a sync.
+    health: Health  # the driver reports here the impairments that it finds
     _messages: list[Envelope[Message | ReplicaMessage]]  # for the next `Send` step
     _check_health_at: float  # when `check_health` is next due; -inf forces an immediate iteration
-    # The loop uses the store only through these three, which `quarantine` replaces.
+    # The loop uses the store only through these three parts. `quarantine` replaces them all with a `Quarantine`.
     _dispatcher: Router | Quarantine
     _applier: Applier | Quarantine
     _maintainer: Maintainer | Quarantine
@@ -128,16 +132,19 @@ class Replica:
         Clients may add or cancel requests between two steps. All other inputs must wait for the end of the iteration.
         """
         self._paxos.tick(now)
-        if now >= self._check_health_at:  # heartbeats and election timers wake the node often enough for this
+        # The health check needs no timer, because heartbeats and election timers wake the node often enough.
+        if now >= self._check_health_at:
             self._check_health_at = now + self._paxos.config.heartbeat_s / 2
             self.check_health(now)
         try:
-            # 1. Propose or forward requests, unless stage 4 is about to requeue whatever has been sent.
+            # 1. Propose or forward requests. Skip this if the leader has changed, because stage 4 is about to requeue
+            #    everything that has been sent.
             if not self._paxos.leadership_changed:
                 self._dispatch_requests(now)
             effects = self._collect_effects()
 
-            # 2. Send, before appending, so that the followers' disks work in parallel with this one.
+            # 2. Send messages. This precedes the append, so that the followers' disks work in parallel with this node's
+            #    disk.
             if self._messages:
                 messages, self._messages = self._messages, []
                 yield Send(messages)
@@ -182,9 +189,12 @@ class Replica:
         )
 
     def _dispatch_requests(self, now: float) -> None:
-        """Propose in order of priority: a membership change, writes, and the no-ops that a change waits for."""
+        """Propose or forward the queued requests.
+
+        A membership change goes first, then the writes, and last the no-ops that a change still needs to take effect.
+        """
         if now >= self._maintainer.propose_at:
-            self._maintainer.propose_due(now)  # these are queued with the clients' writes
+            self._maintainer.propose_due(now)  # queues maintenance commands along with the clients' writes
         if self.membership.has_work:
             self.membership.run(now)
             self._dispatcher.dispatch(now)
@@ -208,11 +218,12 @@ class Replica:
     def _follow_leadership(self, change: LeadershipChanged, now: float) -> Iterator[Step]:
         """Tell the driver and the replica's parts that the leader or this node's role has changed.
 
-        This precedes applying, because leases get a grace period after an outage, which is measured from the last
-        batch that was applied.
+        This must run before slots are applied. Leases get a grace period after an outage, and an outage is recognized
+        by the time since the last batch. Applying a new batch first would reset that time.
         """
         yield ReportLeadership(change)
-        self._check_health_at = -inf  # so the next iteration, which sends to the new leader, follows at once
+        # Force an immediate next iteration, which sends the requeued requests to the new leader.
+        self._check_health_at = -inf
         self._maintainer.on_leadership_changed(change, now)
         self._dispatcher.redirect(now)
 
@@ -242,10 +253,11 @@ class Replica:
         self._handover.run(now)
 
     def transfer_leadership(self, now: float, *, to: AcceptorId | None = None) -> AcceptorId | None:
-        """Start an operator's transfer to `to` or to the best successor, and return the target.
+        """Start a transfer of leadership that an operator has asked for, to `to` or else to the best successor.
 
         Returns:
-            None if this node does not lead, no other voter is alive, or `to` has reported that it cannot lead.
+            The voter that is to take over. None if this node does not lead, no other voter is alive, or `to` has
+            reported that it cannot lead.
         """
         progress = self._paxos.progress()
         successor = best_successor(self._paxos)
@@ -282,11 +294,12 @@ class Replica:
                 self._paxos.receive(sender, message, now)
             case Heartbeat():
                 if -inf < self._check_health_at < now - self._paxos.config.election_timeout_s:
-                    self.check_health(now)  # after a pause of this process, the reply must not report stale health
+                    # The last check is old, so this process was paused. The reply must not report stale health.
+                    self.check_health(now)
                 self._paxos.receive(sender, message, now)
                 self.health.on_heartbeat(message)
             case Accept() | Decided():
-                # While backlogged, leave it to retransmission or catch-up to bring these slots again.
+                # While backlogged, drop the message. Retransmission or catch-up will bring its slots again.
                 if not self.is_backlogged:
                     self._paxos.receive(sender, message, now)
             case ReadIndex() | ReadIndexReply() | Forward() | ForwardRejected() | RenewLeases() | RenewLeasesReply():
@@ -294,12 +307,13 @@ class Replica:
             case LeaseAge() | LeaseAgeReply():
                 self._leases.receive_age(sender, message, now)
             case PreVote() if self.leader is not None and not self.health.is_leader_working:
-                # The leader cannot vote, but hands over only if it sees a quorum of working voters. The sender may
-                # reach such a quorum, so treat the leader as lost, which lets Paxos grant the pre-vote.
+                # The leader has reported that it cannot vote. It hands over only if it sees a quorum of working voters,
+                # which it may never do. The sender may be able to reach such a quorum, so treat the leader as lost,
+                # which lets Paxos grant the pre-vote.
                 self._paxos.on_link_lost(self.leader, now)
                 self._paxos.receive(sender, message, now)
             case Prepare() if self.log_queue.is_full:
-                pass  # no room for a promise; the candidate will repeat its `Prepare`
+                pass  # the log's queue cannot take a promise; the candidate will repeat its `Prepare`
             case Receiving():
                 self._paxos.receive(sender, message, now)
                 self._router.on_slow_transfer(sender, now)
@@ -317,7 +331,10 @@ class Replica:
                 self._paxos.receive(sender, message, now)
 
     def heard_from(self, sender: AcceptorId, now: float, *, is_bulk: bool) -> None:
-        """Report that more of an incomplete message has arrived, on the bulk or the consensus channel."""
+        """Report that more bytes of a still incomplete message have arrived from `sender`.
+
+        `is_bulk` is true for the bulk channel, which carries catch-up data, and false for the consensus channel.
+        """
         self._paxos.heard_from(sender, now, may_be_decided=is_bulk)
         self._router.on_slow_transfer(sender, now)
 
@@ -331,7 +348,10 @@ class Replica:
         self._paxos.on_link_lost(acceptor_id, now)
 
     def host_vanished(self, acceptor_id: AcceptorId, now: float) -> None:
-        """Report that a peer's host has stopped answering. Its connections stay in use, in case it is still there."""
+        """Report that a peer's host has stopped answering.
+
+        Unlike `link_lost`, this keeps the peer's connections in use, in case the host is still running.
+        """
         self._paxos.on_link_lost(acceptor_id, now)
 
     # Inputs from clients, besides `writes`, `membership` and `lease_ages`
@@ -345,12 +365,18 @@ class Replica:
         self._reads.cancel(request_id)
 
     def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> int:
-        """Start renewing leases. The response is `LeasesRenewed`. Urgent renewals do not wait to share a slot."""
+        """Start renewing leases. The response is `LeasesRenewed`.
+
+        Renewals normally wait briefly, so that several can share a slot. With `is_urgent`, they are sent at once.
+        """
         return self._leases.renewals.add(lease_ids, is_urgent=is_urgent)
 
     @property
     def renewals_due_at(self) -> float:
-        """When the queued renewals are to be sent. A `keep_alive` that leaves this unchanged needs no iteration."""
+        """When the queued renewals are to be sent.
+
+        After a `keep_alive`, the driver needs to wake the loop only if this time has changed.
+        """
         return self._leases.renewals.send_at
 
     def cancel_keep_alive(self, request_id: int) -> None:
@@ -369,7 +395,10 @@ class Replica:
         self._scheduler.end_checkpoint(now)
 
     def on_snapshot_installed(self, configurations: tuple[EffectiveConfiguration, ...], now: float) -> None:
-        """Continue from a snapshot, with its `configurations`, that was installed in the store between iterations."""
+        """Continue from a snapshot that the driver has installed in the store between two iterations.
+
+        `configurations` are the member lists that the snapshot contains.
+        """
         assert isinstance(self._applier, Applier), "no snapshot is installed in quarantine"
         applied_end = Slot(self.store.applied_end)
         self._paxos.on_snapshot_installed(decided_end=applied_end, configurations=configurations, now=now)
@@ -380,17 +409,27 @@ class Replica:
         self._observe_ballot_of_state()
 
     def _observe_ballot_of_state(self) -> None:
-        """Lead only in ballots that the state does not fence. A restored state has the ballot of its old cluster."""
+        """Make Paxos campaign only in ballots above the highest ballot that the state has applied.
+
+        The state would treat a batch of a lower ballot as *fenced*, that is, as coming from a deposed leader. This
+        matters for a restored state, which still has the ballot of its old cluster.
+        """
         clock = self.store.leases.clock
         self._paxos.observe_ballot(Ballot(clock.round, AcceptorId(clock.acceptor_id)))
 
     def commit_state(self) -> None:
-        """Commit the applied slots, and their log records that are not synced yet. Call this only between slots."""
+        """Commit the applied slots to SQLite. Call this only between slots.
+
+        If the log has not yet synced the records of some of those slots, the records are saved in the same commit.
+        """
         new_slots = range(self.store.sqlite_committed_end, self.store.applied_end)
         self.store.commit_to_sqlite(self.log_queue.find_unlogged(new_slots))
 
     def request_checkpoint(self) -> None:
-        """Have the store checkpointed as soon as it is between slots. `Store.durable_end` shows when that is done."""
+        """Request a checkpoint of the store, which starts as soon as no slot is partly applied.
+
+        `Store.durable_end` advances when the checkpoint is done.
+        """
         self._scheduler.needs_checkpoint = True
 
     # Queries
@@ -443,7 +482,7 @@ class Replica:
 
     @property
     def has_unapplied_slots(self) -> bool:
-        """Whether decided slots are waiting to be applied. No snapshot may be installed meanwhile."""
+        """Whether decided slots are waiting to be applied. No snapshot may be installed while this is true."""
         return self._paxos.status().decided_end > self.store.applied_end
 
     @property
@@ -452,7 +491,10 @@ class Replica:
         return self._scheduler.log_retention
 
     def read_applied(self, start: Slot) -> Decided | SnapshotOffer | LogRead:
-        """Return a page of applied slots, beginning with the applied slot `start`. See `Paxos.read_decided`."""
+        """Return a page of applied slots from `start` on. See `Paxos.read_decided`.
+
+        The slot `start` must already be applied.
+        """
         return self._paxos.read_decided(start, Slot(self.store.applied_end))
 
     def time_ms(self) -> int:
@@ -466,7 +508,7 @@ class Replica:
 
     @property
     def is_behind_downtime(self) -> bool:
-        """Whether this node, as the only voter, has yet to end the leases that ran out while it was down."""
+        """Whether this node, as the only voter, has yet to expire the leases that ran out while it was down."""
         return self._leases.is_behind_downtime
 
     # Construction, and the functions that it passes to the parts
@@ -496,8 +538,9 @@ class Replica:
             encode_configurations: Serializes membership configurations for the store, as (first slot, bytes) pairs.
             encode_record: Serializes a record that the log has not synced, for `commit_state` to save with the state.
             log_bytes: Size of the log at start-up.
-            clock: The wall clock that dates changes. Without one, their times are unknown.
-            downtime: How long this node was down. None unless it is the only voter, and was so when it last proposed.
+            clock: The wall clock that dates changes to keys. If it is None, the changes have no times.
+            downtime: How long this node was down. Pass None unless the node is the only voter now, and was also the
+                only voter when it proposed its last batch.
         """
         self._clock = clock
         self._paxos = paxos
@@ -593,7 +636,7 @@ class Replica:
         self._send(requester, Decided(entries, self._paxos.decided_end))
 
     def _write_internal(self, entry: Entry) -> None:
-        """Queue an entry for the corruption check, or drop the entry if the node is overloaded."""
+        """Queue an entry that `CorruptionCheck` submits, or drop the entry if the node is overloaded."""
         with suppress(Overloaded):  # the periodic checks that submit these entries will try again
             self.writes.add(entry)
 

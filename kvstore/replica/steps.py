@@ -137,7 +137,7 @@ class LeasesRenewed:
 
 @dataclass(frozen=True, slots=True)
 class LeaseAgeResult:
-    """The time since a delegated lease was renewed, or None if the leader does not have it in memory."""
+    """The time since a delegated lease was renewed, or None if the leader no longer renews it in memory."""
 
     request_id: int
     age_ms: int | None

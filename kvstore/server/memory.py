@@ -17,9 +17,11 @@ from typing import Final
 from kvstore.callers import ProcessMemory
 
 _RELEASE_INTERVAL_MIN_S: Final = 30.0
-# The share of CPU time for full collections. They block the event loop, and take longer with more keys.
+# The largest share of CPU time that full garbage collections may use. They block the event loop, and take longer with
+# more keys.
 _RELEASE_CPU_SHARE_MAX: Final = 0.0005
-# The share of time for trims on request. Near the clients' memory limit, every measurement requests a trim.
+# The largest share of time that may be spent on the trims that the scheduler requests. A limit is needed because, near
+# the clients' memory limit, the scheduler requests a trim at every measurement.
 _TRIM_TIME_SHARE_MAX: Final = 0.1
 
 # Parameters of mallopt(3).
@@ -42,7 +44,8 @@ def tune_gc_and_malloc(loop: asyncio.AbstractEventLoop) -> None:
         # which cost more than copying a large value into it.
         _libc.mallopt(_M_MMAP_THRESHOLD, 32 << 20)
         _libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)
-        # Otherwise each worker thread has its own heap, which keeps the megabytes that a snapshot once needed.
+        # Use one heap for all threads. Otherwise each worker thread has its own heap, which keeps the megabytes that
+        # the thread once needed for a snapshot.
         _libc.mallopt(_M_ARENA_MAX, 1)
     loop.call_later(_RELEASE_INTERVAL_MIN_S, _release_memory, loop)
 

@@ -33,11 +33,12 @@ _DISK_ERROR_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlit
 
 
 async def serve(config: ServerConfig) -> None:
-    """Run a node until SIGTERM or SIGINT, or, without `--auto-join`, until it is removed from its cluster.
+    """Run a node until SIGTERM or SIGINT. Without `--auto-join`, also return once the node has been removed.
 
     If the key-value database (state.db) is corrupt, or the acceptor log (the Paxos log) has lost its latest records,
-    the process restarts and repairs the damage at start-up. If the disk is full, it closes its databases and
-    recovers once there is room. After any other failure of a running node, it exits with status 1.
+    the process restarts and repairs the damage at start-up. If the disk is full, the node closes its databases, and
+    recovers once there is free space. If the node's history has diverged from the cluster's, the process stays up but
+    answers only health probes. After any other failure of a running node, the process exits with status 1.
 
     Raises:
         ConfigError: If a port cannot be bound.
@@ -69,7 +70,9 @@ async def serve(config: ServerConfig) -> None:
             if not config.auto_join:
                 logger.warning("no longer a member; exiting", extra={"reason": removal})
                 return
-            if server.has_been_member:  # a node that was removed before this start joins again in the next iteration
+            # A node that was removed while it ran must idle. A node that had been removed before this start joins again
+            # in the next iteration.
+            if server.has_been_member:
                 logger.warning("no longer a member; idling until stopped")
                 await _idle(config, stop, "this node was removed from the cluster; restart it to join again")
 
@@ -112,13 +115,15 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
             _abort_process(failure)
         logger.info("stopping")
     except (DiskFull, StateFull):
-        shut_down = server.crash  # SQLite has rolled back, so the state in memory is ahead of the disk
+        # SQLite has rolled back, so the state in memory is ahead of the disk and must not be committed.
+        shut_down = server.crash
         raise
     finally:
         for task in (start_task, stop_task):
             task.cancel()
         await asyncio.gather(start_task, stop_task, return_exceptions=True)
-        # SQLite deletes a WAL by its path when it closes a database, and that path may now lead to another node's.
+        # Do not close the databases if the volume has changed. On closing, SQLite deletes the WAL by its path, and that
+        # path may now lead to another node's WAL.
         if server.directory is not None and server.directory.is_on_another_volume():
             reason = "a volume was mounted or unmounted there while the node ran; start the node after its volume"
             _abort_process(DirectoryUnusable(server.directory.path, reason=reason))

@@ -1,20 +1,20 @@
 """Starts and stops a complete node. `Server.start` holds the whole sequence.
 
-Each step builds on the results of the earlier steps. A step that acquires something is a context
-manager, so stopping is the same sequence backwards: the node drains its clients and ends its loop, commits its state,
-disconnects from its peers, and closes the client port and the databases.
+Each step builds on the results of the earlier steps. A step that acquires something is a context manager, so stopping
+is the same sequence backwards: the node drains its clients and stops its loop, commits its state, disconnects from its
+peers, and closes the client port and the databases.
 
 Once the node has started, a put goes this way:
 
 1. The frontend reads the call and passes it to the API method, which checks it in `kvstore.api.pipeline`.
 2. The method turns the put into a log entry and waits in `write_all` (`kvstore.api.client_requests`), which gives the
    entry to the `Replica`.
-3. The node loop (`kvstore.server.node.loop`) runs the replica, which has Paxos decide the entry and applies it to the
-   `Store`. The loop performs the replica's network and log I/O, and wakes the method with the result.
+3. The node loop (`kvstore.server.node.loop`) runs the replica, which gets the entry decided by Paxos and applies it to
+   the `Store`. The loop performs the replica's network and log I/O, and wakes the method with the result.
 
-The first put waits in the replica for two more things. The first is a leader: the node either hears from a leader, or
-campaigns when its timer fires (`kvstore.paxos.election`). The second is the node's *retry session*, by which the state
-machine recognizes a write that is sent twice. Opening the session takes a slot of its own.
+The first put after a start waits in the replica for two more things. It needs a leader: the node either hears from a
+leader, or campaigns when its timer fires (`kvstore.paxos.election`). It also needs the node's *retry session*, by which
+the state machine recognizes a write that is sent twice. Opening the session takes a slot of its own.
 """
 
 import logging
@@ -47,9 +47,9 @@ class Server:
     Args:
         message_filter: Decides which peer messages are delivered. Tests use it to create partitions.
         disk_space: The `DiskSpace` of this node's previous `Server`. It remembers whether the disk was full.
-        owns_process: Whether nothing else runs in this process. If so, the process's growth counts against the clients'
-            memory limit.
-        rng: Decides the node's random delays. Tests pass a seeded one.
+        owns_process: Whether nothing else runs in this process. If so, any growth of the process's memory counts
+            against the clients' memory limit.
+        rng: Decides the node's random delays. Tests pass a seeded generator.
 
     Attributes:
         failure: Completes with the cause when the node must exit or restart.
@@ -99,7 +99,8 @@ class Server:
         storage = await hold(open_storage(config, self.disk_space, tls, supervisor))
         self.directory = storage.log.directory
 
-        # From here on the probes answer, and clients are refused with the step that the node is at.
+        # From here on, health probes are answered, and client calls are refused with an error that gives the current
+        # step.
         port = await hold(open_client_port(config, storage, tls, supervisor, owns_process=self._owns_process))
 
         # 2. The cluster is joined. A new node founds the cluster with its peers, or asks to be added. A restarted node
@@ -121,7 +122,8 @@ class Server:
         if not storage.is_verified:
             return  # the state is corrupt: the node runs only to raise the CORRUPT alarm, and then restarts
 
-        # 5. Clients are served, once the node has compared its history with its peers'. Calls can wait for a leader.
+        # 5. Clients are served, once the node has compared its history with its peers' histories. There need not be a
+        #    leader yet, because each call can wait for a leader itself.
         await prepare_to_serve(config, running, membership.transport)
         port.frontend.add_methods(running.methods)
         running.serving.set_start_step(None)
@@ -144,6 +146,9 @@ class Server:
 
     @property
     def has_been_member(self) -> bool:
-        """Whether the cluster has accepted the node since `start`. A restarted node may have been removed long ago."""
+        """Whether the node has been a member at some time since `start`.
+
+        This is false for a restarted node that only finds out now that it was removed before this start.
+        """
         has_seen_leader = self.running is not None and self.running.node.leader_changes > 0
         return self._was_just_admitted or has_seen_leader

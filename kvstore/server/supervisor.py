@@ -19,13 +19,13 @@ Work: TypeAlias = Coroutine[Any, Any, None]
 
 
 class Supervisor:
-    """Handles the exceptions of tasks: `StateCorrupt` quarantines the node, and any other exception ends the node.
+    """Handles the exceptions of tasks: `StateCorrupt` quarantines the node, and any other exception is fatal.
 
     Attributes:
         failure: Completes with the first reason why the node must exit or restart.
         corruption: Completes with the first `StateCorrupt` error that is reported.
         corruption_listeners: Called with that error at once, before anything else can use the state.
-        is_crashing: Whether the node is being ended without sending or writing anything more.
+        is_crashing: Whether the node is being shut down without sending or writing anything more.
     """
 
     def __init__(self) -> None:
@@ -66,8 +66,8 @@ class Supervisor:
     def spawn(self, work: Work, *, name: str, is_critical: bool = False) -> asyncio.Task[None]:
         """Start a supervised task. The caller is responsible for stopping it.
 
-        A *critical* task, such as the node loop, is needed even in quarantine. If such a task raises `StateCorrupt`,
-        the node therefore fails at once.
+        A *critical* task, such as the node loop, must keep running even while the node is quarantined. If such a task
+        raises `StateCorrupt`, the node therefore fails at once instead of entering quarantine.
         """
         task = asyncio.get_running_loop().create_task(work, name=name)
         self.supervise(task)

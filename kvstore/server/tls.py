@@ -24,15 +24,15 @@ _PLAINTEXT_WARNING_INTERVAL_S: Final = 60.0
 
 
 class NodeTls(Collector):
-    """Loads the certificates that `config` names.
+    """Loads the certificates that `config` specifies.
 
     Attributes:
         client: Credentials of the client port, or None for plaintext.
         peer: Credentials of incoming and outgoing peer connections, or None for plaintext.
 
     Raises:
-        TlsConfigError: If a file is unusable, or the peer certificate is not valid for a server or names another
-            node id.
+        TlsConfigError: If a file is unusable, if the peer certificate is not valid for a server, or if it was issued
+            for another node id.
     """
 
     def __init__(self, config: ServerConfig) -> None:
@@ -54,13 +54,14 @@ class NodeTls(Collector):
         config = self._config
         if config.peer_tls is None:
             return None
-        # A peer certificate must name this node's id or, if it names no id, the host of this node's peer address.
+        # A peer certificate must contain this node's id. If it contains no id, it must be valid for the host of this
+        # node's peer address.
         addresses = [str(config.advertise_peer)]
         check_names = partial(Certificate.node_mismatch_reason, node_id=config.node_id, addresses=addresses)
         credentials = TlsCredentials(config.peer_tls, check_own_names=check_names)
 
-        # `TlsCredentials` only logs a warning if `check_own_names` fails, which is enough for a wrong host. A wrong
-        # node id must be an error, so repeat the check without addresses, which skips the comparison of hosts.
+        # If `check_own_names` fails, `TlsCredentials` only logs a warning. That is enough for a wrong host, but a wrong
+        # node id must be an error. So repeat the check with no addresses, which makes it compare only the node id.
         problem = credentials.current.certificate.node_mismatch_reason(config.node_id, addresses=())
         if problem:
             raise TlsConfigError(f"{credentials.config.cert_file}: {problem}")
@@ -71,7 +72,7 @@ class NodeTls(Collector):
         return None if address.is_unix or address in self._config.plaintext_addresses else self.client
 
     def warn(self) -> None:
-        """Log the warnings about this node's own certificates with which `watch` begins."""
+        """Log any warnings about this node's own certificates, as `watch` does when it starts."""
         for credentials in self._by_port.values():
             credentials.warn()
 

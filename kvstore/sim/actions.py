@@ -56,7 +56,10 @@ def expand_put_batches(entries: Iterable[Entry]) -> Iterator[Entry]:
 
 
 def entry_of(action: Write, *, session: int, sequence: int, prev_kv: bool = True) -> Entry:
-    """Build the log entry for a write. `prev_kv` applies to puts; other writes always request previous values."""
+    """Build the log entry for a write.
+
+    `prev_kv` specifies whether a put requests the key's previous value. All other writes always request it.
+    """
     match action:
         # Use a put batch where possible. A batch needs a session, and cannot return previous values.
         case Put(key, value, lease=0) if session and not prev_kv:
@@ -103,7 +106,9 @@ def action_of(entry: Entry) -> Action | EndLease | NoKeyChange:
             return Put(entry.put.key, entry.put.value, entry.put.lease)
         case "delete_range":
             return Delete(entry.delete_range.key, entry.delete_range.range_end)
-        case "txn" if not entry.txn.compare:  # Either the lock service's put and read, or a lease grant and a put.
+        # A transaction without a comparison has exactly one put. It is either the lock service's transaction, which
+        # also reads the key, or a transaction that also grants a lease.
+        case "txn" if not entry.txn.compare:
             (put,) = (operation.request_put for operation in entry.txn.success if operation.HasField("request_put"))
             return Put(put.key, put.value, put.lease)
         case "txn":
@@ -132,7 +137,9 @@ def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
     (change,) = request.success
     name = _TARGET_NAMES[compare.target]
     value = change.request_put.value if change.HasField("request_put") else None
-    # Only the lock service nests a transaction. It deletes a waiter's key unless that is the oldest in its queue.
+    # Only the lock service nests a transaction. The nested transaction deletes a waiter's key, unless that key is the
+    # oldest in the lock's queue. To test this, it compares all keys under the queue's prefix, so the key of its
+    # comparison is that prefix.
     queue = b"".join(inner.key for inner in change.request_txn.compare)
     return CompareAndSwap(compare.key, name, getattr(compare, name), value, queue)  # type: ignore[arg-type]
 

@@ -1,10 +1,12 @@
 """A simulated administrator, who adds, promotes, removes and replaces nodes at random while faults are active.
 
-The administrator is careless: requests overlap, go to any node and ignore the cluster's health, so the production code
-has to refuse those that would lose the quorum. A removed node's disk may be destroyed as soon as the removal is
-acknowledged. Only the loss of members' disks is limited, because no protocol survives the loss of a majority.
+The administrator is careless: requests overlap, go to any node and ignore the cluster's health. The production code
+therefore has to refuse any request that would cost the cluster its quorum. A removed node's disk may be destroyed as
+soon as the removal is acknowledged. However, the administrator does limit how many members lose their disks, because no
+protocol survives the loss of a majority of the disks.
 
-`Nemesis`, which injects the faults, calls the administrator. A *spare* machine is one that has no node in service.
+`Nemesis`, which injects the faults, calls the administrator. A *spare* machine is a machine on which no node is
+supposed to be running.
 """
 
 from itertools import count
@@ -27,10 +29,16 @@ class Administrator:
         self._removing: set[NodeId] = set()
         """Node ids whose removal was requested. Even a request that timed out may still succeed."""
         self._replacing: set[AcceptorId] = set()
-        """Acceptors being replaced. They count as lost, because peers reject them before the change takes effect."""
+        """The acceptors that are being replaced.
+
+        Their logs already count as lost, because peers reject a replaced acceptor even before the change takes effect.
+        """
 
     def change_membership(self, target: Machine, rng: Random) -> bool:
-        """Start a random change, and return False if none is possible. A removal prefers `target`."""
+        """Start a random membership change, and return False if no change is possible.
+
+        If the change is a removal, it usually removes the node on `target`.
+        """
         world = self._world
         configuration = self._world.consensus_checker.newest_configuration
         if not world.up_nodes or self._has_undetected_rollback():
@@ -39,9 +47,11 @@ class Administrator:
         if member is None or member not in configuration.members or rng.random() < 0.2:
             member = rng.choice(configuration.members)
         spares = self._spare_machines()
-        # The leader promotes the learners in `promoting` once they have caught up. The others stay learners.
+        # The leader promotes the learners in `promoting` once they have caught up. All other learners stay learners
+        # until the administrator promotes them.
         read_replicas = [learner for learner in configuration.learners if learner not in configuration.promoting]
-        # "join" starts a node; "add" only registers its address. Removals get likelier above three members.
+        # "join" starts a new node, whereas "add" only registers the address of a new node. The further the cluster has
+        # grown beyond three members, the likelier a removal is.
         remove_weight = 1 + 4 * max(0, len(configuration.members) - 3)
         if not spares:
             remove_weight += 2
@@ -78,9 +88,12 @@ class Administrator:
         return True
 
     def update_join_flags(self) -> None:
-        """Name the members in `--join` of each node that was removed before it ever ran, and was told of none of them.
+        """Update the `--join` flag of each removed node that has no other way to learn of its removal.
 
-        No member dials a removed node, so nothing else can tell it of its removal. It must then exit by itself.
+        A node can be removed while it is still starting for the first time. No member dials a removed node, so the node
+        learns of its removal only by asking a member. If the node was never told the address of any current member,
+        this method lists the current members in its `--join` flag, as an operator would. The node must then exit
+        without further help.
         """
         world = self._world
         for machine in world.machines.values():
@@ -90,7 +103,9 @@ class Administrator:
             log = machine.disk.log
             if log.cluster_info is None or log.acceptor_id in world.consensus_checker.newest_configuration.members:
                 continue
-            # Judge by what the node was told. Its own list of peers would hide a bug that makes it forget one.
+            # Work out which machines the node should know, from its `--join` flag and the newest configuration that it
+            # was sent. Do not use the node's own list of peers, because that would hide a bug that makes the node
+            # forget a peer.
             epoch = max(log.cluster_info.configuration.epoch, machine.reported_epoch)
             known = {*machine.join_flag, *self._started_machines(epoch)}
             members = world.members()
@@ -98,7 +113,7 @@ class Administrator:
                 machine.set_join_flag(*members)
 
     def _started_machines(self, epoch: int) -> list[MachineId]:
-        """Return the machines of the members of a chosen configuration, omitting those that had never started."""
+        """Return the machines of the members in configuration `epoch`, except members that had not started by then."""
         entries = self._world.consensus_checker.configurations
         entry = next((entry for entry in entries if entry.configuration.epoch == epoch), None)
         assert entry is not None, f"a node knows of configuration {epoch}, which was never chosen"
@@ -106,17 +121,22 @@ class Administrator:
         return [machine_of(chosen.addresses[member]) for member in chosen.members if member in chosen.storage_ids]
 
     def quorum_survives_log_loss(self, machine: Machine) -> bool:
-        """Return whether a quorum survives the loss of a running node's log, whichever pending changes are made."""
+        """Return whether a quorum would remain if the running node on `machine` lost its log.
+
+        The quorum must remain no matter which of the pending membership changes succeed.
+        """
         consensus = self._world.consensus_checker
         if not machine.is_up or self._has_undetected_rollback():
             return False
         lost = consensus.acceptor_log_checker.acceptors_with_lost_log | self._replacing | {machine.acceptor_id}
-        # The previous configuration needs a quorum too, until the newest one would stay in effect after a power loss.
+        # Until the newest configuration is durably in effect, a power loss can bring back the previous configuration.
+        # In that case both configurations need a quorum.
         is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)
         needing_quorum = consensus.configurations[-1:] if is_settled else consensus.configurations[-2:]
         for entry in needing_quorum:
             staying = {voter for voter in entry.configuration.voters if node_id_of(voter) not in self._removing}
-            # Intact voters must outnumber all lost members, since a lost learner may yet be promoted.
+            # The voters with intact logs must outnumber the members with lost logs. A learner with a lost log is
+            # counted too, because it may still be promoted to a voter.
             if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
                 return False
         return True
@@ -124,8 +144,8 @@ class Administrator:
     def _has_undetected_rollback(self) -> bool:
         """Return whether a node's data directory was restored from an old copy, and no peer has noticed yet.
 
-        Peers notice because they remember the last record of that node's log. A new node has no such memory, so no node
-        may join until the rollback is detected.
+        A peer notices such a rollback because it remembers the number of the last record in that node's log. A newly
+        joined node would not know that number, so no node may join until the rollback is detected.
         """
         return any(machine.disk.is_rolled_back for machine in self._world.machines.values() if machine.is_in_service)
 
@@ -133,7 +153,11 @@ class Administrator:
         return [machine_id for machine_id, machine in self._world.machines.items() if not machine.is_in_service]
 
     def _node_id_for(self, machine_id: MachineId) -> int:
-        """Return the node id that `AddMember` reserved for the machine, or else the lowest free one >= `machine_id`."""
+        """Return the node id with which the machine should join.
+
+        This is the id that `AddMember` reserved for the machine's address. Without a reservation, it is the lowest
+        unused node id that is at least `machine_id`.
+        """
         configuration = self._world.consensus_checker.newest_configuration
         reserved = configuration.member_at_address(address_of(machine_id))
         if reserved is not None:
@@ -141,7 +165,10 @@ class Administrator:
         return next(node_id for node_id in count(machine_id) if configuration.acceptor_id_of(NodeId(node_id)) is None)
 
     def _request(self, change: Change, rng: Random) -> None:
-        """Request `change` through a random node. After half of the removals, destroy the removed node's disk."""
+        """Request `change` through a random node.
+
+        If the change is a removal and succeeds, destroy the removed node's disk with a probability of 50 %.
+        """
         world = self._world
         acceptors_before = {machine_id: machine.acceptor_id for machine_id, machine in world.machines.items()}
 

@@ -1,8 +1,11 @@
-"""Formats events, messages and values as single lines of text that are identical wherever the simulation runs.
+"""Formats events, messages and values as single lines of text. The text is the same on every host.
 
 `describe` shows the fields of any dataclass or protobuf message, so a new event or field needs no code here. `label`
-gives the shorter form that diagrams use. A ballot is written ROUND.NODE, and a batch of commands
-NODE.INCARNATION.NUMBER, where the incarnation counts the node's starts.
+gives the shorter form that diagrams use.
+
+A ballot is written as ROUND.NODE. A batch of commands is written as NODE.INCARNATION.NUMBER, where the incarnation
+counts the node's starts. For example, `batch 2.1.7` is the seventh batch that node 2 created in its first incarnation.
+The batch numbers begin at 1 again after each restart.
 """
 
 import enum
@@ -25,7 +28,7 @@ from kvstore.sim.linearizability.model import Put, Response
 
 _HASH_DIGITS: Final = 12
 
-# Each template names only the fields that a reader needs to follow the protocol.
+# The label of each type, as a template. It shows only the fields that a reader needs to follow the protocol.
 _LABELS: Final[Mapping[type, str]] = {
     paxos.PreVote: "PreVote",
     paxos.Prepare: "Prepare {ballot} from slot {page_start}",
@@ -87,7 +90,7 @@ def describe(value: object) -> str:
 
 
 def label(value: object) -> str:
-    """Format a value in the notation of the tutorial, or like `describe` if that notation has no form for it."""
+    """Format a value in the short notation of the Paxos tutorial. Types without a short notation use `describe`."""
     template = _LABELS.get(type(value))
     if template is not None:
         assert is_dataclass(value)
@@ -112,7 +115,11 @@ def label(value: object) -> str:
 
 
 def distinct_labels(first: Value, second: Value) -> tuple[str, str]:
-    """Label two different values. If their labels are equal, add each value's batch name or full contents."""
+    """Return labels that tell two different values apart.
+
+    These are normally the results of `label`. If those results are equal, a batch gets its name appended, such as
+    `(batch 2.1.7)`, and any other value is formatted in full by `describe`.
+    """
     if label(first) != label(second):
         return label(first), label(second)
     return _label_with_identity(first), _label_with_identity(second)
@@ -125,7 +132,10 @@ def _label_with_identity(value: Value) -> str:
 
 
 def _label_membership(value: Configuration | changes.Join | changes.ChangeOutcome) -> str:
-    """Label a configuration, in which + marks a member that does not vote, or a step of a membership change."""
+    """Label a configuration, a join request or the outcome of a membership change.
+
+    In a configuration, + marks a learner, as in `voters 1 2 3 +4`.
+    """
     match value:
         case Configuration():
             voters = [str(node_id_of(voter)) for voter in value.voters]

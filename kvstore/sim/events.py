@@ -1,8 +1,8 @@
 """Trace events, the `Trace` that publishes them, and the client calls that they describe.
 
 Each part of the simulator emits an event for what it does. Checkers, diagrams and the command line subscribe to the
-trace. Events name a node by the id of its machine. They are formatted only on demand, by the module `event_text`. An
-*iteration* is one pass of a node's main loop, which handles everything in its inbox.
+trace. Events identify a node by the id of its machine. They are formatted only on demand, by the module `event_text`.
+An *iteration* is one pass of a node's main loop, which handles everything in its inbox.
 """
 
 import enum
@@ -40,22 +40,26 @@ LOCK_NAME: Final = b"lock"
 _RECENT_EVENTS_MAX: Final = 60
 
 MachineId = int
-"""Numbers the simulated machines, starting at 1.
+"""The id of a simulated machine, starting at 1.
 
 A node also has a node id (its `--id`) and an acceptor id (the node id combined with a count of disk replacements). For
-an initial member, all three ids are equal. The node id of a node that joins later is independent of its machine id, so
-that an old node and its replacement, which share a node id, can run at the same time on different machines.
+an initial member, all three ids are equal. A node that joins later may have a node id that differs from its machine id.
+An old node and its replacement, which share a node id, can therefore run at the same time on different machines.
 """
 
 AnyMessage = Message | ReplicaMessage
 LeaseOrLockRequest = LeaseGrantRequest | LeaseKeepAliveRequest | LeaseRevokeRequest | LockRequest | UnlockRequest
 
 Reply = Result | RangeResponse | LeaseKeepAliveResponse | LockResponse | UnlockResponse | Failed | Unknown
-"""The answer to a call. After `Failed` the request never takes effect. After `Unknown` it may, now or later."""
+"""The answer to a call.
+
+`Failed` means that the request will never take effect. `Unknown` means that it may have taken effect, or may do so
+later.
+"""
 
 
 def grant_in(entry: Entry) -> LeaseGrantRequest:
-    """Return an entry's lease grant, which may be the first operation of a transaction.
+    """Return the lease grant in an entry. It is either the entry's command or the first operation of its transaction.
 
     For an entry that grants no lease, the result is an empty request, whose lease id is 0.
     """
@@ -157,7 +161,7 @@ class LogWriteStarted(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class LogWritePersisted(_NodeEvent):
-    """A write became durable. With `during_crash`, the process crashed before it learned of the sync."""
+    """A write became durable. If `during_crash` is set, the process crashed before it saw the sync finish."""
 
     write: LogWrite
     during_crash: bool
@@ -236,7 +240,7 @@ class ProcessCrashed(_NodeEvent):
 
 @dataclass(frozen=True, slots=True)
 class ProcessExited(_NodeEvent):
-    """A process stopped for good, because it was removed or replaced, or the cluster refused to admit it."""
+    """A process stopped permanently, because its node was removed, replaced or refused admission to the cluster."""
 
     reason: str
 
@@ -318,7 +322,11 @@ class ClientCalled(Event):
 
 @dataclass(frozen=True, slots=True)
 class ClientReturned(Event):
-    """A call completed or timed out. For `OpenRetrySession`, lease and lock calls, `outcome` is the node's `Reply`."""
+    """A client's call completed or timed out.
+
+    For a successful read or write of keys, `outcome` is a `Response` of the reference model. Otherwise, for example for
+    `OpenRetrySession`, lease and lock calls, it is the unconverted `Reply`.
+    """
 
     client: str
     call_id: int

@@ -1,8 +1,9 @@
 """Fault kinds, failpoints and the random generation of fault plans.
 
 A *plan* lists the faults of one run, each with its start and end time. `SimulationConfig.from_seed` draws the plan, and
-`Nemesis` executes it. A plan is plain data and its faults share no random generator. A failing run can therefore be
-repeated with a subset of the plan to find the faults that matter.
+`Nemesis` executes it. A plan is plain data, and each fault has its own random generator, so removing a fault does not
+change the random choices of the other faults. A failing run can therefore be repeated with a subset of the plan, to
+find the faults that cause the failure.
 """
 
 import enum
@@ -24,7 +25,10 @@ FAILPOINTS: Final = (
     "apply.after",
     "truncate.before",
 )
-"""Where a node can be made to crash: as it writes its log, sends messages, applies entries or truncates the log."""
+"""The places at which a node can be made to crash.
+
+They are in the code that writes the log, sends messages, applies entries and truncates the log.
+"""
 
 
 # Directed links, as (sender, receiver) pairs.
@@ -34,7 +38,7 @@ Links = tuple[tuple[MachineId, MachineId], ...]
 class FaultKind(enum.Enum):
     """The faults that the simulator can inject."""
 
-    # Links: all traffic from one node to another
+    # Faults of links. A link carries all traffic from one node to another.
     LOSS = "loss"
     DUPLICATION = "duplication"
     REORDERING = "reordering"
@@ -46,12 +50,12 @@ class FaultKind(enum.Enum):
     ISOLATION = "isolation"
     PARTITION = "partition"
     PARTIAL_PARTITION = "partial partition"  # random pairs of nodes are disconnected
-    QUORUM_LOSS = "quorum loss"  # a star: only the links of one central node work
+    QUORUM_LOSS = "quorum loss"  # only the links to and from one central node work (a star)
     CHAIN_PARTITION = "chain partition"  # the nodes form a line, and each reaches only its neighbors
     FLAPPING = "flapping"  # links are cut and restored in turn
-    # Connections, also called streams; two nodes share several
+    # Faults of connections, which are also called streams. There are four connections between two nodes.
     RESET = "reset"  # all connections between two nodes break
-    STREAM_RESET = "stream reset"  # only some of them break
+    STREAM_RESET = "stream reset"  # only some of the connections between two nodes break
     HALF_CLOSE = "half-close"
     STREAM_STALL = "stream stall"
     BLACK_HOLE = "black hole"  # a connection stays open but never delivers again
@@ -73,24 +77,27 @@ class FaultKind(enum.Enum):
     DISK_ERROR = "disk error"
     CLOCK_DRIFT = "clock drift"
     CLOCK_JUMP = "clock jump"
-    # Impairments, which make a node step aside
+    # Impairments: conditions that make a node give up the leadership
     DISK_FULL = "disk full"  # another program takes all or most of the free space
     ACCEPT_LOSS = "accept loss"  # heartbeats pass on a node's links, but Accepts do not
     # Log corruption
     LOST_DISK = "lost disk"
-    LOST_FILE = "lost file"  # either the log or the file that records its length disappears
+    LOST_FILE = "lost file"  # the log or its high-water mark file is deleted
     BIT_FLIP = "bit flip"
     TRUNCATED_LOG = "truncated log"
     LOST_WRITE = "lost write"  # the drive loses records that it reported as synced
     LOG_ROLLBACK = "log rollback"  # the log file is restored from an old copy
-    DIRECTORY_ROLLBACK = "directory rollback"  # the log and the file that records its length both revert to old copies
+    DIRECTORY_ROLLBACK = "directory rollback"  # the log and its high-water mark file both revert to old copies
 
 
 MEMBERSHIP_FAULTS: Final = (FaultKind.MEMBERSHIP, FaultKind.REPLACEMENT)
 """Faults that change the membership and need spare machines."""
 
 IMPAIRMENT_FAULTS: Final = (FaultKind.DISK_FULL, FaultKind.ACCEPT_LOSS, FaultKind.SLOW_LINK)
-"""Faults that must last several election timeouts to make a node step aside, or to fill a queue."""
+"""Faults that are drawn with long durations.
+
+They need several election timeouts to have an effect: to make a node give up the leadership, or to fill a queue.
+"""
 
 CORRUPTION_FAULTS: Final = (
     FaultKind.LOST_DISK,
@@ -104,7 +111,7 @@ CORRUPTION_FAULTS: Final = (
 """Faults after which a node's log is gone, is damaged, or is older than what its peers have already seen."""
 
 
-# The faults that can affect any set of links. The links of a partition, in contrast, have a particular shape.
+# The faults that can affect an arbitrary set of links. A partition, in contrast, cuts links in a particular pattern.
 _LINK_FAULTS: Final = (
     FaultKind.LOSS,
     FaultKind.DUPLICATION,
@@ -134,12 +141,17 @@ class Fault:
 
     Attributes:
         id: Identifies the fault within its plan.
-        at: Start time in simulated seconds; `until` is the end time.
-        node: The target, unless `targets_leader` is set and there is a leader.
+        at: The start time in simulated seconds.
+        until: The end time in simulated seconds.
+        node: Selects the target machine. For example, 2 selects the second of the machines that are in service when the
+            fault begins. If `targets_leader` is set and there is a leader, the leader is the target instead.
         links: The affected (sender, receiver) pairs. Empty means all links of the target.
-        amount: Depending on `kind`, the probability that a message is affected, a disk's slowdown factor, a clock's
-            rate, the MiB left free, bytes per second, seconds, or how often the failpoint must be reached.
-        detected_after_s: Time until a broken connection is detected, or None if it is not.
+        amount: The strength of the fault, in a unit that depends on `kind`. For loss, duplication and reordering, it is
+            the probability that a message is affected. For a slow disk, it is the slowdown factor. For clock drift, it
+            is the clock's rate. For a full disk, it is the MiB left free. For a slow link, it is the bandwidth in bytes
+            per second. For a failpoint, it is how often the failpoint must be reached before the crash. For delays,
+            flapping, disk stalls and clock jumps, it is a time in seconds.
+        detected_after_s: The time until the nodes detect a broken connection, or None if they do not detect it.
     """
 
     id: int
@@ -175,9 +187,9 @@ def draw_plan(
 ) -> tuple[Fault, ...]:
     """Draw faults for the first `end_s` seconds, with durations scaled to the election timeout.
 
-    Each plan uses a random subset of `kinds`, because some faults mask others (swarm testing). A nonzero `clock_drift`
-    bounds the relative difference between two clocks' rates. The mean number of faults is drawn from
-    `mean_fault_count_choices`.
+    Each plan uses only a random subset of `kinds`, because some faults hide the effects of other faults. This technique
+    is known as swarm testing. A nonzero `clock_drift` bounds the relative difference between two clocks' rates. The
+    plan's expected number of faults is one of `mean_fault_count_choices`, picked at random.
     """
     if not kinds:
         return ()
@@ -216,12 +228,16 @@ def draw_fixed_count(
     end_s: float,
     election_timeout_s: float,
 ) -> tuple[Fault, ...]:
-    """Draw `count` membership changes, impairments or log corruptions to append to a plan, with ids from `first_id`."""
+    """Draw exactly `count` faults to append to a plan, with ids that start at `first_id`.
+
+    This is used for the faults that only some runs have, such as membership changes, impairments and log corruptions.
+    """
     faults = []
     start_times = sorted(rng.uniform(election_timeout_s, 0.95 * end_s) for _ in range(count))
     for fault_id, at in enumerate(start_times, first_id):
         kind = rng.choices(kinds, [_WEIGHTS.get(kind, 1.0) for kind in kinds])[0]
-        # Replacements last longer, because a node can be replaced only after being silent for an election timeout.
+        # A replacement lasts longer than other faults, because a node can be replaced only after it has been silent for
+        # an election timeout.
         length_in_timeouts = rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5)
         length_s = election_timeout_s * length_in_timeouts
         if kind in IMPAIRMENT_FAULTS:
@@ -312,7 +328,10 @@ def _draw_links(rng: Random, kind: FaultKind, nodes: tuple[MachineId, ...]) -> L
 
 
 def _draw_cut(rng: Random, kind: FaultKind, pairs: list[tuple[MachineId, MachineId]], order: list[MachineId]) -> Links:
-    """Choose the links that a partition or a reset cuts, given all links and the nodes in a random order."""
+    """Choose the links that a partition or a reset cuts.
+
+    `pairs` lists all links, and `order` lists the nodes in a random order.
+    """
     undirected = [(a, b) for a, b in pairs if a < b]
     match kind:
         case FaultKind.PARTITION:

@@ -52,8 +52,8 @@ _CORRUPTORS: Final[Mapping[FaultKind, Callable[[LogFiles, Random], bool]]] = {
 }
 """The method that injects each kind of log corruption.
 
-`DIRECTORY_ROLLBACK`, which restores all of the log's files from a backup, needs an extra argument that
-`Nemesis._corrupt_log` computes.
+`DIRECTORY_ROLLBACK`, which restores all of the log's files from a backup, is not listed. Its method needs an extra
+argument, which `Nemesis._corrupt_log` computes.
 """
 
 
@@ -114,7 +114,8 @@ class Nemesis:
             return
         leader = self._world.leader() if fault.targets_leader else None
         in_service = [machine_id for machine_id, machine in self._world.machines.items() if machine.is_in_service]
-        # `fault.node` counts from 1. It wraps around, because the plan cannot know how many machines are in service.
+        # `fault.node` is a position among the machines in service, counting from 1. The position wraps around, because
+        # the plan cannot know how many machines will be in service.
         target = leader or in_service[(fault.node - 1) % len(in_service)]
         undo = self._inject(fault, target)
         if undo is None:
@@ -139,13 +140,13 @@ class Nemesis:
     # The network
 
     def _links(self, fault: Fault, machine: Machine) -> Links:
-        """Return the links that the fault names, or else all links to and from `machine`."""
+        """Return `fault.links`, or all links to and from `machine` if the fault specifies no links."""
         if fault.links:
             return fault.links
         return tuple(link for link in self._world.network.links if machine.id in link)
 
     def _pairs(self, fault: Fault, machine: Machine) -> Links:
-        """Return the pairs of nodes that the fault's links join, each once, with the lower id first."""
+        """Return the pairs of nodes whose links the fault affects. Each pair appears once, with the lower id first."""
         pairs = [(min(link), max(link)) for link in self._links(fault, machine)]
         return tuple(dict.fromkeys(pairs))
 
@@ -194,7 +195,8 @@ class Nemesis:
             return None
 
         def flap(*, cut: bool) -> None:
-            # Stop once the fault has ended. The first call, at `fault.at`, comes before the fault is in `_active`.
+            # Stop once the fault is no longer in `_active`. The first call is exempt, because it happens at `fault.at`,
+            # before the fault is added to `_active`.
             if fault.id not in self._active and self._world.scheduler.now > fault.at:
                 return
             if cut:
@@ -214,7 +216,10 @@ class Nemesis:
         return _no_undo if connected else None
 
     def _fail_connections(self, fault: Fault, machine: Machine) -> _Undo | None:
-        """Fail some of the connections (two each way) between `machine` and a peer. The nodes must recover unaided."""
+        """Reset, half-close or stall some of the four connections between two nodes.
+
+        The end of the fault undoes nothing, so the nodes must recover by themselves.
+        """
         network = self._world.network
         rng = self._rng(fault)
         links = self._links(fault, machine)
@@ -242,14 +247,17 @@ class Nemesis:
     # Processes
 
     def _corrupt_log(self, fault: Fault, machine: Machine) -> _Undo | None:
-        """Corrupt a log, unless the remaining nodes could not form the quorum needed to replace the node."""
+        """Crash a node and corrupt its log.
+
+        Do nothing if the remaining nodes would lack a quorum, which they need to replace the node.
+        """
         if machine.acceptor_id is None or not self.administrator.quorum_survives_log_loss(machine):
             return None
 
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
         lost = self._world.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
-        # Each peer stores the number of the last record that it knows this node's log to have. A directory rollback
-        # must restore a log that ends before all of those records, so that every peer can detect the rollback.
+        # Each peer stores the highest record number that this node has reported for its log. A directory rollback must
+        # restore a log that ends before the lowest of those numbers, so that every peer can detect the rollback.
         last_record_known_to_peers = min(
             0 if other.acceptor_id in lost else other.disk.files.last_record_number_reported_by(machine.acceptor_id)
             for other in others
@@ -273,7 +281,8 @@ class Nemesis:
         scale_s = self._world.config.election_timeout_s
 
         def kill() -> None:
-            # The first call, at `fault.at`, comes before the fault is recorded as active.
+            # Continue only while the fault is active. The first call is exempt, because it happens at `fault.at`,
+            # before the fault is added to `_active`.
             if fault.id in self._active or self._world.scheduler.now <= fault.at:
                 machine.kill("restart loop")
                 self._world.scheduler.after(scale_s * rng.uniform(0.01, 0.2), start)
@@ -320,7 +329,8 @@ class Nemesis:
         is_greedy = self._rng(fault).random() < 0.5
 
         def fill() -> None:
-            # The first call, at `fault.at`, comes before the fault is recorded as active.
+            # Continue only while the fault is active. The first call is exempt, because it happens at `fault.at`,
+            # before the fault is added to `_active`.
             if fault.id in self._active or self._world.scheduler.now <= fault.at:
                 volume.fill(leave_bytes=int(fault.amount) << 20)
                 if is_greedy:
@@ -334,17 +344,21 @@ class Nemesis:
         return _no_undo if is_requested else None
 
     def _lose_disk(self, _fault: Fault, machine: Machine) -> _Undo | None:
-        """Erase a node's disk, and later start it with `--replace`."""
+        """Erase a node's disk. When the fault ends, start the node again with `--replace`."""
         if machine.acceptor_id is None or not self.administrator.quorum_survives_log_loss(machine):
             return None
         machine.erase_and_prepare_join(node_id_of(machine.acceptor_id), JoinOptions(replace=True))
         return machine.start_if_down
 
     def _replace_node(self, fault: Fault, machine: Machine) -> _Undo | None:
-        """Replace a node that only seems dead, and that returns with its old disk when the fault ends."""
+        """Replace a node that only seems dead.
+
+        The old node is crashed, paused or isolated. When the fault ends, it comes back with its old disk.
+        """
         rng = self._rng(fault)
         if not self.administrator.replace_on_spare_machine(machine, rng):
-            return self._lose_disk(fault, machine)  # Without a spare machine, the replacement runs on the same one.
+            # There is no spare machine, so erase this machine's disk and start the replacement on it.
+            return self._lose_disk(fault, machine)
         kind = rng.choice((FaultKind.CRASH, FaultKind.PAUSE, FaultKind.ISOLATION))
         return self._inject(replace(fault, kind=kind), machine.id) or _no_undo
 
@@ -409,7 +423,7 @@ def _jump_clock(fault: Fault, machine: Machine) -> _Undo:
 
 
 def _no_undo() -> None:
-    """Do nothing, for faults that need no reverting."""
+    """Do nothing. Injectors return this function for faults that do not need to be reverted."""
 
 
 def _repair(machine: Machine) -> None:

@@ -1,11 +1,13 @@
 """One randomized run, drawn from a seed: a safety phase with faults, then a liveness phase without new faults.
 
-In the safety phase, clients run while the nemesis injects the planned faults. Invariants are checked at every step.
+In the safety phase, clients run while `Nemesis` injects the planned faults. Invariants are checked at every step.
 
 The liveness phase *heals* nodes, which means that it ends their faults. It heals either all nodes or only a random
 majority, leaving the rest crashed, paused or partitioned. Within `WorldConfig.recovery_timeout_s`, each healed member
 must apply every slot that a quorum has accepted, complete a new write and resolve all earlier requests. Every join,
-replacement and removal that has begun must finish without an operator, except as in `Administrator.update_join_flags`.
+replacement and removal that has begun must also finish without an operator's help. The one exception is that
+`Administrator.update_join_flags` may tell a removed node where the current members are.
+
 Some runs then wait for the clients' leases to expire. Finally the client histories are checked.
 """
 
@@ -28,7 +30,7 @@ from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
 from kvstore.sim.world import World
 
 _MINORITY_FAULT_ID: Final = -1
-"""Identifies the link cuts around the unhealed minority. The faults of the plan have positive ids."""
+"""The fault id of the link cuts that isolate the unhealed nodes. The faults of the plan have positive ids."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,8 +42,8 @@ class Report:
         event_counts: Number of trace events by type.
         completed_operations: Number of client operations that got a response.
         membership_changes: Number of decided membership changes by kind.
-        checks: Number of checks by invariant.
-        recovery_s: Time from healing until the liveness conditions held.
+        checks: How often each invariant was checked.
+        recovery_s: The time from the start of the liveness phase until the cluster had recovered.
     """
 
     seed: int
@@ -74,18 +76,19 @@ class Simulation:
         self._rng = self.world.rng("simulation")
         self._workers: list[Client] = []
         self._probe_clients: dict[MachineId, Client] = {}
-        """A client for each healed node, which shows that the node accepts a write."""
+        """For each healed node, a client that checks that a write through that node succeeds."""
         self._elected_at: dict[Ballot, float] = {}
         self.trace.subscribe(self._record_election)
 
         self._recovery_timeout_s = self.config.world.recovery_timeout_s
         if any(fault.kind in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS for fault in self.config.plan):
-            # A joining node may have to wait for a lost RPC to time out, which takes several election timeouts.
-            # The timeout also doubles, because removing the leader causes another election.
+            # Membership changes and log corruption need a longer recovery timeout. Double it, because removing the
+            # leader causes another election. Then add one RPC timeout, because a joining node may have to wait for a
+            # lost RPC to time out.
             self._recovery_timeout_s *= 2
             self._recovery_timeout_s += RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
         self._healed_at = 0.0
-        # Later than `_healed_at` if a disk was still busy at that time.
+        # The time from which the recovery timeout counts. It is later than `_healed_at` if a disk was still busy then.
         self._faults_end_at = 0.0
         # The time that the cluster took to recover, or None until it has recovered.
         self._recovery_s: float | None = None
@@ -116,7 +119,8 @@ class Simulation:
         self._recovery_s = world.scheduler.now - self._healed_at
         world.invariant_tracker.checks["Liveness"] += 1
 
-        # Watchers keep reconnecting to test that watches resume. A few reconnects suffice while the leases expire.
+        # Watchers keep reconnecting, to test that watches resume. From now on the run only waits for leases to expire.
+        # A few reconnects during that wait are enough, so limit the interval to a quarter of the TTL.
         for watcher in world.watchers:
             watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
         yield from self._require_eventually(lambda: not self._awaits_lease_expiry() and self._has_recovered())
@@ -127,7 +131,8 @@ class Simulation:
         """Run until `condition` holds, yielding after each step. Fail if a deadline passes first."""
         while not condition():
             with self.world.errors_as_invariant_violations():
-                self.nemesis.administrator.update_join_flags()  # at every step, as a removal may still be under way
+                # Repeat this at every step, because a removal that is still in progress may complete at any time.
+                self.nemesis.administrator.update_join_flags()
                 self._check_deadlines()
             self.world.step()
             yield True
@@ -146,7 +151,7 @@ class Simulation:
             recovery_starts_at = self._faults_end_at
         else:
             # The cluster has recovered, and the run waits for the leases to expire. Each election restarts that wait.
-            # `LeaseChecker` checks how much an election may delay an expiry.
+            # The limit on how much elections may delay an expiry is checked separately, by `LeaseChecker`.
             recovered_at = self._healed_at + self._recovery_s
             idle_since = max(recovered_at, *self._elected_at.values())
             leases_deadline = idle_since + self.config.world.lease_expiry_timeout_s(LEASE_TTL_S)
@@ -155,7 +160,7 @@ class Simulation:
                 self.world.invariant_tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {idle_since:.6f} s"
                 )
-            # The cluster then has another recovery timeout in which to satisfy `_has_recovered` again.
+            # After the leases' deadline, the cluster gets another recovery timeout to satisfy `_has_recovered` again.
             recovery_starts_at = leases_deadline
 
         if next_event_at > recovery_starts_at + self._recovery_timeout_s:
@@ -165,7 +170,8 @@ class Simulation:
         assert self._recovery_s is not None, "the run has not ended"
         counts = dict(self.trace.counts)
         workers = [client for client in self.world.clients if client not in self._probe_clients.values()]
-        serializable_reads = len(self.world.serializable_reads)  # these are not in the history
+        # The history omits serializable reads, so count them separately.
+        serializable_reads = len(self.world.serializable_reads)
         return Report(
             seed=self.seed,
             nodes=self.config.world.nodes,
@@ -204,7 +210,8 @@ class Simulation:
             self._workers.append(client)
             worker = Worker(
                 client,
-                uses_session=self._rng.random() < 0.6,  # whether it numbers its writes, so retries are deduplicated
+                # A worker with a session numbers its writes, so that its retries are deduplicated.
+                uses_session=self._rng.random() < 0.6,
                 keys=self.config.keys,
                 think_time_s=self.config.think_time_s,
                 timeout_s=timeout_s * self._rng.uniform(0.3, 2.0),
@@ -252,7 +259,8 @@ class Simulation:
         with self.world.errors_as_invariant_violations():
             self.nemesis.stop()
             self._isolate_minority(minority)
-            # Writes that were queued on a slow disk stay slow, so that fault lasts until they are done.
+            # Syncs that were queued on a slow disk stay slow after the fault is reverted. The recovery timeout
+            # therefore starts only once those syncs are done.
             busy_until = (self.world.machines[machine_id].disk.busy_until for machine_id in self.healed_nodes)
             self._faults_end_at = max(self._healed_at, *busy_until)
             for machine_id in self.healed_nodes:
@@ -262,7 +270,8 @@ class Simulation:
 
     def _draw_majority(self) -> tuple[MachineId, ...]:
         nodes = self.world.machine_ids
-        # Leaving the leader unhealed tests that its peers resend the requests that they forwarded to it.
+        # Half of the time, leave the leader unhealed. This tests that the other nodes resend the requests that they had
+        # forwarded to that leader.
         exclude_leader = self._rng.random() < 0.5 and len(nodes) > 2
         leader = self.world.leader() if exclude_leader else None
         candidates = [machine_id for machine_id in nodes if machine_id != leader]

@@ -1,7 +1,7 @@
 """Draws the cluster, the workload and the fault plan of a randomized run from its seed.
 
-The mutation tests save seeds that expose deliberately planted bugs. Changing the order of the draws, or a label passed
-to `seeded_rng`, changes what those seeds do.
+The mutation tests record seeds whose runs expose deliberately planted bugs. Changing the order of the random draws, or
+a label passed to `seeded_rng`, changes those runs, so that they may no longer expose the bugs.
 
 Some runs have *bounded drift*: clocks never jump, and their rates differ by no more than client leases tolerate. These
 runs check the lifetime of each lease against the simulator's true time, rather than against the nodes' clocks.
@@ -42,10 +42,15 @@ _IMPAIRMENT_CHANCE: Final = 0.25
 _TIGHT_LIMITS_CHANCE: Final = 0.25
 _LATE_REPLIES_CHANCE: Final = 0.25
 _CLOCK_DRIFT: Final = 0.1
-"""Relative drift between two clocks in runs with bounded drift: the most that client leases allow for."""
+"""The largest relative difference between two clocks' rates in runs with bounded drift.
+
+This is the most drift that client leases tolerate.
+"""
 
 _LEASE_HOLDERS: Final = 2
-_FIRST_UNSAVED_SEED: Final = 100  # the seeds that tests have saved are lower
+# The seeds that tests have recorded to reproduce particular runs are all below this number. Some features are enabled
+# only for seeds from this number on, so that the runs of the recorded seeds do not change.
+_FIRST_UNSAVED_SEED: Final = 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +105,8 @@ class SimulationConfig:
 
         size = rng.choice(list(nodes))
         world = _draw_world(rng, size, changes_members=changes_members, membership_profile=membership_profile)
-        # Bounded drift rules out clock jumps. If they are the only common fault allowed, the drift must stay unbounded.
+        # A run with bounded drift has no clock jumps. If clock jumps are the only kind in `allowed.common`, bounding
+        # the drift would leave that group empty, so do not bound it.
         world = _draw_features(seed, world, may_bound_drift=allowed.common != (FaultKind.CLOCK_JUMP,))
         if world.clock_drift:
             allowed = allowed._replace(common=tuple(k for k in allowed.common if k is not FaultKind.CLOCK_JUMP))
@@ -123,7 +129,7 @@ class SimulationConfig:
             safety_phase_s=safety_phase_s,
             clients=clients,
             keys=rng.choice((2, 5, 12)),
-            # The divisor is roughly the number of operations in the run.
+            # Choose the pause so that the workers together perform roughly 350, 500 or 750 operations.
             think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
             heal_majority_only=not changes_members and rng.random() < 0.3,
             uses_auth=not membership_profile and seeded_rng(seed, "auth").random() < _AUTH_CHANCE,
@@ -137,7 +143,10 @@ class SimulationConfig:
 
 
 class _AllowedFaults(NamedTuple):
-    """The kinds of faults that a run may have. Every run draws `common` faults, but only some runs draw the rest."""
+    """The kinds of faults that a run may have, in four groups.
+
+    Every run draws faults from `common`. Each of the other groups is used only in some runs.
+    """
 
     common: tuple[FaultKind, ...]
     membership: tuple[FaultKind, ...]
@@ -160,7 +169,11 @@ class _AllowedFaults(NamedTuple):
 def _add_rare_faults(
     seed: int, config: SimulationConfig, allowed: _AllowedFaults, *, changes_members: bool, membership_profile: bool
 ) -> SimulationConfig:
-    """Return `config` with any membership changes, log corruptions, impairments and late replies added."""
+    """Return `config` with the groups of faults that only some runs have, if this seed draws any of them.
+
+    The groups are membership changes, log corruptions, impairments (see `IMPAIRMENT_FAULTS`), and faults that make
+    replies arrive late.
+    """
     rng = seeded_rng(seed, "changes")
     draw = partial(
         draw_fixed_count,
@@ -187,7 +200,9 @@ def _add_rare_faults(
         links = tuple(permutations(range(1, config.world.nodes + 1), 2))
         overtaking = {FaultKind.REORDERING, FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER}
         if membership_profile and overtaking <= {*allowed.common, *allowed.membership}:
-            # The leader hands over just as it answers, so its successor's messages can overtake a refusal.
+            # Reorder messages on all links, and transfer the leadership at the same time as each membership change is
+            # requested. If the old leader refuses the change, the new leader's messages can then arrive before the
+            # refusal.
             (reordering,) = draw(kinds=(FaultKind.REORDERING,), count=1, first_id=len(plan) + 1)
             plan += (replace(reordering, at=0.0, until=config.safety_phase_s, links=links, amount=0.3),)
             changes = draw(kinds=(FaultKind.MEMBERSHIP,), count=60, first_id=len(plan) + 1)
@@ -195,7 +210,8 @@ def _add_rare_faults(
             for change in changes:
                 plan += (replace(change, id=len(plan) + 1, kind=FaultKind.LEADERSHIP_TRANSFER, targets_leader=True),)
         elif not membership_profile and FaultKind.LINK_STALL in allowed.common:
-            # A node hears from only one peer, so it may be asked to renew a lease again before the first reply arrives.
+            # Add lease holders, and stall all links to a node except the link from one peer. That node may then be
+            # asked to renew a lease again before the reply to its first renewal has arrived.
             config = replace(config, clients=config.clients + 8, lease_holders=config.lease_holders + 8)
             for stall in draw(kinds=(FaultKind.LINK_STALL,), count=8, first_id=len(plan) + 1):
                 inbound = [link for link in links if link[1] == stall.node]
@@ -206,7 +222,10 @@ def _add_rare_faults(
 
 
 def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> WorldConfig:
-    """Enable optional features at random. Each has its own generator, so that adding one changes no other draw."""
+    """Enable optional features at random.
+
+    Each feature has its own random generator, so that adding a feature does not change the draws of the others.
+    """
     if may_bound_drift and seeded_rng(seed, "leases").random() < _BOUNDED_DRIFT_CHANCE:
         world = replace(world, clock_drift=_CLOCK_DRIFT)
     retention_rng = seeded_rng(seed, "retention")
@@ -219,13 +238,15 @@ def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> W
         world = replace(world, leader_priorities=tuple(priority_rng.choices(range(4), k=world.nodes)))
     limits_rng = seeded_rng(seed, "limits")
     if seed >= _FIRST_UNSAVED_SEED and limits_rng.random() < _TIGHT_LIMITS_CHANCE:
-        # Applying then pauses within slots, and a node that falls behind stops taking new ones.
+        # With these tiny limits, a node pauses in the middle of applying a slot, and a node that falls behind stops
+        # accepting new slots.
         world = replace(
             world, apply_work_max=limits_rng.choice((1, 4)), backlog_bytes_max=limits_rng.choice((4 << 10, 32 << 10))
         )
         if world.backlog_bytes_max == 4 << 10:
-            # A node drops the page that finds its backlog full, and asks again after a timeout. With room for four
-            # slots and pages of one or two, it would not catch up within the time that the run allows.
+            # Use the default page size for catch-up, because this backlog holds only four slots. If a page of catch-up
+            # entries arrives while the backlog is full, the node drops the page, and asks again only after a timeout.
+            # With pages of one or two entries, the node would not catch up within the time that the run allows.
             world = replace(world, page_entries_max=WorldConfig().page_entries_max)
     monitors_hosts = seeded_rng(seed, "hosts").random() < _HOST_MONITOR_CHANCE
     thrifty_leader = seeded_rng(seed, "thrifty").random() < _THRIFTY_LEADER_CHANCE
@@ -250,18 +271,19 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         latency_s=rng.choice((0.0003, 0.001, 0.003)),
         log_write_s=rng.choice((0.0005, 0.002, 0.005)),
         state_checkpoint_chance=rng.choice((0.01, 0.1)),  # the chance that SQLite syncs after a transaction
-        # Either far longer than a run, or short enough for idle clients' deduplication sessions to expire.
+        # The session TTL is either far longer than a run, or so short that the sessions of idle clients expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),
         limits=StateLimits(
-            # The smallest limit may not allow a session for every node and client, which forces evictions.
+            # The smallest limit may be too low for every node and client to have a session. That forces the store to
+            # evict sessions.
             sessions_max=rng.choice((nodes + 4, nodes + 11, 10_000)),
             responses_per_session_max=rng.choice((2, 8, 4096)),
             response_bytes_per_session_max=rng.choice((100, 4 * 1024 * 1024)),
         ),
     )
     if 1 in (world.page_entries_max, world.inflight_slots_max):
-        # These settings allow only one slot per Promise message, or one proposal at a time. If all nodes lose their
-        # databases, some 200 slots are recovered and proposed again, at up to two round trips each. The latency is
-        # capped so that this finishes within the time that the run allows for recovery.
+        # These settings allow only one slot per Promise message, or one proposal at a time, which makes recovery slow.
+        # If all nodes lose their databases, about 200 slots are recovered and proposed again, and each slot takes up to
+        # two round trips. Cap the latency, so that this finishes within the time that the run allows for recovery.
         return replace(world, latency_s=min(world.latency_s, election_timeout_s / 300))
     return world

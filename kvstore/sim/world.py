@@ -39,7 +39,7 @@ from kvstore.state.leases import TICK_MS, lifetime_ms
 from kvstore.state.limits.state_limits import StateLimits
 
 _SCRIPTED_FAULT_ID: Final = 0
-"""Identifies the link cuts that a scenario makes. The faults of a plan have positive ids."""
+"""The fault id of the link faults that a scripted scenario injects. The faults of a random plan have positive ids."""
 
 START_TIME_S = 2_000_000_000
 """The true Unix time at which a simulation starts."""
@@ -51,17 +51,21 @@ class WorldConfig:
 
     Attributes:
         nodes: Number of machines.
-        initial_members: Number of machines that form the cluster, or None for all. The others can join later.
+        initial_members: Number of machines that form the initial cluster, or None for all. The remaining machines can
+            join later.
         latency_s: Mean one-way network latency.
         log_write_s: Mean latency of a log write.
-        leader_priorities: The priorities of machines 1, 2 and so on. Further machines repeat them.
-        clock_drift: Largest relative difference between two clocks' rates, even under injected faults. The value 0 is
-            special: clocks are normally exact, but an injected fault may change them by any amount.
-        wall_clock_errors_s: How far ahead each node's wall clock is, in the order of the machines. Further machines
-            repeat the values. If this is empty, the nodes have no wall clocks.
+        leader_priorities: The leader priorities of machines 1, 2 and so on. If there are more machines than values, the
+            values repeat.
+        clock_drift: The largest relative difference between the rates of two clocks. Injected faults stay within this
+            bound too. The value 0 is special: clocks are normally exact, but an injected fault may change them by any
+            amount.
+        wall_clock_errors_s: How far ahead the wall clocks of machines 1, 2 and so on are. If there are more machines
+            than values, the values repeat. If there are no values, the nodes have no wall clocks.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
-        compaction_retention_s: MVCC compaction retention; None keeps all history.
-        quota_bytes: A quota for the state database, near which history is compacted early; None for no quota.
+        compaction_retention_s: How long old revisions are kept before they are compacted, or None to keep all history.
+        quota_bytes: The size limit of the state database, or None for no limit. When the database approaches this size,
+            history is compacted early.
     """
 
     nodes: int = 3
@@ -92,21 +96,25 @@ class WorldConfig:
 
     @property
     def recovery_timeout_s(self) -> float:
-        """The time allowed for recovery: four maximal election timeouts, on the slowest clock."""
+        """The time allowed for recovery: four times the longest possible election timeout, on the slowest clock."""
         # Election timeouts are randomized, up to twice the configured value.
         return 4 * 2 * self.election_timeout_s / (1 - self.clock_drift / 2)
 
     def lease_expiry_timeout_s(self, ttl_s: int) -> float:
-        """Return the longest true time from the last renewal or election until a client lease is deleted.
+        """Return the time limit for deleting a lease, counted from its last renewal or from the last election.
 
-        This assumes the slowest clock. It allows for one lost tick of the lease clock, and for one election timeout in
-        which to replicate the deletion.
+        The result is in seconds of the scheduler's time, and assumes that the leader has the slowest clock. In addition
+        to the lease's lifetime, it allows for one lost tick of the lease clock (`TICK_MS`), and for one election
+        timeout in which to replicate the deletion.
         """
         return (lifetime_ms(ttl_s) + TICK_MS) / 1000 / (1 - self.clock_drift / 2) + self.election_timeout_s
 
 
 class World:
-    """A cluster determined by `seed`. Methods that run node code raise `InvariantViolation` if a check fails."""
+    """A simulated cluster, whose random choices are all determined by `seed`.
+
+    The methods that run the nodes' code raise `InvariantViolation` if a check fails.
+    """
 
     def __init__(self, seed: int, config: WorldConfig) -> None:
         self.seed = seed
@@ -191,7 +199,8 @@ class World:
             state_checker=self.state_checker,
             trace=self.trace,
             rng=self.rng(f"process {machine_id}"),
-            watch_rng=self.rng(f"watch desk {machine_id}"),  # The label is arbitrary, but saved seeds depend on it.
+            # The label is arbitrary, but changing it would change the runs of the seeds that tests have saved.
+            watch_rng=self.rng(f"watch desk {machine_id}"),
         )
 
     def rng(self, purpose: str) -> Random:
@@ -247,7 +256,8 @@ class World:
     ) -> None:
         """Erase a machine and start a node on it with `--join`. By default the node id is the machine's id.
 
-        The node contacts the running nodes (its `seeds`). With `replace`, it takes the place of the member with its id.
+        The `--join` flag lists all nodes that are up. With `replace`, the new node takes the place of the member that
+        has the same node id.
         """
         machine = self.machines[machine_id]
         with self.errors_as_invariant_violations():
@@ -279,7 +289,7 @@ class World:
         self.network.add_fault(_SCRIPTED_FAULT_ID, sender, to, LinkFault(cut=True))
 
     def limit_bandwidth(self, links: Iterable[tuple[int, int]], *, bytes_per_s: float, queue_s: float) -> Bottleneck:
-        """Make the (sender, receiver) links share one bottleneck, until `heal`."""
+        """Make the given (sender, receiver) links share a limited bandwidth, until `heal` is called."""
         bottleneck = Bottleneck(self.scheduler, bytes_per_s=bytes_per_s, queue_s=queue_s)
         for sender, to in links:
             self.network.add_fault(_SCRIPTED_FAULT_ID, sender, to, LinkFault(bottleneck=bottleneck))
@@ -304,7 +314,7 @@ class World:
                 self.cut(sender, to)
 
     def heal(self) -> None:
-        """Restore the links cut through this class. The faults of a random plan stay in effect."""
+        """Undo the link cuts and bandwidth limits set through this class. Faults of a random plan stay in effect."""
         with self.errors_as_invariant_violations():
             self.network.clear_fault(_SCRIPTED_FAULT_ID)
 
@@ -339,9 +349,11 @@ class World:
     def _read_clocks(self) -> ClockReadings:
         """Return the time on two imaginary clocks, against which `LeaseChecker` measures the lifetimes of leases.
 
-        Normally the slow clock loses all the time that any node's clock has lost, and the fast clock gains all the time
-        that any has gained. If drift is bounded, leases must last their TTL in true time, so the fast clock shows true
-        time.
+        If clock drift is unbounded (`clock_drift` is 0), the slow clock is behind the scheduler's time by the sum of
+        what all nodes' clocks have lost. The fast clock is ahead by the sum of what they have gained.
+
+        If drift is bounded, the slow clock runs at the lowest rate allowed. The fast clock shows the scheduler's time,
+        because leases must then last their full TTL in that time.
         """
         now = self.scheduler.now
         clocks = [machine.clock for machine in self.machines.values()]
@@ -359,7 +371,10 @@ class World:
         return [machine_id for machine_id, machine in self.machines.items() if machine.is_up]
 
     def members(self) -> dict[MachineId, AcceptorId]:
-        """Return the members of the newest configuration by machine, omitting those that have never started."""
+        """Return the acceptor id of each member of the newest configuration, keyed by its machine.
+
+        Members that have never started are omitted.
+        """
         newest = self.consensus_checker.newest_configuration
         # A member is listed in `storage_ids`, with the id of its disk, once it has started.
         return {
@@ -379,7 +394,8 @@ class World:
             if machine.state is ProcessState.STARTING:
                 remaining.append(f"node {machine_id} is starting")
             elif member is None:
-                # A removed node learns of its removal only if it knows the address of a member.
+                # A removed node can learn of its removal only if it knows the address of a current member. A removed
+                # node that knows no such address is not expected to exit.
                 if machine.is_up and any(peer in members for peer in machine.process.peer_machines.values()):
                     remaining.append(f"node {machine_id} has not exited")
             elif member != machine.acceptor_id or member in acceptors_with_lost_log:
@@ -389,7 +405,7 @@ class World:
         return remaining
 
     def leaders(self) -> list[MachineId]:
-        """Return the running nodes that consider themselves leader."""
+        """Return the running nodes that believe that they are the leader."""
         return [
             machine_id
             for machine_id, machine in self.machines.items()
@@ -454,7 +470,7 @@ class World:
 
 def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
     """Translate the cluster's settings into the production configuration of one machine's node."""
-    placeholder_id = AcceptorId(1)  # Replaced at start-up.
+    placeholder_id = AcceptorId(1)  # Each node substitutes its own id when it starts.
     errors_s = config.wall_clock_errors_s
     wall_clock_start_s = None
     if errors_s:
@@ -471,7 +487,7 @@ def _node_settings(config: WorldConfig, machine_id: MachineId) -> NodeSettings:
         ),
         replica=ReplicaConfig(
             acceptor_id=placeholder_id,
-            incarnation=1,  # This counts the node's starts, and is replaced at start-up too.
+            incarnation=1,  # A placeholder too. Each node substitutes its real number of starts.
             leader_priority=config.leader_priorities[(machine_id - 1) % len(config.leader_priorities)],
             request_to_leader_retry_s=3 * config.heartbeat_s,
             session_ttl_s=config.session_ttl_s,

@@ -1,11 +1,11 @@
 """etcd's NOSPACE and CORRUPT alarms.
 
 Alarms are replicated so that every replica rejects the same commands. NOSPACE blocks commands that add data, but allows
-deletes and compaction. CORRUPT marks one member's database as corrupt, and blocks all writes once the unaffected voters
-are no longer a majority. Neither alarm blocks reads.
+deletes and compaction. CORRUPT marks one member's database as corrupt. Once at least half of the voters have a CORRUPT
+alarm, all writes are blocked. Neither alarm blocks reads.
 
-The database quota is enforced here too. The leader writes into a batch how many bytes the batch may add (`quota_room`),
-and each command is charged against that amount.
+The database quota is enforced here too. The leader records in each batch how many bytes the batch may add to the
+database (the field `quota_room`), and each command is charged against that amount.
 """
 
 import sqlite3
@@ -30,8 +30,8 @@ from kvstore.state.slots.state_hash import StateHash
 _IN_ORDER = "ORDER BY member_id, alarm"
 _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
 
-# The stored type of a NOSPACE alarm that a lack of disk space has raised. Unlike the NOSPACE alarm for an exceeded
-# quota, it ends without an operator. Clients see both as NOSPACE.
+# The alarm type that is stored when a member runs out of disk space. This alarm is cleared automatically, whereas an
+# operator must clear the alarm for an exceeded quota. Clients see both alarms as NOSPACE.
 _DISK_NOSPACE = 100
 _BLOCKED_BY_CORRUPT = ("put", "increment", "lease_grant", "delete_range", "txn", "lease_revoke", "compaction")
 
@@ -50,12 +50,12 @@ class Alarms:
 
     @property
     def members_out_of_disk(self) -> list[int]:
-        """The sorted ids of the members whose lack of disk space has raised NOSPACE."""
+        """The sorted ids of the members that have a NOSPACE alarm because they lack disk space."""
         return [member_id for member_id, alarm in self.active if alarm == _DISK_NOSPACE]
 
 
 class AlarmTable(Alarms):
-    """Raises and ends alarms, and rejects the commands that they block."""
+    """Raises and clears alarms, and rejects the commands that they block."""
 
     def __init__(
         self, connection: sqlite3.Connection, state_hash: StateHash, members: MemberTable, index: KeyIndex
@@ -70,7 +70,7 @@ class AlarmTable(Alarms):
 
     @property
     def blocks_all_writes(self) -> bool:
-        """Whether the voters without a CORRUPT alarm are no longer a majority."""
+        """Whether all writes are blocked, because at least half of the voters have a CORRUPT alarm."""
         if not self.active or all(alarm != CORRUPT for _, alarm in self.active):
             return False
         voters = self._members.voters()
@@ -78,7 +78,7 @@ class AlarmTable(Alarms):
         return 2 * len(corrupt_voters) >= len(voters)
 
     def set_members_out_of_disk(self, member_ids: Sequence[int]) -> None:
-        """Execute `DiskAlarm`: raise the alarm of these members for lack of disk space, and end it for all others."""
+        """Execute `DiskAlarm`: raise the out-of-disk alarm for these members, and clear it for all other members."""
         self._deactivate([(id_, _DISK_NOSPACE) for id_ in self.members_out_of_disk if id_ not in member_ids])
         for member_id in member_ids:
             self._activate((member_id, _DISK_NOSPACE))
@@ -91,7 +91,7 @@ class AlarmTable(Alarms):
             self._leader_id = batch.quota_room.member_id
 
     def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
-        """Return whether `admit` would pass all of these plain puts."""
+        """Return whether these puts can skip `admit`: no alarm is active, and together they fit the quota."""
         if self.active:
             return False
         return self._room_bytes is None or puts_bytes(keys, values) <= self._room_bytes
@@ -102,11 +102,11 @@ class AlarmTable(Alarms):
             self._room_bytes -= puts_bytes(keys, values)
 
     def admit(self, entry: Entry) -> None:
-        """Charge a command to the quota.
+        """Check that no alarm blocks a command, and charge the command to the quota.
 
         Raises:
             CorruptCluster: If CORRUPT alarms block the command.
-            NoSpace: If the command adds data, and a NOSPACE alarm is active or the data would exceed the quota.
+            NoSpace: If the command would add data while a NOSPACE alarm is active, or would exceed the quota.
         """
         if not self.active and self._room_bytes is None:
             return
@@ -129,9 +129,11 @@ class AlarmTable(Alarms):
         self._room_bytes -= size_bytes
 
     def apply(self, request: AlarmRequest) -> list[AlarmMember]:
-        """Execute etcd's `Maintenance.Alarm`. Member 0 and type NONE are wildcards, except in an activation.
+        """Execute etcd's `Maintenance.Alarm`, which lists, activates or deactivates alarms.
 
-        NOSPACE may be activated for member 0, which then means no member in particular.
+        When alarms are listed or deactivated, member id 0 matches every member, and the type NONE matches every type.
+        An activation has no wildcards. However, NOSPACE may be activated for member id 0, which then means no member in
+        particular.
 
         Returns:
             The alarms that were activated, deactivated or listed.

@@ -1,7 +1,7 @@
 """Execution of log entries: deduplication by session, authorization, then dispatch by command type.
 
-A rejected command changes nothing except the session that caches the rejection. An unknown command type comes from a
-newer release and stops the replica, because skipping it would make the replicas diverge.
+A rejected command changes no data, but its session caches the rejection. A command of an unknown type comes from a
+newer release. It stops the replica, because skipping the command would make the replicas diverge.
 
 `Store` passes each entry of a decided slot to `Executor.apply`. A *batch* holds the entries of one slot, whereas a *put
 batch* is one entry with several puts. Besides its command, an entry has these fields:
@@ -96,7 +96,7 @@ class Executor:
 
     def apply(self, slot: int, entry: Entry) -> Resumable[Result]:
         """Apply one entry of the batch decided in `slot`, or return the cached result if it is a retry."""
-        # The rows that this entry writes name their author, for `kv-client history`.
+        # Record the user as the author of the changes that this entry makes. `kv-client history` shows the author.
         user = self._auth.user_with_principal(entry.principal) if self._auth.is_enabled else None
         if user is not None or self._stamps.author != NO_AUTHOR:
             self._stamps.set_author(NO_AUTHOR if user is None else user.id)
@@ -109,9 +109,10 @@ class Executor:
         try:
             cached = self._sessions.lookup(session, sequence, slot, entry.acknowledged_below) if session else None
         except RequestRejected as error:
-            return Rejection.from_error(error)  # not cached: the command was never executed
+            return Rejection.from_error(error)  # this rejection is not cached, because this attempt was not executed
         if cached is not None:
-            yield work_units.for_bytes(logical_size(cached))  # a retry's cost depends on the keys and values returned
+            # Returning a cached response takes time in proportion to its size.
+            yield work_units.for_bytes(logical_size(cached))
             return cached
 
         result: CommandResult | EncodedTxnResponse
@@ -130,7 +131,7 @@ class Executor:
         return TxnResponse.FromString(result.encoded) if isinstance(result, EncodedTxnResponse) else result
 
     def _apply_put_batch(self, slot: int, entry: Entry) -> Resumable[PutBatchResult | Rejection]:
-        """Apply the puts in bulk if none is a retry and none can fail, otherwise one by one."""
+        """Apply a put batch: in bulk if no put is a retry and no put can fail, otherwise one put at a time."""
         puts = entry.put_batch
         keys = puts.keys[:]
         values = puts.values[:]
@@ -171,10 +172,11 @@ class Executor:
         return PutBatchResult(revisions, rejections)
 
     def _may_attach_to_leases(self, principal: int, leases: set[int]) -> Resumable[bool]:
-        """Return whether puts may attach keys to `leases` in bulk.
+        """Return whether puts that attach keys to `leases` can be applied in bulk.
 
-        The principal needs permission for each lease, and each lease must exist. No lease may have `ends_with_keys`,
-        because one put could then end a lease that a later put uses.
+        Each lease must exist, and the principal must have permission to use it. In addition, no lease may have been
+        granted with `ends_with_keys`. Such a lease is deleted when it loses its last key, so one put could delete a
+        lease that a later put of the batch uses.
         """
         if self._auth.is_enabled:
             try:
@@ -187,7 +189,10 @@ class Executor:
     def _dispatch(  # noqa: C901 - a flat dispatch
         self, slot: int, entry: Entry, command: str | None
     ) -> Resumable[Response | EncodedTxnResponse]:
-        """Execute the entry's command, whose field name is `command`. May raise `RequestRejected`."""
+        """Execute the entry's command, or raise `RequestRejected`.
+
+        `command` is the name of the entry's field that holds the command, such as "put".
+        """
         match command:
             case "put":
                 return self._put(entry.put)
@@ -271,7 +276,11 @@ class Executor:
         return response
 
     def _update_leases(self, command: UpdateLeases) -> Resumable[LeasesExpired]:
-        """End delegations, renew leases, and then revoke the leases in `command.expire` that are still due."""
+        """Execute the command `UpdateLeases`, in three steps.
+
+        First, give the delegated leases in `inherit` and `recall` a deadline again. Second, renew the leases in
+        `renew`. Third, revoke each lease in `expire` whose deadline has been reached.
+        """
         leases = self._keyspace.leases
         yield from leases.end_delegation(command.inherit, is_recall=False)
         yield from leases.end_delegation(command.recall, is_recall=True)
@@ -279,14 +288,15 @@ class Executor:
         self._stamps.set_author(LEASE_EXPIRY)
         expired = []
         for lease_id in command.expire:
-            if leases.is_due(lease_id):  # it may have been renewed or granted again since the leader looked
+            # Check again, because the lease may have been renewed or granted anew since the leader proposed its expiry.
+            if leases.is_due(lease_id):
                 yield from self._revoke(lease_id)
                 expired.append(lease_id)
             yield work_units.LEASE_EXPIRY
         return LeasesExpired(tuple(expired))
 
     def _revoke(self, lease_id: int) -> Resumable[bool]:
-        """Delete a lease and, in one revision, its keys. Return whether the lease existed."""
+        """Delete a lease and its keys, and return whether the lease existed. The deletions share one revision."""
         keyspace = self._keyspace
         leases = self._keyspace.leases
         if lease_id not in leases:
@@ -299,9 +309,10 @@ class Executor:
         return True
 
     def _end_leases_without_keys(self) -> Resumable[None]:
-        """End the leases that were granted with `ends_with_keys` and have lost their last key.
+        """Delete the leases that were granted with `ends_with_keys` and have lost their last key.
 
-        This runs after the whole command, because a transaction may move a lease from one key to another.
+        This runs only after the whole command, because a transaction may detach a lease from one key and then attach it
+        to another key.
         """
         index = self._keyspace.index
         leases = self._keyspace.leases

@@ -22,7 +22,7 @@ class ApiError(Exception):
 
 
 class RequestRejected(ApiError):
-    """Base of the errors that follow from a request and the state alone, rather than from a node's condition."""
+    """Base of the errors that depend only on the request and the replicated state, not on a node's condition."""
 
     code: Code = Code.INVALID_ARGUMENT
 
@@ -49,7 +49,7 @@ class LeaseProvided(RequestRejected):
 
 
 class NotAnInteger(RequestRejected):
-    """An increment of a key that holds something other than a counter."""
+    """The key to be incremented holds a value that is not a 64-bit decimal integer."""
 
     code = Code.FAILED_PRECONDITION
     message = "kvstore: the value is not a 64-bit decimal integer"
@@ -76,14 +76,14 @@ class KeyNotFound(RequestRejected):
 
 
 class UnknownOperation(RequestRejected):
-    """A transaction has an operation from another release."""
+    """A transaction has an operation that this release does not know."""
 
     code = Code.FAILED_PRECONDITION
     message = "kvstore: this node does not know an operation of the transaction; use a client of the cluster's release"
 
 
 class UpgradePending(RequestRejected):
-    """An operation needs a cluster version that this node supports, but the cluster has not reached."""
+    """This node supports the operation, but the cluster has not yet reached the required cluster version."""
 
     code = Code.FAILED_PRECONDITION
 
@@ -147,14 +147,14 @@ class InvalidCompare(RequestRejected):
 
 
 class NoSpace(RequestRejected):
-    """The command would add data while a NOSPACE alarm is active."""
+    """The command would add data while a NOSPACE alarm is active, or would exceed the quota."""
 
     code = Code.RESOURCE_EXHAUSTED
     message = "etcdserver: mvcc: database space exceeded"
 
 
 class LimitExceeded(RequestRejected):
-    """The request would read or return too much."""
+    """The request exceeds a limit on its cost, for example because it would read or return too much."""
 
     code = Code.RESOURCE_EXHAUSTED
     details = ErrorDetails(Reason.TOO_EXPENSIVE)
@@ -165,7 +165,7 @@ class LimitExceeded(RequestRejected):
 
 
 class ResponseDropped(RequestRejected):
-    """The command was applied, but its response is not available. Clients see an unknown outcome."""
+    """The command was applied, but its response is not available. Clients treat the outcome as unknown."""
 
     code = Code.FAILED_PRECONDITION
     message = (
@@ -253,11 +253,11 @@ class StateFormatError(StateUnusable):
 
 
 class StateSchemaExtended(StateUnusable):
-    """Another program has added a table, column, index or trigger. The database is usable again without it."""
+    """Another program has added a table, column, index or trigger. Removing it makes the database usable again."""
 
 
 class StateFull(StateUnusable):
-    """The disk is full. The same log entries may be applied again after reopening the database, once there is space."""
+    """The disk is full. Once there is space, the database can be reopened and the same log entries applied again."""
 
 
 class StateFailed(StateUnusable):
@@ -268,7 +268,9 @@ class StateCorrupt(StateFailed):
     """The database is corrupt and must be rebuilt before further use."""
 
     def __init__(self, reason: object) -> None:
-        if isinstance(reason, UnicodeDecodeError):  # SQLite's message, which quotes corrupt bytes
+        # The sqlite3 module raises `UnicodeDecodeError` if SQLite's error message quotes corrupt bytes. Recover the
+        # message from that exception.
+        if isinstance(reason, UnicodeDecodeError):
             reason = reason.object.decode(errors="replace")
         super().__init__(f"state database is corrupt: {' '.join(str(reason).split())}")
 
@@ -291,8 +293,8 @@ def translate_open_error(error: sqlite3.Error | UnicodeDecodeError) -> StateUnus
     """Convert an error raised while opening the database.
 
     Returns:
-        `StateCorrupt` for a missing table or column, or an SQLite message that is not valid UTF-8, since these mean
-        that the schema is corrupt. Otherwise the result of `translate_error`.
+        `StateCorrupt` if a table or column is missing, or if SQLite's error message is not valid UTF-8. Both mean that
+        the schema is corrupt. For any other error, the result of `translate_error`.
     """
     if isinstance(error, UnicodeDecodeError) or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_ERROR:
         return StateCorrupt(error)

@@ -3,13 +3,15 @@
 Leases are stored on disk behind a small cache, so the database size quota bounds their number. The key index
 (`kvstore.state.mvcc.key_index`) tracks which keys are attached to each lease.
 
-The lease clock advances only when a batch is applied, so an idle leader proposes batches just to advance it. A *tick*
-is the pause between two such batches.
+The lease clock advances only when a batch is applied, so an idle leader proposes empty batches just to advance it. A
+*tick* is the pause between two such batches.
 
-A lease that is *delegated* to the leader has no deadline here (`kvstore.replica.requests.delegation`).
+A short lease can be *delegated* to the leader, which then renews it in memory. While it is delegated, the lease has no
+deadline here (`kvstore.replica.requests.delegation`). It gets a deadline again when that leader *recalls* it because
+the renewals have stopped, or when a new leader *inherits* it.
 
-A key with a TTL has a lease of its own. That lease is granted with `ends_with_keys`, so it ends when it loses its last
-key. Otherwise each rewrite of the key would leave a lease behind.
+A key that is put with a TTL has a lease of its own. That lease is granted with `ends_with_keys`, which means that it is
+deleted when it loses its last key. Otherwise each rewrite of the key would leave an unused lease behind.
 """
 
 import heapq
@@ -36,38 +38,43 @@ TICK_MS: Final = 400
 PAGE_LEASES: Final = 512
 """The number of leases that are listed in one step."""
 
-_FENCING_VERSION: Final = 14  # a log can begin with batches of a lower version, which must be replayed unfenced
+# Only batches from this cluster version on can be fenced (see `LeaseTable.begin_batch`). A log can begin with batches
+# of a lower version, which must be replayed without fencing.
+_FENCING_VERSION: Final = 14
 _DELEGATED: Final = 1 << 62  # stored as the deadline of a delegated lease; the clock never reaches it
-_DELEGATED_TTL_MAX_S: Final = 60  # bounds what an election adds to the lease of a dead holder
+# Only leases with a TTL up to this length are delegated. A new leader gives each delegated lease its full TTL again, so
+# this bounds how much an election can prolong the lease of a holder that has died.
+_DELEGATED_TTL_MAX_S: Final = 60
 _TICK_MAX_MS: Final = 20_000
 _DELETE: Final = "DELETE FROM leases WHERE id = ?"
-_CACHED_MAX: Final = 16_384  # leases in the read cache
-_PENDING_MAX: Final = 1024  # grants and renewals that are buffered before they are written to SQLite
+_CACHED_MAX: Final = 16_384  # the most leases that the read cache holds
+_PENDING_MAX: Final = 1024  # the most grants and renewals that are buffered before they are written to SQLite
 
 
 @dataclass(slots=True)
 class LeaseClock:
     """A clock that the log advances, and that never runs faster than the leaders' own clocks.
 
-    Each batch carries an interval that its proposer measured on its monotonic clock, and that ends with the proposal.
-    The interval counts only if it began after all batches in earlier slots were proposed. The counted intervals then
-    follow each other without overlap, so between two batches the clock gains at most the time between their proposals.
+    Each batch carries an interval of time that its proposer measured on its monotonic clock. The interval ends when the
+    batch is proposed. It is added to the lease clock only if it began after all batches in earlier slots were proposed.
+    The added intervals therefore never overlap. Between two batches, the lease clock thus advances by at most the real
+    time between their proposals.
 
     Two kinds of earlier batch are known to have been proposed before the interval began:
 
-    - The batches below the slot `Origin.decided_end`, as the proposer attests.
-    - The batches of the proposer's own ballot.
+    - The batches in the slots below `Origin.decided_end`. The proposer guarantees this when it sets that field.
+    - The batches that were proposed in the same ballot.
 
     Any other earlier batch may come from a rival leader that was active at the same time. If there is such a batch, the
-    interval is not counted.
+    interval is not added.
 
     Attributes:
         now_ms: The current time on this clock.
-        round: The round of the ballot in which the latest batch was first proposed. Fenced batches do not count, so
-            this is the highest such ballot.
+        round: The round of the highest ballot in which any applied batch was first proposed. That is the ballot of the
+            latest batch that was not fenced (see `LeaseTable.begin_batch`).
         acceptor_id: The acceptor id of that ballot.
         batches_end: The slot after the latest batch.
-        other_ballots_end: The slot after the latest batch of any other ballot.
+        other_ballots_end: The slot after the latest batch that was proposed in a different ballot.
     """
 
     now_ms: int = 0
@@ -78,15 +85,15 @@ class LeaseClock:
 
     @property
     def ballot(self) -> tuple[int, int]:
-        """The round and the acceptor id, which compare as ballots do."""
+        """The ballot as (round, acceptor id). These tuples sort in the same order as ballots."""
         return self.round, self.acceptor_id
 
     def skip(self, slot: int) -> None:
-        """Account for a fenced batch, whose interval never counts."""
+        """Record a fenced batch (see `LeaseTable.begin_batch`), which does not advance the clock."""
         self.batches_end = self.other_ballots_end = slot + 1
 
     def advance(self, slot: int, origin: Origin) -> None:
-        """Account for a batch, before its commands are applied."""
+        """Record a batch, and add its interval to the clock if that is safe. Call this before applying its commands."""
         if origin.round != self.round or origin.acceptor_id != self.acceptor_id:
             self.round = origin.round
             self.acceptor_id = origin.acceptor_id
@@ -105,7 +112,9 @@ class Lease(NamedTuple):
 
 class _LeaseRow(NamedTuple):
     id: int
-    signed_ttl_s: int  # negative if the lease ends with its keys; another column would change the file format
+    # The TTL, negated if the lease was granted with `ends_with_keys`. A separate column for that flag would change the
+    # file format.
+    signed_ttl_s: int
     expires_at_ms: int  # on the lease clock
 
     @property
@@ -119,9 +128,11 @@ def ballot_of(batch: CommandBatch) -> tuple[int, int]:
 
 
 def lifetime_ms(ttl_s: int) -> int:
-    """Return how long an unrenewed lease lasts on the lease clock: its TTL, and a margin for a leader's fast clock.
+    """Return how long a lease lasts on the lease clock if it is not renewed: its TTL plus a safety margin.
 
-    The rates of two clocks differ by up to 10 % while NTP slews one clock. Slewing moves a clock by at most a second.
+    The margin covers a leader whose clock runs faster than the holder's clock. While NTP gradually corrects (slews) a
+    clock, the rates of two clocks differ by up to 10 %. Slewing moves a clock by at most a second, so the margin is at
+    most a second.
     """
     drift_ms = ttl_s * 1000 // 9  # while the slower clock counts 9 ms, the faster clock gains 1 ms
     margin_ms = min(drift_ms + 2, 1000)  # 2 ms for rounding
@@ -129,19 +140,25 @@ def lifetime_ms(ttl_s: int) -> int:
 
 
 def recall_age_ms(ttl_s: int) -> int:
-    """Return how long after its last renewal the leader recalls a delegated lease: two thirds of its lifetime."""
+    """Return how long the leader waits for a renewal of a delegated lease before it gives the lease a deadline.
+
+    This step is called a *recall*. The wait is two thirds of `lifetime_ms`.
+    """
     return lifetime_ms(ttl_s) * 2 // 3
 
 
 def seconds_left(ttl_s: int, *, age_ms: int) -> int:
-    """Return the whole seconds that are left of a TTL. As in etcd, that is less than the TTL from the first moment."""
+    """Return the whole seconds that are left of a TTL after `age_ms`.
+
+    As in etcd, the result is always less than the TTL: a lease of 10 seconds has 9 left as soon as it is granted.
+    """
     return max(0, (ttl_s * 1000 - max(1, age_ms)) // 1000)
 
 
 def _tick_ms(left_ms: int) -> int:
     """Return the longest pause between batches while a lease has `left_ms` to live.
 
-    If all nodes crash, the lease clock loses up to that much time.
+    If all nodes crash, the time since the last batch is never added to the lease clock. The pause bounds that loss.
     """
     return min(max(TICK_MS, left_ms // 100), _TICK_MAX_MS)
 
@@ -173,7 +190,7 @@ class Leases:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether any lease may have a deadline."""
+        """Whether any lease may have a deadline, so that an idle leader must keep advancing the lease clock."""
         return self.count > 0 and self.earliest_expiry_ms < _DELEGATED
 
     @property
@@ -187,14 +204,16 @@ class Leases:
         return [Lease(id_, abs(signed_ttl_s)) for id_, signed_ttl_s, _ in self._read("ORDER BY id")]
 
     def ids_by_expiry(self) -> Resumable[Iterator[int]]:
-        """List the leases' ids in order of expiry. A lease that is granted or ends meanwhile may be left out."""
+        """List the lease ids in order of expiry. Leases granted or deleted during the listing may be missing."""
         # Each step reads one page and sorts it by expiry. The sorted pages are merged at the end.
         pages: list[Iterator[tuple[int, int]]] = []
-        rows = list(self._read("ORDER BY id LIMIT ?", PAGE_LEASES))  # by id, which a renewal does not change
+        # Page by id rather than by expiry, because a renewal between two steps changes the expiry.
+        rows = list(self._read("ORDER BY id LIMIT ?", PAGE_LEASES))
         while rows:
             by_expiry = sorted([(expires_at_ms, id_) for id_, _, expires_at_ms in rows])
             expiries, ids = zip(*by_expiry, strict=True)
-            pages.append(zip(array("q", expiries), array("q", ids), strict=True))  # an eighth of the size of tuples
+            # Arrays take an eighth of the memory of a list of tuples.
+            pages.append(zip(array("q", expiries), array("q", ids), strict=True))
             if len(rows) < PAGE_LEASES:
                 break
             yield work_units.LEASE_PAGE
@@ -212,7 +231,7 @@ class Leases:
         return lease_id in self._cache or self._find(lease_id) is not None
 
     def delegated_ttl_s(self, lease_id: int) -> int | None:
-        """Return a lease's TTL, or None unless the lease exists and is delegated."""
+        """Return the TTL of a delegated lease, or None if the lease does not exist or is not delegated."""
         with self._database.translated_errors():
             row = self._find(lease_id)
         return row.ttl_s if row is not None and row.expires_at_ms == _DELEGATED else None
@@ -223,7 +242,7 @@ class Leases:
             yield id_
 
     def ends_with_keys(self, lease_id: int) -> bool:
-        """Return whether the lease exists, and is to end when it loses its last key."""
+        """Return whether the lease exists and will be deleted when it loses its last key."""
         row = self._cache.get(lease_id) or self._find(lease_id)
         return row is not None and row.signed_ttl_s < 0
 
@@ -233,7 +252,8 @@ class Leases:
         The lease clock stands still between batches, so this also subtracts an estimate of the time since the latest
         batch. `since_batch_ms` is the time since this node saw that batch, or infinite if the node does not know.
 
-        Only the leader knows the age of a delegated lease. The result is then the least that a recall would leave.
+        For a delegated lease, only the leader knows the time of the last renewal. The result is then a lower bound: the
+        time that the lease would have left if the leader recalled it now, which is about a third of its TTL.
         """
         with self._database.translated_errors():
             row = self._find(lease_id)
@@ -247,7 +267,7 @@ class Leases:
         return seconds_left(row.ttl_s, age_ms=self.clock.now_ms + clock_lag_ms - renewed_at_ms)
 
     def due(self, clock_ms: int, *, count_max: int) -> list[int]:
-        """Return the ids of the leases that will be due at `clock_ms`, earliest first."""
+        """Return the ids of up to `count_max` leases whose deadline is at or before `clock_ms`, earliest first."""
         ids: list[int] = []
         for id_, _, expires_at_ms in self._read("ORDER BY expires_at_ms, id LIMIT ?", count_max):
             if not ids:
@@ -295,10 +315,12 @@ class LeaseTable(Leases):
         self._is_fenced = False
 
     def begin_batch(self, slot: int, batch: CommandBatch) -> None:
-        """Advance the clock, unless the batch is *fenced*: a batch in an earlier slot has a higher ballot.
+        """Advance the lease clock for a batch, unless the batch is fenced.
 
-        Phase 1 can revive a deposed leader's batch in a slot that its successor never reached. That leader knew nothing
-        of the renewals in its successor's memory.
+        A batch is *fenced* if a batch in an earlier slot has a higher ballot. This can happen when phase 1 recovers the
+        batch of a deposed leader, in a slot that the next leader never reached. The deposed leader knew nothing of the
+        renewals that the next leader made in memory. A fenced batch therefore neither advances the clock nor changes
+        which leases are delegated.
         """
         self._is_fenced = batch.version >= _FENCING_VERSION and ballot_of(batch) < self.clock.ballot
         if self._is_fenced:
@@ -328,13 +350,14 @@ class LeaseTable(Leases):
         return max(ttl_s, TTL_MIN_S)
 
     def grant(self, lease_id: int, ttl_s: int, ends_with_keys: bool = False) -> Lease:
-        """Create a lease, or raise an error of `check_grant`."""
+        """Create a lease. Raise the same errors as `check_grant`."""
         return self.add(lease_id, self.check_grant(lease_id, ttl_s), ends_with_keys)
 
     def add(self, lease_id: int, ttl_s: int, ends_with_keys: bool) -> Lease:
         """Create a lease with the TTL that `check_grant` has returned."""
         row = self._write(lease_id, -ttl_s if ends_with_keys else ttl_s, self.clock.now_ms + lifetime_ms(ttl_s))
-        if len(self._cache) < _CACHED_MAX:  # a put with a TTL looks up the lease of the key's previous put
+        # Cache the new lease. If it belongs to a key with a TTL, the next put of that key will look it up.
+        if len(self._cache) < _CACHED_MAX:
             self._cache[lease_id] = row
         self.count += 1
         self._hash.add_event("lease granted", *row)
@@ -343,8 +366,12 @@ class LeaseTable(Leases):
     def renew(self, lease_ids: Iterable[int], *, delegates: bool = False) -> Resumable[None]:
         """Give each lease its full TTL again, even if it is overdue. Unknown ids are ignored.
 
-        With `delegates`, a short lease is delegated instead, unless it ends with its keys. A delegated lease stays so,
-        because a leader may have renewed it in memory since. A fenced batch delegates nothing.
+        If `delegates` is set, a lease with a TTL of at most `_DELEGATED_TTL_MAX_S` is delegated to the leader instead
+        of getting a new deadline. A lease that was granted with `ends_with_keys` is never delegated, and a fenced batch
+        delegates no lease.
+
+        A lease that is already delegated stays delegated, because a leader may have renewed it in memory after this
+        renewal was proposed.
         """
         for lease_id in lease_ids:
             lease = self._find(lease_id)
@@ -359,9 +386,11 @@ class LeaseTable(Leases):
             yield work_units.LEASE_WRITE
 
     def end_delegation(self, lease_ids: Iterable[int], *, is_recall: bool) -> Resumable[None]:
-        """Give each delegated lease a deadline, unless the batch is fenced. Other ids are ignored.
+        """Give each delegated lease in `lease_ids` a deadline again. Other ids are ignored.
 
-        A recalled lease gets the last third of its lifetime, and an inherited one all of it.
+        With `is_recall`, the leader has received no renewal for two thirds of the lease's `lifetime_ms`, and the lease
+        gets the remaining third. Otherwise a new leader inherits the lease, and the lease gets its whole lifetime. A
+        fenced batch changes nothing.
         """
         for lease_id in lease_ids:
             ttl_s = self.delegated_ttl_s(lease_id)

@@ -16,11 +16,12 @@ MEMBER_SET_ROW = "member_set"
 
 
 class MemberSet(NamedTuple):
-    """The newest applied membership, by node id.
+    """The newest applied membership.
 
     Attributes:
-        generations: A counter for each member. It is 0 for an initial member, and changes when a node with a new disk
-            takes over the member's node id.
+        voters: The node ids of the voters.
+        generations: The generation of each member, by node id. It is 0 for an initial member, and changes when a node
+            with a new disk takes over the member's node id.
     """
 
     voters: Sequence[int]
@@ -53,7 +54,7 @@ class MemberTable(Members):
         self._hash = state_hash
 
     def publish(self, member: PublishMember) -> MemberPublished:
-        """Insert or replace a member's name and URLs. A node that was removed meanwhile is ignored."""
+        """Insert or replace a member's name and URLs. Do nothing if the node has been removed from the cluster."""
         member_set = self._member_set()
         if member_set is not None and member.node_id not in member_set.generations:
             return MemberPublished(member.node_id)

@@ -1,8 +1,9 @@
 """`StoreReader`, the reading interface of the store: its keys, history, sizes and applied position.
 
-Reads are local: for a linearizable read, the caller first waits for the read index to be applied. Reads are allowed at
-any time, even during a slot or a checkpoint. They see every applied command, committed to SQLite or not, and never a
-partly applied command.
+Reads use only this node's state. For a linearizable read, the caller must first wait until the node has applied the
+slots up to the read index. Reads are allowed at any time, even while a slot is being applied or a checkpoint is
+running. They see every applied command, whether or not it has been committed to SQLite, and they never see a partly
+applied command.
 
 Methods named `*_in_steps` are generators that can be paused (`Resumable`). They raise `ReadInterruptedBySnapshot` if a
 snapshot replaces the database during a pause.
@@ -51,8 +52,8 @@ T = TypeVar("T")
 class StoreReader:
     """The read-only interface of a `kvstore.state.store.Store`. Any method may raise `StateUnusable`.
 
-    Installing a snapshot replaces the parts `leases`, `members`, `alarms`, `stamps`, `changes`, `auth`, `timeline` and
-    `key_index`, so callers must not keep them.
+    Installing a snapshot replaces the attributes `leases`, `members`, `alarms`, `stamps`, `changes`, `auth`, `timeline`
+    and `key_index` with new objects, so callers must not keep references to them.
 
     Attributes:
         applied_end: The first slot that has not been applied.
@@ -82,7 +83,8 @@ class StoreReader:
             granted_ids = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted_ids.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
-        index.detached_leases.clear()  # these leases lost their keys in the history, not in a new command
+        # Loading the index replays old changes, which can add leases to this set. Only a new command should add them.
+        index.detached_leases.clear()
         self.key_index = index
 
         self.applied_end = progress.applied_end
@@ -158,7 +160,7 @@ class StoreReader:
 
     @property
     def installed_snapshot_end(self) -> int:
-        """Slots below this one came from a peer's snapshot; 0 if none did."""
+        """The `applied_end` of the last snapshot that was installed from a peer, or 0 if there was none."""
         with self._database.translated_errors():
             return installed_snapshot_end(self._connection)
 
@@ -192,9 +194,10 @@ class StoreReader:
 
     def index_size_in_use_bytes(self) -> int:
         """Return the memory of the key index that counts toward its quota."""
-        # Keys deleted at the compacted revision stay in the index until a later revision is compacted. The NOSPACE
-        # alarm blocks the puts that would create that revision, so counting these keys could make the alarm permanent.
-        # They stay exempt until the garbage collection for the next compaction has finished.
+        # Keys that were deleted at exactly the compacted revision stay in the index until a later revision is
+        # compacted. A NOSPACE alarm blocks the puts that would create such a later revision. If these keys counted
+        # toward the quota, the alarm could therefore become permanent. They stay exempt until the garbage collection
+        # for the next compaction has finished.
         exempt_bytes = sum(map(self.key_index.deleted_bytes, {self.compacted_revision, self._gc.gc_revision}))
         return self.key_index.memory_bytes - exempt_bytes
 
@@ -228,7 +231,7 @@ class StoreReader:
         return finish(self.range_in_steps(request))
 
     def range_in_steps(self, request: RangeRequest) -> Resumable[RangeResponse]:
-        """Read a range as of the revision at which the work starts.
+        """Read a range as of the revision at which the read starts.
 
         Raises:
             RequestRejected: If the request is invalid or its revision is unavailable.
@@ -252,7 +255,7 @@ class StoreReader:
         """Read like `range_in_steps`, but stop after about `bytes_max` bytes.
 
         Returns:
-            A response whose `count` covers only the pairs read, and whose `more` is set if others remain.
+            A response whose `count` covers only the pairs read, and whose `more` is set if further pairs remain.
         """
         scan = yield from self._read(self._scan(request, bytes_max))
         return scan.fill(RangeResponse())
@@ -265,7 +268,7 @@ class StoreReader:
         return scan
 
     def _read(self, work: Resumable[T]) -> Resumable[T]:
-        """Run a resumable read. Translate its SQLite errors, and end it if a snapshot replaces the database."""
+        """Run a resumable read. Translate its SQLite errors, and abort it if a snapshot replaces the database."""
         keyspace = self._keyspace
         try:
             while keyspace is self._keyspace:
@@ -283,7 +286,7 @@ class StoreReader:
         raise ReadInterruptedBySnapshot
 
     def read_txn_in_steps(self, footprint: Footprint) -> Resumable[TxnResponse]:
-        """Run a read-only transaction. All its compares and ranges see the revision at which the work starts.
+        """Run a read-only transaction. All its compares and ranges see the revision at which the transaction starts.
 
         Raises:
             RequestRejected: In the same cases as `range_in_steps`.
@@ -296,11 +299,11 @@ class StoreReader:
             return (yield from self._read(execute_txn(self._keyspace, plan, budget, revision)))
 
     def dry_run_in_steps(self, request: ParsedTxn | DeleteRangeRequest) -> Resumable[tuple[int, int, int]]:
-        """Measure a valid transaction or delete against the current state.
+        """Estimate the cost of a valid transaction or delete on the current state, without executing it.
 
         Returns:
-            The number of its compares and operations, the keys that it may scan, and the bytes that it may read or
-            return.
+            Three numbers: how many compares and operations the request has, how many keys it may scan, and how many
+            bytes it may read or return.
 
         Raises:
             LimitExceeded: If the request would read or return too much.
@@ -317,7 +320,9 @@ class StoreReader:
                 yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
         except LimitExceeded:
             raise
-        except RequestRejected:  # the request may succeed after the writes that are ahead of it, at an unknown cost
+        # The request would fail now, but may succeed once the writes ahead of it are applied. Its cost is unknown, so
+        # assume the largest response.
+        except RequestRejected:
             return parsed.total, 0, RESPONSE_BYTES_MAX
 
         # Writes that are applied before the request may make it take other branches, so consider all branches.
@@ -342,7 +347,8 @@ class StoreReader:
     def is_unchanged_until_compaction(self, key: bytes, *, since: int) -> bool:
         """Return whether `key` existed, and was not changed, from revision `since` through the compacted revision."""
         with self._database.translated_errors():
-            # Before a restore, the key may have had changes that the backup lacks.
+            # A restore skips revisions, and the key may have had changes in them that the backup lacks. So nothing is
+            # known about the revisions before the restore.
             restored_revision = int(read_meta_value(self._connection, BUMPED_TO_ROW) or 0)
             if not restored_revision <= since < self.compacted_revision:
                 return False
@@ -387,7 +393,7 @@ class StoreReader:
     # Leases, permissions, sessions and recovery
 
     def lease_keys_in_steps(self, lease_id: int) -> Resumable[list[bytes]]:
-        """List a lease's keys, sorted, as of the revision at which the work starts."""
+        """List a lease's keys, sorted, as of the revision at which the listing starts."""
         return (yield from self._read(self._keyspace.lease_keys(lease_id)))
 
     def lease_ids_in_steps(self) -> Resumable[Iterator[int]]:
@@ -395,7 +401,7 @@ class StoreReader:
         return self._read(self.leases.ids_by_expiry())
 
     def authorize_in_steps(self, principal: int, request: object) -> Resumable[None]:
-        """Raise `AccessDenied` unless the principal permits `request`. See `Auth.check_in_steps`."""
+        """Raise `AccessDenied` unless the principal has permission for `request`. See `Auth.check_in_steps`."""
         return self._read(self.auth.check_in_steps(principal, request))
 
     def authorize_lease_in_steps(self, principal: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
@@ -416,7 +422,7 @@ class StoreReader:
         return self._sessions.has_unused_since(slot)
 
     def configurations(self) -> list[tuple[int, bytes]]:
-        """Return the stored (first slot in effect, encoded configuration) pairs, sorted by slot."""
+        """Return the stored configurations in order, each as (first slot in which it applies, encoded form)."""
         with self._database.translated_errors():
             return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
 

@@ -55,10 +55,12 @@ MESSAGE_KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.ite
 def logical_size(result: CommandResult) -> int:
     """Return the bytes of keys and values in a result, plus a fixed overhead per item.
 
-    This size drives eviction, on which all replicas must agree, so it must not depend on the protobuf encoding.
+    This size decides which responses are evicted from the cache. All replicas must evict the same responses, so the
+    size must not depend on the protobuf encoding.
     """
     if type(result) is TxnResponse:
-        return sum(map(_operation_size, result.responses[:]))  # a slice iterates faster than the container
+        # A slice is a list, which is faster to iterate over than a repeated protobuf field.
+        return sum(map(_operation_size, result.responses[:]))
     if type(result) is PutResponse:
         return _pair_size(result.prev_kv) if result.HasField("prev_kv") else 0
     if type(result) is DeleteRangeResponse:
@@ -93,7 +95,7 @@ def _pair_size(kv: KeyValue) -> int:
 def encode_result(result: CommandResult) -> tuple[str, int, bytes]:
     """Encode a result as the (kind, number, body) columns of the response cache.
 
-    `kind` names the result's type, and so determines the meaning of `number` and `body`.
+    `kind` identifies the result's type, and so determines the meaning of `number` and `body`.
     """
     match result:
         case Message():
@@ -132,15 +134,16 @@ def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
 
 def _decode_rejection(code: Code, message: str, *, outcome_unknown: bool) -> Rejection:
     """Rebuild a cached rejection, inferring its `reason` from its code and message."""
-    # The cache is part of the hashed state, and has no column for the reason. `LimitExceeded` is the only rejection
-    # with a reason. The only other rejection with the same code is `NoSpace`, whose message is fixed by etcd.
+    # The reason is not stored: the cache, which is part of the hashed state, has no column for it. The reason can be
+    # inferred because `LimitExceeded` is the only rejection that has a reason. The only other rejection with the same
+    # code is `NoSpace`. Its message is etcd's and never changes, so the message tells the two apart.
     is_too_expensive = code is LimitExceeded.code and message != NoSpace.message
     reason = LimitExceeded.details.reason if is_too_expensive else ""
     return Rejection(code, message, outcome_unknown=outcome_unknown, reason=reason)
 
 
 _Span = tuple[int, int, int]
-"""(sequence, revision, length): for each n below `length`, the put numbered `sequence + n` created `revision + n`."""
+"""A span of consecutive puts, as (sequence, revision, length). `PutRevisions` has an example."""
 
 
 class PutRevisions:

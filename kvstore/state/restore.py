@@ -1,14 +1,16 @@
 """Conversion of a backup into the initial state of a new cluster.
 
-Keys, leases, users and roles are kept; members, the sessions that deduplicate retries, auth tokens and alarms are
-dropped. The new cluster's log replicates only the changes after the backup, so all nodes must restore the same backup.
-To check this, they compare a description of the backup (`origin`) at cluster bootstrap, when they first connect.
+Keys, leases, users and roles are kept. Members, retry sessions, auth tokens and alarms are dropped. The new cluster's
+log replicates only the changes after the backup, so all nodes must restore the same backup. To check this, the nodes
+compare a description of the backup (`origin`) at cluster bootstrap, when they first connect.
 
-Clients may have seen revisions that the backup lacks, so by default the new cluster *bumps* its revision (skips ahead)
-and marks its history compacted. A fixed increment would repeat revisions when one backup is restored twice. Instead,
-the first revision is the time of cluster bootstrap, counted from 2026 at 100,000 revisions per second. No cluster keeps
-up that rate, so all earlier clusters have lower revisions. Until 2057 the result has at most 14 digits, which is the
-most that the JSON library lua-cjson prints.
+Clients may have seen revisions that the backup lacks. So that those revision numbers are not used again, by default the
+new cluster *bumps* its revision (skips ahead) and marks its history compacted.
+
+A bump by a fixed amount would repeat revisions if one backup were restored twice. Instead, the first revision is
+derived from the time of cluster bootstrap: it is 100,000 times the seconds since the start of 2026. No cluster sustains
+100,000 revisions per second, so all earlier clusters have lower revisions. Until 2057 the result has at most 14 digits,
+which is the most that the JSON library lua-cjson prints.
 
 Nodes are restored separately, and agree on the time of bootstrap only when they first connect. The default bump
 therefore happens at the first start, in `bump_revision_after_restore`.
@@ -32,9 +34,15 @@ _EPOCH_ROW = "revision_epoch_ms"  # holds the time from which revisions are coun
 _EPOCH_MS = 1_767_225_600_000  # 2026-01-01 00:00 UTC
 _REVISIONS_PER_MS = 100
 _UNIX_TIME_MIN_US = 10**15
-"""An imported revision this high is taken for a Unix time in microseconds, and a restore keeps that scale."""
+"""A revision this high is assumed to be a Unix time in microseconds, imported from another system.
+
+A restore then bumps the revision to the time of bootstrap in microseconds, if that is higher.
+"""
 _FALLBACK_BUMP = 1_000_000_000
-"""The minimum bump for a revision that is ahead of the clock. The value is from etcd's documentation."""
+"""The smallest bump if the backup's revision is already ahead of the revision that the time would give.
+
+The value is from etcd's documentation.
+"""
 _CLUSTER_TABLES = ("members", "configurations", "retry_sessions", RESPONSES.name, "alarms")
 
 
@@ -55,11 +63,12 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
 
     progress = read_progress(connection)
-    # Never start at slot 0: an empty node could then catch up by replaying the log instead of fetching a snapshot, and
-    # would miss the revision bump, which is not in the log.
+    # Never start at slot 0. If the log began there, an empty node could catch up by replaying the log instead of
+    # fetching a snapshot. That node would miss the revision bump, which is not in the log.
     applied_end = max(progress.applied_end, 1)
     write_progress(connection, progress._replace(applied_end=applied_end))
-    restart_leases(connection, clock_ms=progress.clock_ms)  # their holders may have renewed them after the backup
+    # Give all leases their full TTL, because their holders may have renewed them after the backup.
+    restart_leases(connection, clock_ms=progress.clock_ms)
 
     if bump_revision_at_start:
         META.write(connection, [(BUMP_PENDING_ROW, str(applied_end)), (_EPOCH_ROW, str(_EPOCH_MS))])
@@ -69,7 +78,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
 
 
 def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *, bootstrap_time_ms: int) -> None:
-    """Bump the revision if a restore left that to the first start; otherwise do nothing.
+    """Bump the revision if a restore has postponed the bump until the first start. Otherwise do nothing.
 
     The change is atomic and depends only on the arguments, so a node that crashes repeats it with the same result.
 

@@ -78,7 +78,12 @@ class Rejection:
 
 @dataclass(frozen=True, slots=True)
 class PutBatchResult:
-    """Result of `PutBatch`: the revision of each put, or 0 for a rejected put. `rejections` is keyed by list index."""
+    """Result of `PutBatch`.
+
+    Attributes:
+        revisions: The revision of each put, or 0 for a rejected put.
+        rejections: The rejection of each rejected put, by the put's index in the batch.
+    """
 
     revisions: Sequence[int]
     rejections: Mapping[int, Rejection] = field(default_factory=dict)

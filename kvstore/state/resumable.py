@@ -1,13 +1,16 @@
 """Resumable work, which lets slow writes and reads share one thread with heartbeats, votes and lease renewals.
 
-An operation whose duration depends on the stored data is a generator. It yields the cost of each step, and finally
-returns its result. The caller adds up the costs, and suspends the generator once the budget for one event loop
-iteration is spent. The points at which an operation is suspended never affect its result, so replicas may use different
-budgets.
+An operation whose duration depends on the stored data is written as a generator. It yields the cost of each step in
+work units, and finally returns its result. The caller adds up the costs, and suspends the generator once the budget for
+one event loop iteration is spent. Where an operation is suspended never affects its result, so replicas may use
+different budgets.
 
-One *work unit* is about the cost of writing one small row, roughly 10 microseconds. `work_units` has the cost of each
-kind of step. A generator must not keep an SQLite cursor open across a `yield`, because other code uses the connection
-in between.
+One *work unit* is about the CPU time of writing one small row, roughly 10 microseconds. The module `work_units` has the
+cost of each kind of step. Work units only decide when an operation pauses, and never reject a command. The section "How
+the cost of a request is measured" of `docs/internals/architecture.md` compares them with the three other measures of
+cost: points, write units, and slices and turns.
+
+A generator must not keep an SQLite cursor open across a `yield`, because other code uses the connection in between.
 """
 
 from collections.abc import Generator
@@ -21,16 +24,16 @@ Resumable: TypeAlias = Generator[int, None, T]
 """
 
 BYTES_PER_WORK_UNIT: Final = 2048
-"""Reading or writing this many bytes of keys and values costs one unit."""
+"""Reading or writing this many bytes of keys and values costs one work unit."""
 
 STEP_WORK_MIN: Final = 4
-"""The least work worth yielding. A smaller amount is carried over to the next yield.
+"""The fewest work units that are worth a yield. A smaller amount is carried over to the next yield.
 
-A yield passes through every enclosing generator, and costs about one unit itself.
+A yield passes through every enclosing generator, and so costs about one work unit itself.
 """
 
 WORK_PER_ITERATION: Final = 512
-"""Default budget for one event loop iteration: about 5 ms, short enough not to hold up heartbeats."""
+"""The default work units per event loop iteration: about 5 ms, short enough not to hold up heartbeats."""
 
 
 def with_cost(work: Resumable[T]) -> Resumable[tuple[int, T]]:

@@ -1,23 +1,27 @@
 """Client sessions and their response cache, which ensure that a retried write is applied only once.
 
-A client opens a *retry session* and gives its writes *sequence* numbers, starting at 1. A repeated (session, sequence)
-gets the cached response. Requests can travel through different nodes and arrive out of order. See section 6.3 of
-Ongaro's Raft dissertation.
+A client opens a *retry session* and gives its writes *sequence* numbers, starting at 1. A request that repeats an
+earlier (session, sequence) gets the cached response. Requests can travel through different nodes and arrive out of
+order. See section 6.3 of Ongaro's Raft dissertation.
 
 A session caches only the responses above the sequence number `evicted_through`. That number rises when the client
-acknowledges responses and when the cache exceeds its count or size limit. A request at or below `evicted_through` is
-rejected, and the client cannot tell whether the request was applied. A later request without a cached response is new.
+acknowledges responses, and when the cache exceeds its count or size limit. A request at or below `evicted_through` is
+rejected, and the client cannot tell whether the request was applied. A request above `evicted_through` is new if it has
+no cached response.
 
-Sessions are evicted in LRU order at `StateLimits.sessions_max`, and expired by a command from the leader. These
-decisions are made after each command and never depend on encoded sizes, so replicas agree however they group slots into
-SQLite transactions. Only the deletion of rows waits for `flush`. The limits count a response's *logical size*: its keys
-and values plus a fixed amount per item.
+When `StateLimits.sessions_max` sessions are open, opening another session evicts the least recently used session. The
+leader also proposes commands that expire unused sessions.
+
+All replicas must evict the same sessions and responses, even if they group slots into SQLite transactions differently.
+Evictions are therefore decided after each command, and only the deletion of the rows waits for `flush`. For the same
+reason, the size limits do not count encoded bytes. They count a response's *logical size*: its keys and values plus a
+fixed amount per item.
 
 A *transient* session belongs to a process that soon exits, such as `kv-client`. A shell loop opens thousands of them,
 so they have a smaller limit of their own and evict only each other.
 
 The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
-row, because a row each would cost more than the put itself.
+row, because writing a row for each response would cost more than the put itself.
 """
 
 import sqlite3
@@ -63,7 +67,7 @@ TRANSIENT_ROW_PREFIX = "transient_session/"
 """Prefix of the `meta` rows that mark sessions as transient. The value is the session's id."""
 
 _INTEGER_MAX = 2**63 - 1  # SQLite's largest integer, and so the highest sequence number
-_UNFLUSHED_BYTES_MAX = 8 << 20  # buffered responses are written to SQLite beyond this logical size
+_UNFLUSHED_BYTES_MAX = 8 << 20  # the buffered responses are written to SQLite once their logical size exceeds this
 
 _BY_SEQUENCE = "WHERE session = ? AND sequence = ?"
 _EVICT_RESPONSES = f"DELETE FROM {RESPONSES.name} WHERE session = ? AND sequence <= ?"  # noqa: S608 - constants
@@ -74,9 +78,11 @@ _DROP_SESSION = "DELETE FROM retry_sessions WHERE id = ?"
 def result_query(retry: Entry) -> Entry:
     """Return an entry that fetches the cached result of a retried write whose sender now lacks permission.
 
-    The first attempt may have been permitted and may still be on its way, so the query must go through the log. The
-    entry carries none of the write's data. If no result is cached, the entry is denied: its command names the empty
-    key, which no role can permit. See the invariant *Exactly once* in `docs/internals/protocol.md`.
+    The first attempt may have been sent while it was still permitted, and may not have been applied yet. The query must
+    therefore go through the log too. See the invariant *Exactly once* in `docs/internals/protocol.md`.
+
+    The entry carries none of the write's data. Its command is a delete of the empty key, which no role can permit. If
+    no result is cached, the entry is therefore denied.
     """
     return Entry(session=retry.session, sequence=retry.sequence, delete_range={})
 
@@ -128,16 +134,17 @@ class RetrySessions:
         # The changes that the next `flush` writes to SQLite.
         self._changed: dict[int, _Session] = {}
         self._dropped: list[int] = []
-        # Results are encoded immediately, because the API later fills their headers with node-specific values.
-        # This maps (session, sequence) to the other columns of the `RESPONSES` table: (kind, number, size, body).
-        # `kind` names the result's type, and `number` is an integer field of the result, usually its revision.
+        # Results are encoded as soon as they are recorded, because the API later writes node-specific values into their
+        # headers. This dict maps (session, sequence) to the other columns of the `RESPONSES` table: (kind, number,
+        # size, body). `kind` is the result's type, and `number` is an integer field of the result, usually its
+        # revision.
         self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
 
     def open(self, slot: int, request: OpenRetrySession) -> RetrySessionOpened:
         """Open a session with a fresh id.
 
         Transient and ordinary sessions have separate limits. At the limit, the least recently used session of the same
-        kind is evicted. If `request.replaces` names a transient session, that session is dropped first.
+        kind is evicted. If `request.replaces` is the id of a transient session, that session is dropped first.
         """
         if request.replaces in self._transient:
             self._drop(self._sessions[request.replaces])
@@ -216,7 +223,8 @@ class RetrySessions:
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
             # The budget limits the response bytes of one slot. Only new commands are measured in advance, so a cached
-            # response is counted here. This raises `ResponseDropped` if the slot's retries fetch too many bytes.
+            # response must be counted here. The call raises `ResponseDropped` if the slot's retries fetch too many
+            # bytes.
             self._budget.count_cached_response(session.sizes[index][1])
 
         columns = self._unflushed.get((session.id, sequence))
@@ -228,7 +236,7 @@ class RetrySessions:
         return None
 
     def are_new(self, session_id: int, sequence: int, count: int) -> bool:
-        """Return whether `count` consecutive requests are valid and certainly not retries."""
+        """Return whether `count` requests, numbered from `sequence`, are valid and certainly not retries."""
         session = self._sessions.get(session_id)
         return session is not None and session.highest_sequence < sequence <= _INTEGER_MAX + 1 - count
 
@@ -262,12 +270,16 @@ class RetrySessions:
                 self.flush()
 
     def _evict_large_responses(self) -> None:
-        """Keep the large responses of the most recently used sessions, up to `RESPONSE_CACHE_BYTES_MAX` in total."""
+        """Evict the responses of the least recently used sessions, until the total fits `RESPONSE_CACHE_BYTES_MAX`.
+
+        Only the sessions that cache more than `SMALL_COMMAND_BYTES` are counted or evicted.
+        """
         large_sessions = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
         total_bytes = 0
         for session in sorted(large_sessions, key=lambda session: (session.last_slot, session.id), reverse=True):
-            # A response above `RESPONSE_BYTES_MAX` may have been replaced by an error, whose logical size is exactly
-            # that limit. Capping the size here leads to the same evictions whether or not it was replaced.
+            # Count at most `RESPONSE_BYTES_MAX` per session. That is also the logical size of an error that has
+            # replaced a larger response, so the evictions are the same whether a session caches the response or the
+            # error.
             total_bytes += min(session.cached_bytes, RESPONSE_BYTES_MAX)
             if total_bytes > RESPONSE_CACHE_BYTES_MAX:
                 session.evicted_through = max(session.evicted_through, session.sizes[-1][0])
@@ -288,7 +300,8 @@ class RetrySessions:
             session.last_slot = slot
             # Move the session to the end of the LRU order.
             self._sessions[session.id] = self._sessions.pop(session.id)
-        if acknowledged_below > session.evicted_through + 1:  # an eviction cannot be undone
+        # `evicted_through` only ever rises, because an eviction cannot be undone.
+        if acknowledged_below > session.evicted_through + 1:
             session.evicted_through = max(session.evicted_through, min(acknowledged_below, sequence) - 1)
         # Subtract evicted responses at once, so that `cached_bytes` is the same as on a replica that has restarted and
         # recomputed the sum from the remaining rows.
@@ -307,7 +320,7 @@ class RetrySessions:
             self._evict_responses(session)
 
     def _evict_responses(self, session: _Session) -> None:
-        """Evict the oldest responses until the cache fits its size limit or holds only the newest response."""
+        """Evict a session's oldest responses until it fits its size limit, or only its newest response is left."""
         sizes = session.sizes
         bytes_max = self._limits.response_bytes_per_session_max
         while sizes:

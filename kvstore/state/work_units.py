@@ -1,9 +1,12 @@
 """What each step of the state machine costs, in work units (see `kvstore.state.resumable`).
 
-The rates are estimates. They decide when an operation pauses and how callers share a node, but never what a command
-does. The limits that can reject a command are in `kvstore.state.limits.cost_budget`.
+A work unit is an estimate of CPU time, about 10 microseconds. The estimates decide when an operation pauses and how
+callers share a node. They never reject a command or change its result. The limits that can reject a command are counted
+in points and bytes (`kvstore.state.limits.cost_budget`). The section "How the cost of a request is measured" of
+`docs/internals/architecture.md` compares all four measures of cost.
 
-Arguments are counts, except `size_bytes`, which is the total length of the keys and values that the step handles.
+The arguments of the functions are counts, except `size_bytes`, which is the total length of the keys and values that
+the step handles.
 """
 
 from typing import Final
@@ -14,7 +17,9 @@ OPERATION: Final = 1  # the overhead of a log entry, or of an operation in a tra
 LOOKUP: Final = 1  # finding a key, the bounds of a range, or a lease
 LEASE_WRITE: Final = 1  # granting or renewing a lease
 LEASE_EXPIRY: Final = 2  # removing a lease, apart from deleting its keys
-LEASE_PAGE: Final = 16  # listing `PAGE_LEASES` leases; this stands for memory, about 64 bytes each with the response
+# Listing `PAGE_LEASES` leases. This cost reflects memory rather than time, because a read's work units also bound its
+# memory. Each lease takes about 64 bytes, including its part of the response.
+LEASE_PAGE: Final = 16
 HEADER_READ: Final = 2  # following one link to an earlier row of a key
 STAMP_READ: Final = 4  # reading the time and the author of a change
 PERMISSION_CHECKS_PER_UNIT: Final = 8
@@ -26,7 +31,7 @@ def for_bytes(size_bytes: int) -> int:
 
 
 def for_rows(rows: int, size_bytes: int = 0) -> int:
-    """Return the cost of reading or writing rows, where no cheaper rate below applies."""
+    """Return the cost of reading or writing rows. The functions below have cheaper rates for special cases."""
     return rows + size_bytes // BYTES_PER_WORK_UNIT
 
 
@@ -34,7 +39,7 @@ def for_rows(rows: int, size_bytes: int = 0) -> int:
 
 
 def bulk_puts(puts: int, size_bytes: int = 0) -> int:
-    """Return the cost of puts that share a log entry. Each costs about half as much as a single put."""
+    """Return the cost of puts that share a log entry. Each costs about half as much as a put in its own entry."""
     return puts // 2 + size_bytes // BYTES_PER_WORK_UNIT
 
 
@@ -83,7 +88,9 @@ def count_from_journal(entries: int) -> int:
 
 # Measuring a command before it runs
 
-MEASURED_POINTS_PER_UNIT: Final = 40  # the points that `CostBudget` charges for reading two keys
+# Measuring a command takes time too: `CostBudget` counts one work unit for every 40 points that it charges. Reading two
+# keys costs 40 points.
+MEASURED_POINTS_PER_UNIT: Final = 40
 
 
 def measure_index_page(keys: int) -> int:

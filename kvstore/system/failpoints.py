@@ -12,7 +12,7 @@ from typing import ParamSpec
 _P = ParamSpec("_P")
 
 FAILPOINT_NAMES = (
-    "log_write.before",  # appending to the acceptor log, which does not sync it
+    "log_write.before",  # an append to the acceptor log, which is synced separately
     "log_write.after",
     "log_sync.after",
     "send.before",  # sending messages to peers

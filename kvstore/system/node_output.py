@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 READY_MESSAGE: Final = "accepting client requests on "
-"""Precedes the client address in the log once a node has started, even if it has no quorum."""
+"""Logged, followed by the client address, once a node has started, even if it has no quorum."""
 
 JOINED_MESSAGE: Final = "ready to serve client requests"
 """Logged once the cluster has accepted the node. This is etcd's wording, which the tools that launch it wait for."""
@@ -23,7 +23,7 @@ def encode_start_error(problem: str) -> str:
 
 
 def find_start_error(output: bytes) -> str | None:
-    """Return the message in the first line of `output` that `encode_start_error` made, or None if there is none."""
+    """Find the first line in `output` that `encode_start_error` produced, and return its message, or else None."""
     for line in output.splitlines():
         with suppress(ValueError, TypeError, KeyError):
             return str(json.loads(line)["start_error"])

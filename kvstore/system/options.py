@@ -14,7 +14,11 @@ from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 
 class DirectoryType(click.Path):
-    """The path of a directory. An empty one, which would mean the working directory, is refused, and so is a key."""
+    """The path of a directory.
+
+    An empty value is refused, because it would silently mean the working directory. The text of a private key or
+    certificate is refused too.
+    """
 
     def __init__(self) -> None:
         super().__init__(path_type=Path, file_okay=False)

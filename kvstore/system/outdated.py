@@ -1,10 +1,10 @@
 """Recognizes data from before `FIRST_CLUSTER_VERSION`, to refuse it before it is modified or mistaken for corrupt.
 
-The version in a row is believed only if the row's checksum matches, so that a damaged file is still reported as
-damaged.
+The cluster version is stored in database rows. A row's version is believed only if the row's checksum matches, so that
+a damaged file is reported as damaged rather than as outdated.
 
-This module reads the rows itself: it must keep understanding these files when the formats change, and `kvstore.open`
-uses it without importing the server.
+This module reads the rows itself instead of using the storage code, for two reasons. It must keep understanding old
+files when the formats change, and `kvstore.open` uses it without importing the server.
 """
 
 import json
@@ -38,7 +38,8 @@ def is_outdated_directory(directory: Path) -> bool:
         return True
     if _inspect(log, partial(_is_outdated_log, at_founding=True)) is False:
         return False
-    # Only the state shows whether a raised version has taken effect.
+    # The cluster was founded with an older version, or the log does not say. The version may have been raised since,
+    # but only the state shows whether that change has taken effect.
     verdict = _inspect(state, is_outdated_state)
     if verdict is None:
         verdict = _inspect(log, partial(_is_outdated_log, at_founding=False))
@@ -61,7 +62,9 @@ def is_outdated_state(state: sqlite3.Connection) -> bool | None:
             "SELECT * FROM configurations WHERE from_slot <= (SELECT applied_end FROM progress) ORDER BY from_slot DESC"
         ).fetchall()
         if not in_effect:
-            # No node has started on this state yet. If it was restored, its first start needs both of these rows.
+            # No node has started on this state yet, so it records no version. If it was restored with a pending
+            # revision bump, its first start also needs the row `revision_epoch_ms`. A state that lacks that row is
+            # outdated.
             names = {name for (name,) in state.execute("SELECT name FROM meta WHERE name GLOB 'revision_*'")}
             return True if "revision_bump_pending" in names and "revision_epoch_ms" not in names else None
         from_slot, encoded, checksum = in_effect[0]
@@ -72,7 +75,10 @@ def is_outdated_state(state: sqlite3.Connection) -> bool | None:
 
 
 def _is_outdated_log(log: sqlite3.Connection, *, at_founding: bool) -> bool | None:
-    """Return whether the first or else the latest cluster version in a log is too low, or None if that is unknown."""
+    """Return whether the cluster version in an acceptor log is too low, or None if that is unknown.
+
+    With `at_founding`, check the version with which the cluster was founded. Otherwise check the latest version.
+    """
     if not _has_table(log, "meta"):
         return None
     for value, checksum in log.execute("SELECT value, checksum FROM meta WHERE name = 'cluster_info'").fetchall():
@@ -92,7 +98,8 @@ def _inspect(database: Path, judge: Callable[[sqlite3.Connection], bool | None])
     with suppress(*_UNREADABLE), _connect(database, "immutable=1") as connection:  # takes no lock, but ignores the WAL
         verdict = judge(connection)
     if verdict is not False and os.path.exists(f"{database}-wal"):
-        # After a crash, the latest rows are only in the WAL. An ordinary reader would rewrite the WAL's index.
+        # After a crash, the latest rows are only in the WAL, so look again with the WAL. Use `readonly_shm`, because an
+        # ordinary reader would rewrite the WAL's index (the -shm file).
         has_index = os.path.exists(f"{database}-shm")
         with suppress(*_UNREADABLE), _connect(database, f"readonly_shm={has_index:d}") as connection:
             verdict = judge(connection)

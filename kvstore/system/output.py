@@ -59,7 +59,7 @@ class BackgroundWriter:
         # An item is a line to write, an event to set for a waiting `flush`, or None to end the thread.
         self._queue: SimpleQueue[bytes | threading.Event | None] = SimpleQueue()
         self._queued_bytes = 0
-        self._lock = threading.RLock()  # a finalizer may log while the lock is held
+        self._lock = threading.RLock()  # reentrant, because a finalizer may log while this thread holds the lock
         threading.Thread(target=self._run, name=f"{log} log", daemon=True).start()
         _writers.add(self)
 
@@ -102,7 +102,7 @@ class BackgroundWriter:
 
 
 def flush_logs() -> None:
-    """Give all logs a moment to be written, before the process ends without any cleanup."""
+    """Wait briefly for all logs to be written. Call this before the process exits without any cleanup."""
     deadline = time.monotonic() + _FLUSH_TIMEOUT_S
     for writer in list(_writers):
         writer.flush(max(0.0, deadline - time.monotonic()))
@@ -135,7 +135,8 @@ class _TextStream(io.TextIOBase):
         self._fd = fd
 
     def write(self, text: str) -> int:
-        self._writer.write(str.encode(text, self.encoding, self.errors))  # libraries expect `TypeError` for bytes
+        # Call `str.encode` unbound, so that bytes raise `TypeError`, as libraries expect of a text stream.
+        self._writer.write(str.encode(text, self.encoding, self.errors))
         return len(text)
 
     def fileno(self) -> int:

@@ -81,7 +81,10 @@ monotonic_clock: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
 
 
 def boot_id() -> int:
-    """Return 64 bits that identify the boot from which `monotonic_clock` counts, or 0 on systems other than Linux."""
+    """Return a 64-bit id of the machine's current boot, or 0 on systems other than Linux.
+
+    Readings of `monotonic_clock` can be compared only if they come from the same boot.
+    """
     with suppress(OSError, ValueError):
         uuid = Path("/proc/sys/kernel/random/boot_id").read_text()
         return int(uuid.replace("-", "")[:16], 16)
@@ -123,7 +126,8 @@ def raise_open_file_limit() -> int:
     reported_soft, reported_hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     soft_limit = 1 << 20 if reported_soft == resource.RLIM_INFINITY else reported_soft
     hard_limit = 1 << 20 if reported_hard == resource.RLIM_INFINITY else reported_hard
-    for limit in (hard_limit, _MACOS_OPEN_MAX):  # macOS reports no hard limit, but refuses a large soft one
+    # macOS reports an unlimited hard limit, but refuses a large soft limit. `_MACOS_OPEN_MAX` is the fallback there.
+    for limit in (hard_limit, _MACOS_OPEN_MAX):
         if soft_limit < limit <= hard_limit:
             with suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (limit, reported_hard))

@@ -88,7 +88,7 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], 
 
 
 def import_environment() -> dict[str, str]:
-    """Return the variables with which `KV_SERVER` finds the same modules as this process."""
+    """Return the environment variables with which `KV_SERVER` finds the same modules as this process."""
     package_root = str(Path(__file__).parents[2])
     cwd = package_root
     with suppress(FileNotFoundError):  # the working directory has been deleted
@@ -200,7 +200,10 @@ def send_signal(process: Process, signal_number: signal.Signals) -> bool:
 
 
 def reap(process: Process) -> int | None:
-    """Return a child's exit code or negated signal number, or None if it is alive or another process's child."""
+    """Return the exit code of a child process, or the negated signal number if a signal killed it.
+
+    Return None if the process is still alive, or is not a child of this process.
+    """
     if process not in _exit_codes and find_process(process.pid) == process:
         with suppress(ChildProcessError):
             pid, status = posix.waitpid(process.pid, os.WNOHANG)
@@ -252,7 +255,8 @@ def _status(process: Process) -> str:
         if _identity(handle) != process:
             return psutil.STATUS_DEAD
         status = handle.status()
-        # A zombie keeps its files, locks and ports until its last thread has exited.
+        # A process is reported as a zombie once its main thread has exited. It keeps its files, locks and ports until
+        # its last thread has exited too, so count it as running until then.
         if status == psutil.STATUS_ZOMBIE and handle.num_threads() > 1:
             return psutil.STATUS_RUNNING
         return status

@@ -10,7 +10,8 @@ no stranger can redirect the resulting path, or add a file to the directory.
 
 Root and this process's user are trusted. On a *volume* (a mounted file system), the owner and group of its top
 directory are trusted too. If everyone may write to that directory and it has no sticky bit, the volume is *open* and
-everyone is trusted. That is how container runtimes hand over a directory when they do not know the user.
+everyone is trusted. Open volumes are allowed because container runtimes provide a directory in that way when they do
+not know which user will run in the container.
 """
 
 import errno
@@ -28,7 +29,7 @@ _LINKS_MAX: Final = 40  # as in Linux
 
 
 class UnsafePath(PermissionError):
-    """Another user has planted a part of a path, or could replace it."""
+    """Another user may have created a part of a path in advance, or could replace it."""
 
     def __init__(self, problem: str) -> None:
         super().__init__(errno.EACCES, problem)
@@ -53,15 +54,17 @@ class _Directory:
 
 
 def resolve_directory(path: Path, *, exclusive: bool = False, created: list[Path] | None = None) -> Path:
-    """Return the absolute path of a directory, without symbolic links. It need not exist.
+    """Return the absolute path of a directory, without symbolic links. The directory need not exist.
 
     Args:
-        exclusive: Also refuse a path through a directory that was assigned to another user or to a shared group, such
-            as that user's home. Without this, root can work in the directory of a service's account.
+        exclusive: Also refuse a path that leads through a directory of another user, such as that user's home, or
+            through a directory that a group with other users can write to. Without `exclusive`, group permissions are
+            ignored, and another user's directory is accepted unless everyone can write to its parent. That lets root
+            work in the directory of a service account.
         created: If given, create missing directories, the last with mode 0700, and append them to this list.
 
     Raises:
-        UnsafePath: If a stranger owns a part of the path, can replace one, or can write to the directory.
+        UnsafePath: If an untrusted user owns a part of the path, can replace a part, or can write to the directory.
         OSError: If a part is not a directory, or cannot be searched or created.
     """
     resolved, directory = _follow(path, exclusive=exclusive, created=created)
@@ -71,7 +74,10 @@ def resolve_directory(path: Path, *, exclusive: bool = False, created: list[Path
 
 
 def open_unplanted(path: str | Path, flags: int) -> int:
-    """Open a file like `os.open`, creating it with mode 0600. Raise `OSError` if any user could have planted it."""
+    """Open a file like `os.open`, creating it with mode 0600.
+
+    Raise `OSError` if an untrusted user could have created the file, or a part of its path, in advance.
+    """
     resolved, directory = _follow(Path(path).parent, exclusive=False, created=None)
     if directory is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(resolved))
@@ -83,7 +89,8 @@ def open_unplanted(path: str | Path, flags: int) -> int:
 def open_own(path: str | Path, flags: int) -> int:
     """Open a file like `os.open`, creating it with mode 0600. Raise `OSError` for a link or another user's file."""
     with ExitStack() as on_failure:
-        fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)  # opening a planted pipe would block
+        # O_NONBLOCK, because opening a named pipe that another user has put at this path would block.
+        fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
         on_failure.callback(os.close, fd)
         check_own(path, os.fstat(fd))
         os.set_blocking(fd, True)
@@ -92,7 +99,7 @@ def open_own(path: str | Path, flags: int) -> int:
 
 
 def check_own(path: str | Path, status: os.stat_result) -> None:
-    """Raise `UnsafePath` for a file that another user could have planted, or that belongs to that user's store."""
+    """Raise `UnsafePath` if a file belongs to another user, or is a hard link that another user could have made."""
     if status.st_uid != os.geteuid():
         raise _foreign(path, status)
     is_hard_link = stat.S_ISREG(status.st_mode) and status.st_nlink > 1
@@ -101,9 +108,9 @@ def check_own(path: str | Path, status: os.stat_result) -> None:
 
 
 def check_leftovers(directory: Path, names: Iterable[str]) -> None:
-    """Raise `UnsafePath` for a file whose owner cannot write to the directory.
+    """Raise `UnsafePath` if one of the files `names` belongs to a user who cannot write to the directory.
 
-    Such a file was left while the directory was open to other users.
+    Such a file must have been left there at a time when other users could write to the directory.
     """
     directory_status = directory.stat()
     for name in names:
@@ -178,20 +185,23 @@ def _check_link(link: Path, status: os.stat_result, parent: _Directory, *, exclu
     is_public = bool(parent.status.st_mode & stat.S_IWOTH)
     if status.st_uid not in parent.users and (exclusive or is_public):
         raise _foreign(link, status)
-    if is_public and status.st_nlink > 1:  # a hard link to a symbolic link has the owner of the original
+    # Another user can make a hard link to a trusted user's symbolic link, and the new link has the same trusted owner.
+    if is_public and status.st_nlink > 1:
         raise UnsafePath(f"{link} is a hard link, which any user may have made; remove it, or choose another directory")
 
 
 def _enter(path: Path, status: os.stat_result, parent: _Directory, *, is_shared: bool, exclusive: bool) -> _Directory:
     """Check a subdirectory of `parent` and return it, with its owner added to the trusted users.
 
-    `is_shared` says whether strangers can write to `parent`. If they cannot, a subdirectory with a different owner
-    counts as *assigned* to that owner by a trusted user. With `exclusive`, only a volume counts as assigned.
+    `is_shared` says whether strangers can write to `parent`. If they cannot, a trusted user must have created the
+    subdirectory. So if an untrusted user owns the subdirectory, it counts as *assigned* to that owner by a trusted
+    user, and is accepted. With `exclusive`, only the top directory of a volume can count as assigned.
     """
     if not stat.S_ISDIR(status.st_mode):
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
     directory = replace(parent, path=path, status=status, users=parent.users | {status.st_uid})
-    # In a shared directory, anyone can make what looks like a volume, with FUSE or btrfs.
+    # A volume in a shared directory does not count as assigned, because any user can make what looks like a volume
+    # there, with FUSE or btrfs.
     is_volume = status.st_dev != parent.status.st_dev
     is_assigned = not is_shared and (is_volume or not exclusive)
     if status.st_uid not in parent.users and not is_assigned:
@@ -216,7 +226,10 @@ def _is_writable_by_strangers(directory: _Directory, *, exclusive: bool) -> bool
 
 
 def _is_private_group(group: int, users: frozenset[int]) -> bool:
-    """Return whether the group includes this process and no known user beyond `users`, as a pod's `fsGroup` does."""
+    """Return whether this process is in `group`, and no known user outside `users` is.
+
+    That is true of the `fsGroup` of a Kubernetes pod, for example.
+    """
     if group not in (os.getegid(), *os.getgroups()):
         return False
     members = {account.pw_uid for account in pwd.getpwall() if account.pw_gid == group}
@@ -236,7 +249,7 @@ def _foreign(path: str | Path, status: os.stat_result) -> UnsafePath:
 
 
 def _writable_by_strangers(directory: _Directory) -> UnsafePath:
-    # Advise keeping existing data: in a new directory, the node could found a second cluster.
+    # Advise keeping a directory that has data, because in a new directory the node could found a second cluster.
     other = "a directory inside it" if directory.is_sticky else "another directory"
     remedy = f"if it already holds your data, run chmod go-w on it, and otherwise choose {other}"
     mode = stat.S_IMODE(directory.status.st_mode)

@@ -15,7 +15,8 @@ SNAPSHOT_MAGIC: Final = b"kvstore snapshot"
 def describe_unsuitable_sqlite() -> str | None:
     """Return an error message if this Python's SQLite lacks an optional part that kvstore needs, and otherwise None.
 
-    A node could serve without `serialize`, and would fail only at its first backup or join (*Last copy*).
+    This is checked at the start because a node could serve without `serialize`, and would fail only at its first backup
+    or join. See the invariant *Last copy* in docs/internals/protocol.md.
     """
     try:
         with closing(sqlite3.connect(":memory:")) as connection:
@@ -33,7 +34,7 @@ def describe_unsuitable_sqlite() -> str | None:
 
 
 def is_database(path: Path) -> bool:
-    """Return whether `path` is a readable, regular file that begins as an SQLite database does. No backup does."""
+    """Return whether `path` is a readable, regular file with an SQLite header. A backup has a different header."""
     with suppress(OSError):
         if path.is_file():
             with path.open("rb") as file:
@@ -42,15 +43,18 @@ def is_database(path: Path) -> bool:
 
 
 def describe_additions(connection: sqlite3.Connection, own: sqlite3.Connection, *, file_name: str) -> str | None:
-    """Return a message that names the tables, columns, indexes and triggers that another program has added, or None.
+    """Return a message that lists the tables, columns, indexes and triggers that another program has added.
 
-    It includes the SQL that removes them. The result is None also if any of the original schema is missing, because a
-    damaged name looks like an addition, and dropping that table would destroy its rows.
+    The message includes the SQL that removes them. Return None if nothing was added.
+
+    Also return None if any part of the original schema is missing. A table whose name has been corrupted would look
+    like an addition, and dropping that table would destroy its rows.
 
     Args:
         own: A new database with the original schema.
     """
-    # A virtual table has no root page. So it comes first, and is dropped before the tables that hold its data.
+    # This order puts virtual tables first, because they have no root page. They must be dropped before the tables that
+    # hold their data.
     query = "SELECT type, name FROM sqlite_master ORDER BY rootpage, rowid"
     objects, own_objects = (database.execute(query).fetchall() for database in (connection, own))
     if not set(own_objects) <= set(objects):
@@ -68,7 +72,8 @@ def describe_additions(connection: sqlite3.Connection, own: sqlite3.Connection, 
     statements = []
     for kind, name in objects:
         is_foreign = (kind, name) not in own_objects and not str(name).startswith("sqlite_")
-        if is_foreign and (kind != "view" or column_drops):  # a view can keep a column from being dropped
+        # An added view is harmless by itself, but can keep a column from being dropped.
+        if is_foreign and (kind != "view" or column_drops):
             statements.append(f"DROP {str(kind).upper()} IF EXISTS {_quote(name)};")
     statements += column_drops
     if not statements:
@@ -87,8 +92,10 @@ def restart_wal(connection: sqlite3.Connection) -> None:
     """Commit a write that changes nothing, so that the next commit need not wait for the disk.
 
     Even with `synchronous=NORMAL`, the first commit after a complete checkpoint restarts the WAL and syncs its new
-    header. This function makes that commit, and so takes the wait upon its caller. If a reader prevents the restart, no
-    later commit restarts the WAL before the next checkpoint either.
+    header. This function makes that first commit, so its caller waits for the sync instead.
+
+    If a reader prevents the restart, there is no sync. The following commits do not sync either, because none of them
+    restarts the WAL before the next checkpoint.
 
     A full disk or another program's write lock is ignored. The next commit then performs the sync.
 
@@ -125,8 +132,9 @@ def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = Fals
     Raises:
         sqlite3.Error: If the file is unreadable.
     """
-    # SQLite 3.40 skips the list of free pages if the first object that it checks is a view, as it can be here. A
-    # wrong entry there lets a later write overwrite a page in use. Checking `sqlite_master` always includes that list.
+    # Check `sqlite_master` separately, because that check always includes the list of free pages. In a check of the
+    # whole file, SQLite 3.40 skips that list if the first object is a view, as it can be here. The list matters because
+    # a wrong entry in it lets a later write overwrite a page in use.
     whole_file_check = "integrity_check(1)" if with_indexes else "quick_check(1)"
     for pragma in (whole_file_check, "quick_check(sqlite_master)"):
         result = str(connection.execute(f"PRAGMA {pragma}").fetchone()[0])

@@ -51,7 +51,7 @@ class Histogram:
 
 
 class StageTimers:
-    """Times the stages of a write on one node. The bucket bounds include those of etcd.
+    """Times the stages of a write on one node. The bucket bounds of the two disk histograms include etcd's bounds.
 
     Args:
         clock: Monotonic time in seconds. By default time stands still.

@@ -1,7 +1,7 @@
-"""Clusters for tests, with free ports, long timeouts, and methods that wait for their effect.
+"""Clusters for tests, with free ports, long timeouts, and methods that wait until their action has taken effect.
 
-`TestCluster` adds this behaviour to the abstract `Cluster`, and leaves open how the nodes are run. `ProcessCluster`,
-which the pytest fixtures use, combines it with `LocalCluster`, which runs each node as a process.
+`TestCluster` adds this behavior to the abstract `Cluster`, and leaves open how the nodes are run. `LocalCluster` runs
+each node as a process. `ProcessCluster`, which the pytest fixtures use, combines these two classes.
 """
 
 import os
@@ -22,28 +22,28 @@ __all__ = ["ClusterError", "NodeFailed", "ProcessCluster", "TestCluster"]
 
 
 class NodeFailed(ClusterError):
-    """A node has ended with a fatal error."""
+    """A node has exited with a fatal error."""
 
 
-CLIENT_TIMEOUT_S = 30.0  # outlasts a stall of the machine, and an election after a partition
+CLIENT_TIMEOUT_S = 30.0  # long enough for a stall of the machine, or for an election after a partition
 
 
 class TestCluster(Cluster):
-    """A cluster of production nodes whose `start`, `restart`, `add` and `replace` return once the nodes serve.
+    """A cluster of production nodes. `start`, `restart`, `add` and `replace` return once the nodes are serving.
 
-    If a node ends with a fatal error, the methods that wait and `stop` raise `NodeFailed`.
+    If a node exits with a fatal error, `stop` and every method that waits raise `NodeFailed`.
 
     Args:
         data_dir: A missing or empty directory, which keeps its data from `stop` to the next `start`. By default, a
             temporary directory that `stop` removes.
         nodes: Number of nodes, from 1 to 9.
         secure: Use mutual TLS, and enable authentication with the user "root". See `client_options`.
-        **settings: Settings of `kv-server`. `election_timeout_ms` is 5000, so that a busy machine causes no election. A
-            killed leader is still replaced at once, because its connections close. Pass a shorter timeout to replace
-            a paused or partitioned leader sooner.
+        **settings: Settings of `kv-server`. `election_timeout_ms` defaults to 5000 here, so that a busy machine causes
+            no election. A killed leader is still replaced at once, because its connections close. Pass a shorter
+            timeout to replace a paused or partitioned leader sooner.
     """
 
-    __test__ = False  # for pytest, which would collect the class because of its name
+    __test__ = False  # otherwise pytest would collect the class because of its name
 
     def __init__(self, data_dir: Path | None = None, *, nodes: int = 3, secure: bool = False, **settings: Any) -> None:
         self._is_temporary = data_dir is None
@@ -56,13 +56,14 @@ class TestCluster(Cluster):
 
     @property
     def client_environment(self) -> dict[str, str]:
-        """The variables with which `Client()`, `kv-client` and `kv-admin` reach this cluster, as root if it is secured.
+        """The environment variables with which `Client()`, `kv-client` and `kv-admin` reach this cluster.
 
-        Variables that do not apply are empty, so that they override the settings for another cluster.
+        If the cluster is secured, they log in as root. Variables that do not apply are included with empty values, so
+        that they override any values that were set for another cluster.
         """
         options = self.client_options
         return {
-            "KV_CONTEXT": "default",  # no context
+            "KV_CONTEXT": "default",  # this name means that no saved context is used
             "KV_ENDPOINTS": ",".join(self.endpoints),
             "KV_TIMEOUT": str(CLIENT_TIMEOUT_S),
             "KV_CACERT": options.get("ca_cert", ""),
@@ -118,13 +119,14 @@ class TestCluster(Cluster):
 
 
 class ProcessCluster(TestCluster, LocalCluster):  # type: ignore[misc]  # `stop` has no timeout here
-    """A `TestCluster` with one `kv-server` process per node, unaffected by what a test patches, freezes or blocks.
+    """A `TestCluster` with one `kv-server` process per node.
 
-    The nodes end with this process, even if it is killed.
+    Because the nodes are separate processes, they are unaffected if a test patches modules, freezes the clock or
+    blocks. The nodes exit when this process exits, even if it is killed.
     """
 
     def _launch(self, cleanup: ExitStack) -> None:
-        # The nodes stop once no process holds this directory (see `owners_dir` below).
+        # Hold a lock on this directory. The nodes stop once no process holds that lock (see `owners_dir` below).
         cleanup.callback(os.close, hold_directory(self.data_dir))
         cleanup.callback(LocalCluster.stop, self, timeout_s=0)
         LocalCluster.start(self)

@@ -56,10 +56,12 @@ def _kv_cluster_first(request: pytest.FixtureRequest) -> None:
 def kv_cluster(
     request: pytest.FixtureRequest, tmp_path: Path, kv_cluster_class: "type[TestCluster]"
 ) -> "Iterator[TestCluster]":
-    """Start a fresh cluster of three nodes, and replace all `KV_*` variables with its `client_environment`.
+    """Start a fresh cluster of three nodes, and point the `KV_*` environment variables at it.
 
-    `@pytest.mark.kv_cluster(nodes=5, secure=True)` changes the size, and enables mutual TLS and authentication.
-    Other keywords are settings of `kv-server`, such as `election_timeout_ms=500`.
+    All existing `KV_*` variables are removed, and the cluster's `client_environment` is set in their place.
+
+    `@pytest.mark.kv_cluster(nodes=5, secure=True)` changes the size, and enables mutual TLS and authentication. Other
+    keywords are settings of `kv-server`, such as `election_timeout_ms=500`.
     """
     marker = request.node.get_closest_marker("kv_cluster")
     options = marker.kwargs if marker else {}
@@ -98,7 +100,7 @@ def kv_client_session(kv_cluster_session: "TestCluster") -> "Iterator[Client]":
 
 @contextmanager
 def _client_environment(cluster: "TestCluster") -> Iterator[None]:
-    """Replace the developer's `KV_*` variables, which may name a real cluster, with the variables of `cluster`."""
+    """Replace the developer's `KV_*` variables, which may point to a real cluster, with the variables of `cluster`."""
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("KV_")]:
             patch.delenv(name)

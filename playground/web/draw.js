@@ -1,4 +1,5 @@
-// Turns the view that page.py returns into elements. A button names its move in `data-move`; main.js handles clicks.
+// Builds the DOM elements for the view that page.py returns. A *move* is one action in a run, such as delivering a
+// message or crashing a node. Each button has its move in the attribute `data-move`, and main.js handles the clicks.
 
 const VALUE = /\b((?:red|blue|green|amber|violet)\d*)\b/;
 const ACTIONS = {
@@ -12,7 +13,8 @@ const ACTIONS = {
   reconnect: ["Connect", "Let messages through again"],
   members: ["Members"],
 };
-const SYMBOLS = { Heartbeat: "♥\ufe0e", HeartbeatReply: "♡" }; // small, because there are many and they matter least
+// Heartbeats are shown as small symbols instead of names, because there are many of them and they matter least.
+const SYMBOLS = { Heartbeat: "♥\ufe0e", HeartbeatReply: "♡" };
 const FATES = { deliver: "Deliver", drop: "Drop", repeat: "Duplicate" };
 
 function fill(element, attributes, children) {
@@ -26,7 +28,7 @@ const svg = (tag, attributes, ...children) =>
   fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 const colorOf = (value) => (VALUE.test(value) ? value.replace(/\d/g, "") : "plain");
 
-/** Return the parts of a text, with each value in its color. */
+/** Split a text into strings and elements, so that each proposed value, such as "red", is shown in its color. */
 export const colored = (text) =>
   text.split(VALUE).map((part, index) => (index % 2 ? html("b", { class: `value ${colorOf(part)}` }, part) : part));
 
@@ -50,7 +52,7 @@ function tally({ acceptors, agreed, quorum, value }, phase) {
 function slot({ slot, value, ballot, isSynced = true }) {
   const classes = `slot ${colorOf(value)} ${ballot ? "" : "learned"} ${isSynced ? "" : "pending"}`;
   const title = `${value} in slot ${slot}${ballot ? ` at ballot ${ballot}` : ""}${isSynced ? "" : ", not yet on disk"}`;
-  const brief = value.replace(/^acceptors (.*)/, "{$1}"); // a narrow node has no room for the word
+  const brief = value.replace(/^acceptors (.*)/, "{$1}"); // the word "acceptors" does not fit in a narrow card
   return html("span", { class: classes, title }, html("small", {}, html("span", {}, "slot "), `${slot}:`), html("b", {}, brief), ballot && html("small", {}, html("span", {}, "at "), ballot));
 }
 
@@ -62,7 +64,7 @@ function fact(name, content) {
 
 const role = (name, ...facts) => html("div", { class: "part" }, html("h3", {}, name), html("dl", {}, facts));
 
-/** Return a node's card. `planned` is the move that a script makes next. */
+/** Return a node's card. `planned` is the next move of a scenario or replay, whose button is highlighted. */
 export function nodeCard(node, { isActive, planned }) {
   const classes = `node ${isActive ? "active" : ""} ${node.isCutOff ? "cut-off" : ""}`;
   const promised = node.promised && html("b", { class: node.isPromiseSynced ? "" : "pending" }, node.promised);
@@ -87,10 +89,14 @@ export function nodeCard(node, { isActive, planned }) {
 export const chosenValues = (chosen) =>
   chosen.map(({ slot, value, by }) => [...colored(value), ` in slot ${slot} (acceptors ${by.join(", ")})`]);
 
-// The network. Each direction between two nodes is a wire, which leaves its sender at the bottom, and runs across and
-// up to its receiver. Shorter wires lie inside longer ones, so that those of three nodes never cross.
+// The network. Each pair of nodes is joined by two *wires*, one for each direction. A wire leaves the bottom of its
+// sender's card, runs sideways, and goes up to its receiver's card. Shorter wires are nested inside longer wires, so
+// that no wires cross in a cluster of three nodes.
 
-/** Return where a wire meets `node`, in steps from the middle of its card. The upper wire of a pair points right. */
+/**
+ * Return where a wire between `node` and `peer` attaches to the card of `node`, as an offset from the middle of the
+ * card, counted in wire positions. `isUpper` selects the upper wire of the pair, which carries messages to the right.
+ */
 function port(node, peer, size, isUpper) {
   const isLeft = peer < node;
   const pair = isLeft ? node - peer - 1 : node - 1 + size - peer;
@@ -107,7 +113,7 @@ function messageButton({ name, detail, text, sentIn, copies }, { fate, planned }
   }, html("b", {}, SYMBOLS[kind] ?? kind), html("span", {}, colored(copies > 1 ? `${detail} ×${copies}` : detail)));
 }
 
-/** Keep only the oldest of a wire's heartbeats that show the same, which would otherwise crowd out the rest. */
+/** Merge a wire's heartbeats that look alike into the oldest, so that they do not crowd out the other messages. */
 function withoutLaterHeartbeats(messages) {
   const kindOf = ({ name }) => name.split(".")[2];
   return messages.flatMap((message) => {
@@ -117,7 +123,7 @@ function withoutLaterHeartbeats(messages) {
   });
 }
 
-/** Return the `wires` with their messages, the oldest nearest to its receiver, and the arrowheads at the `ports`. */
+/** Return the `wires` with their messages, oldest nearest to the receiver, and the wires' arrowheads as `ports`. */
 export function network({ nodes, messages }, options) {
   const size = nodes.length, wires = [], ports = [];
   for (let span = 1; span < size; span++) {
@@ -125,7 +131,7 @@ export function network({ nodes, messages }, options) {
       for (let left = 1, right = left + span; right <= size; left++, right++) {
         const [from, to] = isUpper ? [left, right] : [right, left];
         const queue = withoutLaterHeartbeats(messages.filter(({ name }) => name.startsWith(`${from}.${to}.`)));
-        if (!queue.length && size > 3) continue; // there is no room for all twenty
+        if (!queue.length && size > 3) continue; // hide empty wires, since five nodes would have twenty
         const isBroken = nodes[from - 1].isCutOff || nodes[to - 1].isCutOff || nodes[to - 1].role === "down";
         const state = `${queue.length ? "busy" : ""} ${isBroken ? "broken" : ""}`;
         const ends = `--left: ${port(left, right, size, isUpper)}; --right: ${port(right, left, size, isUpper)}`;
@@ -139,7 +145,10 @@ export function network({ nodes, messages }, options) {
   return { wires, ports };
 }
 
-/** Return a sequence diagram with one row for each turn. An arrow runs from the turn that sent it to its arrival. */
+/**
+ * Return a sequence diagram with one row for each turn (a move that was made). Each message is an arrow from the turn
+ * that sent the message to the turn in which it arrived or was lost.
+ */
 export function sequenceDiagram({ nodes, turns }) {
   const width = 260, rowHeight = 25, height = Math.max(turns.length + 0.5, 4) * rowHeight;
   const x = (node) => ((node - 0.5) * width) / nodes.length;
@@ -159,7 +168,8 @@ export function sequenceDiagram({ nodes, turns }) {
     if (sentIn !== null && !decided.length) return null;
     const [verb, , value] = move.split(".");
     const shown = decided.at(-1) ?? (verb === "propose" && !isSkipped ? value : "");
-    // Where lanes are narrow, the label of a move that sends requests would hide theirs.
+    // With more than three nodes, the columns are narrow. Mark a move that sends requests with a dot, because its label
+    // would cover the labels of the requests' arrows.
     const action = () => (nodes.length > 3 && /campaign|propose/.test(verb) ? "•" : ACTIONS[verb][0].toLowerCase());
     const text = decided.length ? "✓" : isSkipped ? "skipped" : action(), half = 6 + 3.1 * text.length;
     const middle = Math.min(Math.max(x(node), half + 1), width - half - 1);
@@ -185,7 +195,7 @@ function towards(card, message) {
   return `translate(${centerOf(card).x - from.x}px, ${card.getBoundingClientRect().bottom - from.y}px) scale(0.5)`;
 }
 
-/** Call `redraw`, which makes `move`. Let its message travel to the receiver, and the answers away from there. */
+/** Call `redraw`, which makes `move`. Animate the move's message arriving at its receiver, and the answers leaving. */
 export function animated(move, redraw) {
   if (matchMedia("(prefers-reduced-motion: reduce)").matches) return redraw();
   const message = document.querySelector(`.message[data-move$="${move.slice(move.indexOf("."))}"]`);

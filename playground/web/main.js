@@ -1,4 +1,5 @@
-// The controls. Every change makes a new link fragment, for which page.py returns all that is drawn.
+// The playground's controls. The whole state of a run is in the URL fragment. Every user action builds a new fragment
+// and passes it to page.py, which returns everything that must be drawn.
 
 import { animated, chosenValues, colored, html, network, nodeCard, sequenceDiagram } from "./draw.js";
 import { startPage } from "./python.js";
@@ -19,7 +20,7 @@ function showError(text) {
 
 const fragmentOf = (state) => Object.entries(state).map(([name, value]) => `${name}=${value}`).join("&");
 
-/** Show the run that a link names. Return whether it is valid. */
+/** Show the run that a URL fragment describes. Return whether the fragment is valid. */
 function open(fragment) {
   const answer = JSON.parse(page.view(fragment));
   if (answer.error) {
@@ -36,7 +37,7 @@ function open(fragment) {
 
 const change = (fields) => open(fragmentOf({ ...view.state, ...fields }));
 
-/** Make a move. The moves that were still to come are kept only if it is the first of them. */
+/** Make a move. If it is the next planned move, the later planned moves are kept. Otherwise they are discarded. */
 function make(move) {
   const { moves, at } = view.state;
   const fields = { moves: moves[at] === move ? moves : [...moves.slice(0, at), move], at: at + 1 };
@@ -49,7 +50,7 @@ function step() {
   return false;
 }
 
-/** Step until the planned moves end or, if there are none, until the cluster is at rest. */
+/** Play the planned moves one by one. If no moves are planned, play until nothing more happens by itself. */
 function play() {
   const end = view.state.at < view.state.moves.length ? view.state.moves.length : Infinity;
   const advance = () => {
@@ -127,10 +128,11 @@ function drawVerdict({ state, chosen, violation }) {
   const latest = chosenValues(chosen.slice(-2)).flatMap((parts, index) => (index ? [" and ", ...parts] : parts));
   const safe = chosen.length ? [chosen.length > 2 ? "Last chosen: " : "Chosen: ", ...latest] : ["Nothing is chosen yet."];
   const line = html("span", {}, html("b", {}, violation ? broken : "Agreement holds. "), violation ? colored(violation) : safe);
-  if (line.textContent !== $("#verdict p").textContent) $("#verdict p").replaceChildren(line); // announce only news
+  // Replace the line only if its text has changed, so that a screen reader does not announce it again.
+  if (line.textContent !== $("#verdict p").textContent) $("#verdict p").replaceChildren(line);
   $("#verdict").classList.toggle("broken", Boolean(violation));
   $("#every-rule").hidden = !violation;
-  if (violation) showHint(false); // it would cover that button
+  if (violation) showHint(false); // the hint would cover the #every-rule button
 }
 
 function drawCluster({ state, turns, nodes, messages }) {
@@ -142,8 +144,8 @@ function drawCluster({ state, turns, nodes, messages }) {
   $("#ports").replaceChildren(...ports);
   $("#network").replaceChildren(...wires);
   $("#says").replaceChildren();
-  for (const list of $$(".node dd")) list.scrollTop = list.scrollHeight; // to the newest slots
-  // The focused button has been replaced. Keep a keyboard user's place.
+  for (const list of $$(".node dd")) list.scrollTop = list.scrollHeight; // show the newest slots
+  // If the focused button was replaced, focus its replacement or the active node, so a keyboard user keeps their place.
   if (!focused.isConnected) ($(`[data-move="${focused.dataset.move}"]`) ?? $(`#node-${activeId}`))?.focus({ preventScroll: true });
 }
 
@@ -181,7 +183,8 @@ function reset() {
 
 function switchRule({ value, checked }) {
   const off = $$("#rules input:not(:checked)").map((input) => input.value);
-  // Replying early makes no difference while the disks sync at once.
+  // Switching off the "sync" rule lets a node reply before its write is on disk. That has no visible effect while disks
+  // sync instantly, so also switch to manual syncs.
   change(value === "sync" && !checked ? { off, disks: "manual" } : { off });
 }
 
@@ -196,7 +199,7 @@ function replayWithEveryRule() {
 }
 
 function listen() {
-  // Whatever the learner does ends playing.
+  // Using any of these controls pauses the playback.
   const on = (selector, type, handle) => $(selector).addEventListener(type, ({ target }) => {
     pause();
     handle(target);
@@ -212,7 +215,7 @@ function listen() {
   on("#show-me", "click", showSolution);
   on("#every-rule", "click", replayWithEveryRule);
   on("#rules", "change", switchRule);
-  // These start a new run, as a new entry in the browser's history, so that Back returns to the old one.
+  // These start a new run, as a new entry in the browser's history, so that Back returns to the old run.
   const startAgain = (fields) => (location.hash = fragmentOf({ ...view.state, ...fields, moves: [] }));
   on("#size", "change", ({ value }) => startAgain({ nodes: value }));
   on("#disks", "change", ({ value }) => startAgain({ disks: value }));
@@ -240,7 +243,7 @@ function listen() {
   addEventListener("keydown", (event) => {
     if (event.altKey || event.ctrlKey || event.metaKey) return;
     if (event.target.matches("#fates input") && event.key.startsWith("Arrow")) return;
-    // In a menu, ← and → would change the choice. ↑ and ↓ still do.
+    // The shortcuts also apply in a menu, where ← and → would otherwise change the selection. Use ↑ and ↓ for that.
     const button = { arrowleft: "#undo", arrowright: "#step", p: "#play" }[event.key.toLowerCase()];
     if (button) {
       event.preventDefault();

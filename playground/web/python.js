@@ -1,8 +1,8 @@
-// Starts Pyodide, and in it playground/page.py.
+// Starts Pyodide (Python in the browser), and runs playground/page.py in it.
 
 const DOWNLOADS = ["sources.zip", "pyodide/pyodide.asm.wasm", "pyodide/pyodide.asm.mjs", "pyodide/python_stdlib.zip"];
 
-/** Return a proxy of a Python `Page`. `onProgress` gets a text, and a fraction if one is known. */
+/** Return a proxy of a Python `Page`. `onProgress` receives a status text, and the fraction done if that is known. */
 export async function startPage(onProgress) {
   onProgress("Downloading Python…");
   // Pyodide reports no progress, so fetch its large files first. It can then take them from the browser's cache.
@@ -11,7 +11,7 @@ export async function startPage(onProgress) {
   let received = 0;
   const transform = (chunk, stream) => {
     received += chunk.length;
-    // A server that compresses announces a smaller length, or none.
+    // If the server compresses the files, Content-Length is too small or missing, so the fraction may be unknown.
     onProgress(`Downloading Python… ${Math.round(received / 1e6)} MB`, received <= total ? received / total : undefined);
     stream.enqueue(chunk);
   };

@@ -1,6 +1,9 @@
-"""Carries the fields of kvstore's own errors as a `google.rpc.ErrorInfo`. Unlike most of this package, written by hand.
+"""Encodes and decodes the machine-readable fields of kvstore's own errors as a `google.rpc.ErrorInfo`.
 
-gRPC libraries can decode that form, and proxies that drop other trailers pass it on as part of the status.
+That standard form is used because gRPC libraries can decode it, and because proxies pass it on as part of the status
+even if they drop other trailers.
+
+Unlike most of this package, this module is written by hand.
 """
 
 import base64
@@ -16,10 +19,10 @@ _DOMAIN: Final = "kvstore"
 
 
 class ErrorDetails(NamedTuple):
-    """What a program may rely on in an error whose text is not etcd's.
+    """The machine-readable fields of an error that is specific to kvstore. Programs should rely on these, not its text.
 
     Attributes:
-        reason: A `Reason`, possibly of a later release, or empty.
+        reason: The value of a `Reason`, or empty. A server of a later release may send a value that `Reason` lacks.
         cluster_id: With `Reason.CLUSTER_CHANGED`, the id of the server's cluster. Otherwise 0.
     """
 
@@ -27,7 +30,10 @@ class ErrorDetails(NamedTuple):
     cluster_id: int = 0
 
     def to_trailer(self, code: Code, message: str) -> str:
-        """Return the value of `grpc-status-details-bin`, which repeats the status, or "" if there is no reason."""
+        """Return the value of the trailer `grpc-status-details-bin`, or "" if `reason` is empty.
+
+        The trailer's format repeats the `code` and `message` of the gRPC status.
+        """
         if not self.reason:
             return ""
         info = ErrorInfo(reason=self.reason, domain=_DOMAIN, metadata=self._metadata())
@@ -36,7 +42,7 @@ class ErrorDetails(NamedTuple):
         return base64.b64encode(status.SerializeToString()).decode().rstrip("=")
 
     def to_json(self) -> dict[str, Any]:
-        """Return the members to add to an error of the JSON gateway: `details`, or none if there is no reason."""
+        """Return the `details` field to add to an error of the JSON gateway, or an empty dict if `reason` is empty."""
         if not self.reason:
             return {}
         info = {"@type": _TYPE_URL, "reason": self.reason, "domain": _DOMAIN, "metadata": self._metadata()}
@@ -44,7 +50,10 @@ class ErrorDetails(NamedTuple):
 
     @classmethod
     def from_trailer(cls, trailer: bytes) -> "ErrorDetails":
-        """Decode the value of `grpc-status-details-bin`. Malformed details and those of other software are ignored."""
+        """Decode the value of the trailer `grpc-status-details-bin`.
+
+        If the trailer is malformed or does not come from kvstore, the result is an empty `ErrorDetails`.
+        """
         try:
             status = Status.FromString(base64.b64decode(trailer + b"=="))  # senders may omit the padding
             infos = [ErrorInfo.FromString(detail.value) for detail in status.details if detail.type_url == _TYPE_URL]

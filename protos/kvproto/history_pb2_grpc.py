@@ -57,14 +57,14 @@ class HistoryServicer(object):
     """
 
     def StampList(self, request, context):
-        """Needs permission to read each key.
+        """Returns the time and author (the stamp) of each given change. Needs permission to read each key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevisionAt(self, request, context):
-        """Linearizable. Any user may call it.
+        """Returns the revision that was current at a given time. Linearizable. Any user may call it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

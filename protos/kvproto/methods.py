@@ -1,4 +1,4 @@
-"""The gRPC methods of the client port, as the .proto files declare them. Written by hand, like `status`."""
+"""The gRPC methods of the client port, as the .proto files declare them. This module is written by hand."""
 
 from typing import Final
 
@@ -9,7 +9,10 @@ from kvproto import callers_pb2, history_pb2, log_pb2, session_pb2, upgrade_pb2
 from kvproto.etcd import election_pb2, lock_pb2, rpc_pb2
 
 ETCD_PACKAGES: Final = {"etcdserverpb": rpc_pb2, "v3lockpb": lock_pb2, "v3electionpb": election_pb2}
-"""Our module for each of etcd's packages, in dependency order. rpc.proto says why they declare another package."""
+"""Maps the name of each of etcd's protobuf packages to our generated module for it, in dependency order.
+
+Our .proto files declare a different package name than etcd's. The header of etcd/rpc.proto explains why.
+"""
 
 OWN_PACKAGES: Final = {
     module.DESCRIPTOR.package: module for module in (callers_pb2, history_pb2, log_pb2, session_pb2, upgrade_pb2)

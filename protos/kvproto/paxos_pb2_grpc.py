@@ -60,8 +60,9 @@ class PeerServicer(object):
     """Missing associated documentation comment in .proto file."""
 
     def Link(self, request_iterator, context):
-        """One stream per ordered pair of nodes and channel. The dialer sends frames; an empty Frame is a keepalive. The
-        listener replies to the first frame with a HandshakeReply, then acknowledges incoming bytes with empty replies.
+        """Carries messages in one direction. Each node (the dialer) opens one stream per `Channel` to each other node (the
+        listener). The dialer sends frames, and an empty Frame is a keepalive. The listener answers the first frame with a
+        HandshakeReply, and then acknowledges incoming bytes with empty replies.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

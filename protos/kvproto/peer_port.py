@@ -1,9 +1,14 @@
-"""How a peer port tells a client that it has dialed the wrong port. Written by hand, like `status`.
+"""How a peer port tells a client that it has dialed the wrong port. This module is written by hand.
 
-A peer port serves no client call. It sends one HTTP/2 setting of its own, which other programs ignore (RFC 9113,
-section 6.5.2). The value is 0, unless the caller is on the node's machine and the node serves plaintext clients at the
-same IP address. Then it holds that client port and the caller's own port as the node sees it. A caller that finds
-another port than its own is behind a tunnel or a proxy, where the client port would lead to some other server.
+A peer port serves no client calls. It identifies itself by sending a custom HTTP/2 setting, which other programs ignore
+(RFC 9113, section 6.5.2).
+
+The setting's value can tell the client the right port. It does so only if the caller is on the node's machine, and the
+node serves plaintext clients at the same IP address. Otherwise the value includes no client port.
+
+Besides the client port, the value holds the caller's source port as the node sees it. If that differs from the caller's
+real source port, the connection goes through a tunnel or a proxy. The caller then ignores the client port, because on
+the caller's side of the tunnel that port number would lead to some other server.
 """
 
 from typing import Final
@@ -12,10 +17,13 @@ PEER_PORT_SETTING: Final = 0xF6B7
 
 
 def encode_client_port(client_port: int, *, caller_port: int) -> int:
-    """Return the value of the setting."""
+    """Return the value of the setting: `caller_port` in the high 16 bits, and `client_port` in the low 16 bits."""
     return caller_port << 16 | client_port
 
 
 def decode_client_port(value: int, *, caller_port: int) -> int:
-    """Return the client port, or 0 if `value` has none for the connection from `caller_port`."""
+    """Return the client port in the setting's `value`, or 0 if the value has no client port.
+
+    `caller_port` is the source port of the caller's connection. If the node saw a different port, the result is 0 too.
+    """
     return value & 0xFFFF if value >> 16 == caller_port else 0

@@ -34,8 +34,11 @@ class Code(enum.IntEnum):
 
 
 class Reason(enum.StrEnum):
-    """Identifies an error that etcd lacks and that clients act on. The values are stable; the errors' texts are not."""
+    """Identifies an error that etcd does not have, and that clients need to recognize.
+
+    These values stay the same between releases, whereas the errors' texts may change.
+    """
 
     NOT_PROPOSED = "NOT_PROPOSED"  # the request had no effect, and is safe to retry on any node
-    TOO_EXPENSIVE = "TOO_EXPENSIVE"  # the request would read or return too much, on every node
-    CLUSTER_CHANGED = "CLUSTER_CHANGED"  # the request named another cluster, and was not executed
+    TOO_EXPENSIVE = "TOO_EXPENSIVE"  # the request would read or return too much; every node would refuse it
+    CLUSTER_CHANGED = "CLUSTER_CHANGED"  # the request was meant for another cluster, and was not executed

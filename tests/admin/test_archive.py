@@ -182,7 +182,7 @@ def test_gap(rig, directory):
     client, end = rig.client, Manifest.read(rig.storage).end
     block_until(lambda: [client.put("k", "v") for _ in range(50)] and client.maintenance.read_log(end).is_truncated)
     rig.archiver.follow()
-    with pytest.raises(AdminError, match="last moment that can be restored is revision 1 "):
+    with pytest.raises(AdminError, match="latest point that can be restored is revision 1 "):
         rig.restore()
     assert rig.step().is_whole
     assert (rig.metric("gaps"), rig.metric("problems")) == (1, 0)
@@ -191,7 +191,7 @@ def test_gap(rig, directory):
     with pytest.raises(AdminError, match="does not cover revision 2"):
         rig.restore(2)
     flip_bit(directory / rig.files("base")[-1].name)
-    with pytest.raises(AdminError, match="last moment that can be restored is revision 1 "):  # not an older state
+    with pytest.raises(AdminError, match="latest point that can be restored is revision 1 "):  # not an older state
         rig.restore()
 
 

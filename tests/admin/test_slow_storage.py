@@ -43,7 +43,7 @@ for command in sys.argv[3].split(";"):
     except SystemExit as exit:
         print("exit status", exit.code, flush=True)
 """
-BLAME = ("ignoring it", "unusable", "altered", "damaged", "last moment", "no usable")
+BLAME = ("ignoring it", "unusable", "altered", "damaged", "latest point", "no usable")
 
 
 def run_commands(*commands: str, patience_s: float = WAIT_S, timeout_s: float = 0.1) -> tuple[list[int], str]:

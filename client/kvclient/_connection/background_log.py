@@ -1,7 +1,7 @@
-"""Logs the warnings of background work on a thread of their own.
+"""Logs the warnings of the client's background work on a separate thread.
 
-A handler may block, as one that sends mail does, and most of all in an outage. On the event loop, it would keep the
-client from renewing its leases.
+A log handler may block, for example while it sends mail, and is most likely to block during an outage. If the handler
+ran on the client's event loop, it would keep the client from renewing its leases.
 """
 
 import atexit
@@ -23,10 +23,11 @@ _POLL_S: Final = 0.01
 
 
 class BackgroundLog:
-    """Passes warnings to their handlers in order. Its thread runs only while there are any.
+    """Passes warnings to their log handlers in order, on a thread that runs only while warnings are waiting.
 
     Attributes:
-        uses_thread: May be turned off by a program whose handlers never block.
+        uses_thread: If False, `warn` calls the handlers directly. A program whose handlers never block may set it to
+            False.
     """
 
     def __init__(self) -> None:
@@ -35,13 +36,15 @@ class BackgroundLog:
         process.objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> None:
-        """Leave the waiting warnings to the parent."""
+        """Start with an empty queue. After a fork, the parent process logs the warnings that were waiting."""
         self._waiting: deque[Callable[[], None]] = deque(maxlen=_WAITING_MAX)
         self._running = process.unpatched_by_gevent("_thread", "allocate_lock")()
-        self._fork_lock = process.unpatched_by_gevent("_thread", "RLock")()  # a handler may hold a stream's lock
+        # Makes a fork wait while a handler runs. The handler may hold a stream's lock, which would stay locked in the
+        # child.
+        self._fork_lock = process.unpatched_by_gevent("_thread", "RLock")()
 
     def warn(self, logger: logging.Logger, message: str, *arguments: str | int | None) -> None:
-        """Log a warning with the caller's time, place and context variables, without waiting for the handlers."""
+        """Log a warning with the caller's time, source location and context variables, without waiting for handlers."""
         if not logger.isEnabledFor(logging.WARNING):
             return
         path, line, function, _ = logger.findCaller(stacklevel=2)
@@ -57,7 +60,11 @@ class BackgroundLog:
                 self._run()
 
     def flush(self) -> None:
-        """Wait for the handlers, but not for ever."""
+        """Wait until the handlers have processed all queued warnings, or until `_EXIT_WAIT_S` has passed.
+
+        A blocked handler can delay the program's exit for longer than that, because `logging.shutdown` runs afterwards
+        and waits for the handler's lock.
+        """
         process.reset_clients_if_forked()
         deadline = time.monotonic() + _EXIT_WAIT_S
         while (self._waiting or self._running.locked()) and time.monotonic() < deadline:
@@ -69,12 +76,13 @@ class BackgroundLog:
             while self._waiting:
                 self._handle_next()
             self._running.release()
-            # A warning that came just before the release has started no thread.
+            # If a warning was queued just before the release, `warn` found `_running` held and started no thread. So
+            # check the queue again.
             if not self._waiting or not self._running.acquire(blocking=False):
                 return
 
     def _handle_next(self) -> None:
-        # A handler's error must not end the thread. As in `logging`, it is printed if stderr works.
+        # An exception in a handler must not stop the thread. As `logging` does, print it to stderr if that is possible.
         with self._fork_lock, suppress(Exception, SystemExit):
             try:
                 self._waiting.popleft()()

@@ -1,8 +1,8 @@
 """Computes how long a client waits after failures, without I/O.
 
-There are two waits. First, each request pauses between its attempts. Second, each endpoint has a `DialBackoff`, because
-a *dial* (opening a new connection) costs a server far more than a request does. All requests of the client share that
-object, as in gRPC's connection backoff
+There are two waits. First, each request pauses between its attempts. Second, the client spaces out the *dials* (new
+connections) to each endpoint, because a dial costs a server far more than a request does. All requests of the client
+share the endpoint's `DialBackoff`, as in gRPC's connection backoff
 (https://github.com/grpc/grpc/blob/master/doc/connection-backoff.md).
 
 Both waits are limited by the request's *patience*, the longest pause that the request can afford. Patience is short if
@@ -58,10 +58,12 @@ class DialBackoff:
         self._started_at = -math.inf
 
     def is_over(self, now: float, *, patience_s: float, endpoint_count: int, is_connected: bool) -> bool:
-        """Return whether a request with this patience may dial.
+        """Return whether the current interval is over, so that a request may dial.
 
-        A request pauses for at least half its patience at each endpoint. The longest interval equals one round of such
-        pauses, so any number of requests together dial about as often as a single request would.
+        `patience_s` is the longest pause that the request can afford. A request whose backoff has reached that maximum
+        pauses for at least `patience_s / 2` at each endpoint. The longest interval is that pause times the number of
+        endpoints, which is how long one request takes to come back to this endpoint. So any number of requests together
+        dial about as often as a single request would.
         """
         # A sole endpoint may be a load balancer that still routes some connections to a dead node. Only another dial
         # can reach a healthy node, so the first interval is short.

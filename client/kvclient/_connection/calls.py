@@ -38,7 +38,7 @@ _Keyed = TypeVar("_Keyed", Comparison, Operation[Any])
 REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
 TXN_METHOD: Final = PATHS["KV/Txn"]
-TXN_OPERATIONS_MAX: Final = 128  # the default of --max-txn-ops, here and in etcd
+TXN_OPERATIONS_MAX: Final = 128  # the default of --max-txn-ops, in both kvstore and etcd
 
 # The page sizes of a `Scan`.
 PAGE_BYTES: Final = 1 << 20
@@ -51,7 +51,7 @@ class Call(Generic[T]):
     """An RPC request and the parser for its response.
 
     Attributes:
-        method: The gRPC method path, or empty if only the session stream carries the request.
+        method: The gRPC method path, or empty if the request can be sent only on the session stream.
         parse: Converts the response to the result. Raises ValueError if the response does not match the request.
         is_read: Whether the request leaves the stored data unchanged, so that it is safe to send more than once.
         needs_leader: Whether a node without a leader should reject the request.
@@ -214,7 +214,7 @@ def new_lease_id() -> int:
 
 
 def grant_call(ttl_s: int, *, lease_id: int, ends_with_keys: bool = False) -> Call[LeaseStatus]:
-    """Build a LeaseGrant call. With `ends_with_keys`, kvstore ends the lease once its last key is gone."""
+    """Build a LeaseGrant call. With `ends_with_keys`, kvstore removes the lease once its last key is gone."""
 
     def parse(response: rpc.LeaseGrantResponse) -> LeaseStatus:
         return LeaseStatus(lease_id=response.ID, granted_ttl_s=response.TTL, ttl_s=response.TTL)
@@ -266,7 +266,7 @@ def grants(branch: Iterable[rpc.RequestOp]) -> dict[int, rpc.LeaseGrantRequest]:
 
 
 def without_grants_and_counts(txn: rpc.TxnRequest) -> rpc.TxnRequest:
-    """Return a copy of `txn` without two extensions that etcd lacks: lease grants, and the counts that locks use."""
+    """Return a copy of `txn` without two operations that etcd lacks: lease grants, and the key counts used by locks."""
 
     def strip(branch: Iterable[rpc.RequestOp]) -> list[rpc.RequestOp]:
         return [op for op in branch if op.WhichOneof("request") not in ("request_lease_grant", "request_count")]
@@ -342,7 +342,7 @@ def _encode_operation(codec: Codec[Any], ttl_leases: Mapping[int, int], operatio
 
 
 def _parse_txn(namespace: bytes, response: rpc.TxnResponse) -> TxnResult:
-    """Convert a Txn response. Lease grants are left out of the results, because the user did not write them."""
+    """Convert a Txn response. Leave out the results of lease grants, which the client added for puts with a TTL."""
     results = [_parse_operation(op, namespace) for op in response.responses if not op.HasField("response_lease_grant")]
     return TxnResult(succeeded=response.succeeded, results=tuple(results), revision=response.header.revision)
 

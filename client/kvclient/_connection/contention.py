@@ -13,8 +13,9 @@ class Contention:
     """Coordinates a client's updates of one key, from their first conflict until the key has been idle for a second.
 
     The updates take turns in arrival order, so that they do not conflict with each other. To avoid conflicts with other
-    clients, an update waits a random time of up to `window_s` before each read, and conflicts widen that window. A
-    client whose last update succeeded waits too. Otherwise it would keep beating the clients that are backing off.
+    clients, an update waits a random time of up to `window_s` before each read, and conflicts widen that window. The
+    wait applies even if this client's last update succeeded. Otherwise this client would keep winning against the
+    clients that are backing off.
     """
 
     def __init__(self) -> None:

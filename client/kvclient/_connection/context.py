@@ -40,7 +40,10 @@ STALL_TIMEOUT_SINGLE_S = 10.0
 
 
 class RevisionRead(NamedTuple):
-    """The store's revision according to a linearizable read. It covers every write completed before `requested_at`."""
+    """The store's revision according to a linearizable read, and the time at which that read was requested.
+
+    The revision includes every write that completed before `requested_at`.
+    """
 
     revision: int
     requested_at: float
@@ -85,21 +88,26 @@ class ClientContext:
 
     Attributes:
         endpoints: The servers' addresses, in the user's order. The list is never empty, and is updated in place.
-        shuffles_endpoints: Whether requests take the endpoints, and the addresses of a name, in a random order.
+        shuffles_endpoints: Whether requests try the endpoints in a random order. The same applies to the IP addresses
+            of a host name.
         preferred_endpoint: The endpoint that the next request tries first. If empty, the request starts at the
             beginning of the failover order.
         refresh_interval_s: Time between fetches of the member list, or None if the endpoints are fixed. Users set it
             with the client option `refresh_members`.
-        latest_key_check: The store's revision when the client last checked that a key it holds, such as a lock's,
-            still exists. A `Mirror` uses this revision to confirm that it is current without sending a read.
-        slash_hints: The mirrors and groups that get no further hint about a slash, by kind and name.
-        check_connection: A hook that receives each new socket before anything is sent. It may raise `OSError` to
-            refuse the connection.
-        on_lock_wait: A hook that is told once, in a line of text, whom a lock's contender is waiting for.
-        lock_wait_quiet_s: How long a contender waits before it tells `on_lock_wait`.
-        first_contact_s: The time that even a short wait for a lock allows a client that has yet to reach the cluster.
-        is_transient: Whether the client serves one shell command. It then opens a session only to write, does not
-            move to the leader, and gives the session up when it closes.
+        latest_key_check: The store's revision when the client last checked that one of its own keys, such as the key of
+            a held lock, still exists. A `Mirror` uses this revision to confirm that it is current without sending a
+            read.
+        slash_hints: The mirrors and groups, as (kind, prefix), for which the client has already logged a hint about a
+            missing or extra slash. Each hint is logged only once; see `recipes._slash`.
+        check_connection: A hook that receives each new socket before anything is sent. It may raise `OSError` to refuse
+            the connection.
+        on_lock_wait: A hook that is called once while a caller waits for a lock. It receives a line of text that says
+            who holds the lock.
+        lock_wait_quiet_s: How long a caller must have waited for a lock before `on_lock_wait` is called.
+        first_contact_s: If the client has not reached the cluster yet, acquiring a lock allows this long for connecting
+            and logging in, even if the lock's own timeout is shorter.
+        is_transient: Whether the client exists only for one shell command. Such a client opens a session only when it
+            writes, does not move its connection to the leader, and releases the session when it closes.
     """
 
     def __init__(
@@ -150,14 +158,15 @@ class ClientContext:
         # which may not know the new token yet.
         self.login_wait_s = max(self.connect_timeout_s, self.timeout_s / 2)
         self._failover_timeout_s = min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, per_attempt_s))
-        # The shortest time in which a call gets past one silent server, even if that was the leader.
+        # The shortest time that lets a call give up on one unresponsive server and succeed on another, even if the
+        # unresponsive server was the leader.
         self.one_failover_s = max(STALL_TIMEOUT_MAX_S, self._failover_timeout_s + self.connect_timeout_s)
         is_single = len(self.endpoints) == 1 and refresh_interval_s is None
         self.stall_timeout_s = STALL_TIMEOUT_SINGLE_S if is_single else self._failover_timeout_s
         self.rng = random.Random()  # noqa: S311  # only for spreading load
 
     def reseed(self) -> None:
-        """Redo the random choices after a fork. Otherwise all children would use one node, and retry in step."""
+        """Redo the random choices after a fork. Otherwise all children would use one node and retry simultaneously."""
         self.rng.seed()
         if self.shuffles_endpoints:
             self._failover_order = []
@@ -171,7 +180,7 @@ class ClientContext:
         self._failover_order[:] = remaining + self.shuffled(added)
 
     def shuffled(self, choices: list[T]) -> list[T]:
-        """Return `choices` in a random order, unless the user wants their order kept."""
+        """Return `choices` in a random order, or unchanged if `shuffles_endpoints` is False."""
         return self.rng.sample(choices, len(choices)) if self.shuffles_endpoints else choices
 
     def update_endpoints(self, members: Iterable[Member]) -> None:
@@ -195,7 +204,8 @@ class ClientContext:
         """Return the `host:port` of each advertised URL that the client may connect to.
 
         With TLS, each server proves its name in the handshake. Without TLS, an advertised server could be an impostor,
-        so a client that sends a password keeps to its configured endpoints. So does a client with only Unix sockets.
+        so a client that sends a password uses only its configured endpoints. A client whose endpoints are all Unix
+        sockets never uses an advertised address.
         """
         if all(endpoint.startswith(UNIX_SCHEME) for endpoint in self.endpoints):
             return []
@@ -207,11 +217,13 @@ class ClientContext:
         return addresses
 
     def stall_timeout_after(self, stalls: int, endpoint: str) -> float:
-        """Return the stall timeout after `stalls` consecutive stalls. It doubles with each round of the endpoints.
+        """Return the stall timeout after `stalls` consecutive stalls.
 
-        If every server is slower than the timeout, the client would otherwise abandon each attempt before its answer.
-        An `endpoint` outside `endpoints` is a leader's advertised address. It gets the short timeout even if the client
-        has a single endpoint, because the client can fall back to that endpoint.
+        The timeout doubles after each full pass through the endpoints. Without that, if every server were slower than
+        the timeout, the client would abandon each attempt before its answer arrived.
+
+        An `endpoint` that is not in `endpoints` is a leader's advertised address. It gets the short failover timeout
+        even if the client has only one configured endpoint, because the client can fall back to that endpoint.
         """
         rounds = min(stalls // len(self.endpoints), 10)
         timeout_s = self.stall_timeout_s if endpoint in self.endpoints else self._failover_timeout_s

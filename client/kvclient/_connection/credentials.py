@@ -1,8 +1,9 @@
 """A client's certificates and password, and explanations of TLS failures.
 
 Certificates can be rotated while a client runs. Before the connection pool connects, it calls `read_files` on a
-separate thread, and passes the result to `reload_if_changed`. So can a password that comes from a file: after a failed
-login, the pool calls `read_password_again`.
+separate thread, and passes the result to `reload_if_changed`.
+
+A password that comes from a file can be rotated too. After a failed login, the pool calls `read_password_again`.
 """
 
 import logging
@@ -45,7 +46,7 @@ def _absolute_path(path: File) -> str | None:
 
 
 class _FilePassword(str):
-    """A password that remembers its file."""
+    """A password that also records the path of the file it was read from."""
 
     __slots__ = ("path",)
     path: str | None
@@ -54,7 +55,8 @@ class _FilePassword(str):
 def read_password(path: str) -> str:
     """Return the first line of a file, or raise ValueError if it cannot be read.
 
-    A client that is given the result reads the file again when its login fails.
+    The returned string records the file's path. If it is passed to a client as the password, the client reads the file
+    again when a login fails.
     """
     try:
         password = _FilePassword(Path(path).read_text(encoding="utf-8").partition("\n")[0])
@@ -68,10 +70,11 @@ def read_password(path: str) -> str:
 
 
 class Credentials:
-    """The security arguments of `Client`, which documents them.
+    """The security arguments of `Client`. See `Client` for their meaning.
 
     Raises:
-        ValueError: If `key` lacks `cert`, only one of `user` and `password` is given, or a file cannot be used.
+        ValueError: If `key` is given without `cert`, only one of `user` and `password` is given, or a file cannot be
+            used.
     """
 
     def __init__(
@@ -91,7 +94,8 @@ class Credentials:
         if key and not is_surely_path(key):
             raise ValueError("the private key's file does not exist; its path is not shown, as it may be a secret")
         if user and password is None:
-            name, _, _ = user.partition(":")  # the commands take NAME:PASSWORD
+            # The command-line tools accept NAME:PASSWORD, so `user` may contain a password. Keep it out of the message.
+            name, _, _ = user.partition(":")
             raise ValueError(f"the user {name!r} was given without a password; pass that as a separate argument")
         if password and not user:
             raise ValueError("a password was given without a user")
@@ -150,7 +154,9 @@ class Credentials:
     def _load(self) -> ssl.SSLContext:
         """Build a TLS context from the files. Raise ValueError if a file cannot be used."""
         context = self._create_context()
-        context.hostname_checks_common_name = False  # a common name identifies a user, who must not pose as a server
+        # A certificate's common name identifies a user. Do not accept it as a host name, or a user's certificate could
+        # pass for a server's.
+        context.hostname_checks_common_name = False
         context.set_alpn_protocols(["h2"])
 
         files = f"the CA certificate {self.ca_cert}"
@@ -170,21 +176,23 @@ class Credentials:
     def _create_context(self) -> ssl.SSLContext:
         """Create a context that verifies the chain and the host name, and requires TLS 1.2 or later.
 
-        As in etcd, an intermediate CA can be trusted alone.
+        As in etcd, it is enough to trust an intermediate CA, without its root CA.
         """
         if not self.ca_cert:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
             return context
-        # pip-system-certs and truststore replace `ssl.SSLContext` with a subclass that also trusts the machine's CAs.
-        # The standard class's setters then call themselves without end, so this uses the setter of its base class.
+        # The context must trust `ca_cert` and nothing else. But the packages pip-system-certs and truststore replace
+        # `ssl.SSLContext` with a subclass that also trusts the machine's CAs, so find the standard class and use that.
+        # After such a replacement, the standard class's property setters recurse infinitely, so set `verify_flags`
+        # through the setter of its base class.
         standard: Any = next(base for base in ssl.SSLContext.__mro__ if base.__module__ == "ssl")
         context = cast("ssl.SSLContext", standard(ssl.PROTOCOL_TLS_CLIENT))
         standard.__base__.verify_flags.__set__(context, context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN)
         return context
 
     def _reject_encrypted_key(self) -> NoReturn:
-        """Keep OpenSSL from prompting on the terminal."""
+        """Raise ValueError when OpenSSL asks for the key's passphrase, so that it does not prompt on the terminal."""
         raise ValueError(f"the private key {self.key or self.cert} is encrypted; decrypt it with `openssl pkey`")
 
 

@@ -11,7 +11,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
-DEFAULT_ENDPOINTS: Final = (DEFAULT_ENDPOINT,)  # compared by identity, to tell that the user has named no endpoint
+# Compared by identity (`is`) to detect that the user has not specified any endpoint.
+DEFAULT_ENDPOINTS: Final = (DEFAULT_ENDPOINT,)
 DEFAULT_PORT = 2379
 UNIX_SCHEME: Final = "unix://"
 
@@ -38,7 +39,7 @@ def try_parse_endpoint(url: str) -> str | None:
 
 def _parse_endpoint(endpoint: str) -> str:
     endpoint = re.sub(r"^\d+=", "", endpoint)  # drop a node id, as in the "1=host:port" of the server's --peers
-    if re.fullmatch(r":?[0-9]+", endpoint):  # the resolver would take a number for an IPv4 address
+    if re.fullmatch(r":?[0-9]+", endpoint):  # the resolver would mistake a bare port number for an IPv4 address
         raise ValueError(f"endpoint {endpoint!r} is not host:port; did you mean localhost:{endpoint.lstrip(':')}?")
 
     scheme, separator, rest = endpoint.partition("://")
@@ -63,7 +64,7 @@ def _parse_endpoint(endpoint: str) -> str:
 def _parse_host_and_port(endpoint: str) -> str:
     """Validate `host[:port]`, and add the default port if there is none."""
     host, colon, port = endpoint.rpartition(":")
-    if not colon or endpoint.endswith("]"):  # "host", "[::1]"
+    if not colon or endpoint.endswith("]"):  # there is no port, as in "host" or "[::1]"
         host, port = endpoint, str(DEFAULT_PORT)
 
     is_ipv6_without_brackets = ":" in host and not host.startswith("[")
@@ -113,10 +114,11 @@ def is_host_name(endpoint: str) -> bool:
 
 
 class LeaderHints:
-    """Chooses among the leader's advertised addresses, which servers send because connecting there saves a hop.
+    """Chooses which of the leader's advertised addresses to connect to.
 
-    An address may be unreachable from the client's network or belong to another node, so after a failure it is ignored
-    for a while.
+    Servers send these addresses to the client, because talking to the leader directly saves a network hop. An address
+    may be unreachable from the client's network or belong to another node, so after a failure it is ignored for a
+    while.
     """
 
     def __init__(self, endpoints: Sequence[str]) -> None:

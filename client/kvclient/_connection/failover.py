@@ -29,7 +29,9 @@ from kvclient._connection.retry import (
 )
 from kvclient.errors import ClusterChangedUnknownOutcome, UnknownOutcome
 
-WRITE_RETRY_MARGIN_S: Final = 0.05  # a write retried closer to its deadline would likely end as an UnknownOutcome
+# A write is not retried if less time than this is left, because the retry would probably time out in flight and raise
+# `UnknownOutcome`.
+WRITE_RETRY_MARGIN_S: Final = 0.05
 
 
 class Request(enum.Enum):
@@ -58,13 +60,16 @@ def next_step(failure: Failure, request: Request, *, has_tried_all: bool, left_s
     retry_or_time_out = Step.RETRY if left_s >= BACKOFF_INITIAL_S else Step.TIME_OUT
     if failure.cause is Cause.CLIENT_CLOSED or is_access_denied(failure):
         return Step.FAIL
-    if request is Request.STREAM:  # even after a rejection: this server may be overloaded or outdated
+    # Retry a stream even after a rejection, because this server may be overloaded or outdated while another is not.
+    if request is Request.STREAM:
         return retry_or_time_out
     if is_rejection(failure):
         return Step.FAIL
     if request.is_write and leaves_write_in_doubt(failure):
         return retry_or_time_out if request is Request.IDEMPOTENT_WRITE else Step.FAIL
-    if has_tried_all and failure.code not in CONNECTION_FAILURES:  # waiting does not mend a server's error
+    # Once every endpoint has been tried, keep retrying only after a connection failure. Waiting does not fix a server
+    # error.
+    if has_tried_all and failure.code not in CONNECTION_FAILURES:
         return Step.FAIL
     return retry_or_time_out
 
@@ -78,7 +83,7 @@ class Failover:
         self._rng = rng
         self._failure_count = 0
         self._most_informative: Failure | None = None
-        self._in_doubt_failure: Failure | None = None  # from the latest attempt that may have been applied
+        self._in_doubt_failure: Failure | None = None  # the failure of the latest attempt that may have been applied
 
     @property
     def endpoint(self) -> str:
@@ -87,7 +92,7 @@ class Failover:
 
     @property
     def untried_count(self) -> int:
-        """The number of endpoints that have yet to fail, but at least 1."""
+        """The number of endpoints on which the request has not failed yet, but at least 1."""
         return max(1, len(self._endpoints) - self._failure_count)
 
     def on_connected(self, endpoint: str) -> None:
@@ -96,7 +101,7 @@ class Failover:
         self.move_to(endpoint)
 
     def move_to(self, endpoint: str) -> None:
-        """Make `endpoint` the next to try. Ignore an address that is not in the list, as a leader's address may be."""
+        """Make `endpoint` the next to try, if it is in the list. A leader's advertised address may not be."""
         if endpoint in self._endpoints:
             self._index = self._endpoints.index(endpoint)
 

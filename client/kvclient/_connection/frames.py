@@ -41,29 +41,31 @@ def remove_padding(payload: memoryview) -> memoryview:
 
 
 class FrameReader:
-    """A receive buffer. Write bytes to `free_space`, and then pass their number to `read`.
+    """A receive buffer. Write the received bytes into `free_space`, and then call `read` with the number of bytes.
 
     Attributes:
-        receiving_stream_id: After `read`, the stream of a DATA frame that has arrived only in part, or else 0.
+        receiving_stream_id: After `read`, the stream id of a DATA frame that has arrived only in part, or 0 if there is
+            no such frame.
     """
 
     def __init__(self) -> None:
         self._buffer = memoryview(bytearray(_BUFFER_BYTES_MIN))  # grows when it is first filled
-        self._kept_bytes = 0  # an incomplete frame at the start of the buffer
+        self._kept_bytes = 0  # the length of an incomplete frame at the start of the buffer
         self.receiving_stream_id = 0
 
     def free_space(self) -> memoryview:
-        """Return the part of the buffer that takes the next bytes."""
+        """Return the unused part of the buffer, into which the next received bytes are written."""
         return self._buffer[self._kept_bytes :]
 
     def peek(self, new_bytes: int) -> bytes:
-        """Return the bytes that `read` would split."""
+        """Return the bytes that `read` would split into frames, without consuming them."""
         return bytes(self._buffer[: self._kept_bytes + new_bytes])
 
     def read(self, new_bytes: int) -> Iterator[tuple[int, int, int, memoryview]]:
-        """Yield the type, flags and stream id of each complete frame, and the frame with its header. Keep the rest.
+        """Yield `(type, flags, stream id, frame)` for each complete frame. `frame` includes the header.
 
-        A frame is valid only until the next is requested. A caller that stops early must not read again.
+        An incomplete frame at the end is kept for the next call. A yielded frame is valid only until the iteration
+        continues. A caller that stops iterating early must not call `read` again.
 
         Raises:
             ProtocolError: On reaching a frame that is longer than `FRAME_BYTES_MAX`.

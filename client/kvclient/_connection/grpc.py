@@ -1,14 +1,15 @@
 """gRPC over one HTTP/2 connection, built on `h2` and asyncio. Unlike grpcio, it works after a fork and with gevent.
 
 The connection pool creates each `Connection`, and opens a `Stream` on it for each RPC. Errors are returned as `Failure`
-values, which say whether the server can have seen the request. The wire format is described in
+values, which say whether the server may have seen the request. The wire format is described in
 https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md.
 
 Two kinds of received frames bypass h2:
 
-- DATA, because h2 would copy the payload several times. In benchmarks, that cost 1.9 times the client's CPU time for a
-  value of 1 MiB, and 1.4 times for a single small get. So this module does the flow control for received data.
-- GOAWAY, because h2 would then reject the responses that are still due.
+- DATA, because h2 would copy the payload several times. In benchmarks, going through h2 took 1.9 times the client CPU
+  time for a value of 1 MiB, and 1.4 times for a single small get. This module therefore also does the flow control for
+  received data.
+- GOAWAY, because after that frame h2 would reject the responses that are still due.
 
 A large message may take long on a slow link, so `Stream.advanced_at` tells callers when the transfer last made
 progress. Buffers and proxies hide the progress of an upload. The client therefore inserts *marks* into the upload:
@@ -53,22 +54,31 @@ Metadata: TypeAlias = Sequence[tuple[str, str]]
 STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
 CONNECTION_WINDOW_BYTES: Final = 1 << 30
 UPLOAD_PIECE_BYTES: Final = 128 << 10  # the distance between marks, and the limit on unsent data in the kernel
-SMALL_MESSAGE_BYTES: Final = 16 << 10  # such a message overtakes the uploads that wait for the socket
-STREAMS_MAX: Final = 128  # per connection, because h2 visits all streams whenever it opens one
+# A message up to this size is written even while the socket is full, so it overtakes the large uploads that are
+# waiting.
+SMALL_MESSAGE_BYTES: Final = 16 << 10
+# The most streams on one connection. The limit is low because h2 iterates over all streams whenever it opens a new
+# stream.
+STREAMS_MAX: Final = 128
 
 # A silent server is probed with a frame that it must acknowledge: after `PROBE_AFTER_S` if a call is waiting for data,
 # and otherwise after `IDLE_PROBE_AFTER_S`.
 LIVENESS_TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
 IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead of probed
-PROBE_TIMEOUT_S: Final = 1.0  # if a probe is unanswered this long, the calls that are safe to retry fail early
-DEAD_AFTER_S: Final = 10.0  # the other calls fail this long after the probe timed out; also limits connecting
-SLOW_LINK_BYTES_PER_S: Final = 100_000  # a probe's timeout allows for uploading earlier data at this rate
+# If a probe goes unanswered for this long, the calls that are safe to retry fail, so that they can move to another
+# server.
+PROBE_TIMEOUT_S: Final = 1.0
+# Calls that are not safe to retry fail this long after the probe timed out. This is also the time limit for connecting.
+DEAD_AFTER_S: Final = 10.0
+# A probe's timeout is extended by the time needed to upload the data ahead of it at this rate.
+SLOW_LINK_BYTES_PER_S: Final = 100_000
 
-_TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform)  # conda-forge's Python has no name for it
+# The option's number is spelled out, because conda-forge's Python lacks `socket.TCP_NOTSENT_LOWAT`.
+_TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform)
 _MESSAGE_HEADER_BYTES: Final = 5  # compression flag, length (4 bytes)
 _GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last stream id and the error code
-_PREFACE_MARKS: Final = 2  # the SETTINGS frames of the preface count as marks
+_PREFACE_MARKS: Final = 2  # the two SETTINGS frames of the connection preface are counted as marks
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 # The error code for a response that has an HTTP status but no gRPC status.
@@ -92,11 +102,13 @@ class Stream:
     Attributes:
         metadata: The request's headers.
         is_safe_to_retry: Whether the caller can safely start the RPC again.
-        on_message: Receives each message as it arrives, in place of `read`.
-        awaits_data: Whether a silent server should be probed soon, even if nothing has been sent to it.
+        on_message: If set, it receives each message on arrival, and `read` does not return the messages.
+        awaits_data: Whether a caller is waiting for data. If so, a silent server is probed after `PROBE_AFTER_S`, even
+            if nothing has been sent to it.
         unsent: Request bytes that wait for flow control.
         is_request_complete: Whether the request ends after `unsent`.
-        marks_ahead: The number of marks that the connection had sent before the latest request bytes.
+        marks_ahead: How many marks (see the module's docstring) the connection had sent when this stream last sent
+            request bytes.
         advanced_at: The loop time at which the transfer of a message last made progress, in either direction. Minus
             infinity after a complete response.
     """
@@ -144,7 +156,7 @@ class Stream:
         return not (self._has_ended or self._messages or self.connection.is_draining)
 
     def cancel(self) -> None:
-        """End the RPC, unless it has ended."""
+        """Cancel the RPC. Do nothing if it has already ended."""
         self.fail(Code.CANCELLED, "the call was cancelled")
 
     def send(self, message: bytes, *, is_last: bool = False) -> None:
@@ -199,8 +211,9 @@ class Stream:
         return response
 
     async def read_or_probe(self, probe: bytes, silence_s: float) -> bytes | Failure | None:
-        """Do what `read` does, but send `probe` after `silence_s` without data, and fail after as long again.
+        """Read the next message as `read` does, and check that the stream is alive while waiting.
 
+        After `silence_s` without data, send the message `probe`. After another `silence_s` without data, fail the RPC.
         The connection's own probes do not show that a stream is alive, because an HTTP/2 proxy answers them itself.
         """
         if self._messages:
@@ -212,8 +225,8 @@ class Stream:
             self._silence_timer.cancel()
 
     def _on_silence(self, probe: bytes | None, silence_s: float) -> None:
-        """Send `probe`, or fail the RPC if it is None because it has been sent."""
-        if self._messages:  # the event loop ran late
+        """Send `probe` after a silence. If `probe` is None, it was already sent in vain, so fail the RPC."""
+        if self._messages:  # a message did arrive, but the event loop ran late
             return
         loop = self.connection.loop
         if loop.time() < self.advanced_at + silence_s:  # a large message is arriving
@@ -229,7 +242,7 @@ class Stream:
         return self.connection.loop.call_later(timeout_s, self.fail, Code.DEADLINE_EXCEEDED, message)
 
     def fail(self, code: Code, message: str, *, maybe_processed: bool = True, cause: Cause = Cause.OTHER) -> None:
-        """End the RPC with an error, unless it has ended."""
+        """End the RPC with an error. Do nothing if it has already ended."""
         if not self._has_ended:
             self._end(Failure(code, message, self.connection.endpoint, maybe_processed, cause), reset=True)
 
@@ -265,7 +278,9 @@ class Stream:
                 self._wake_reader()
 
         self.advanced_at = self.connection.loop.time() if self._message_header else -math.inf
-        if not self._messages:  # otherwise `read` does this later, so that a slow reader slows the server down
+        # While messages are unread, leave it to `read` to replenish the window, so that a slow reader slows the server
+        # down.
+        if not self._messages:
             self._replenish_window()
 
     def on_headers(self, headers: dict[bytes, bytes], *, is_last: bool) -> None:
@@ -431,7 +446,7 @@ class Connection(asyncio.BufferedProtocol):
                 await asyncio.wait([self._closed])
         except (OSError, ValueError) as error:  # ValueError: `ssl` rejects the host name
             self.close(f"cannot connect: {_describe(error)}")
-        except asyncio.CancelledError:  # as when `asyncio.run` ends and the client was not closed
+        except asyncio.CancelledError:  # for example, `asyncio.run` is returning and the client was not closed
             self.close(CLOSED_DURING_CALL, Cause.CLIENT_CLOSED)
         finally:
             timer.cancel()
@@ -445,7 +460,7 @@ class Connection(asyncio.BufferedProtocol):
         try:
             sock.setblocking(False)
             if _TCP_NOTSENT_LOWAT is not None:
-                with suppress(OSError):  # a Unix socket
+                with suppress(OSError):  # fails on a Unix socket
                     sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UPLOAD_PIECE_BYTES)
             await self.loop.sock_connect(sock, self.address)
             if self._check is not None:
@@ -462,9 +477,10 @@ class Connection(asyncio.BufferedProtocol):
 
     @property
     def _peer_port_hint(self) -> str:
-        """A suffix for handshake errors, which suggests that the user may have named a peer port.
+        """A suffix for handshake errors, which suggests that the endpoint may be a node's peer port.
 
-        The client cannot know for sure: a peer port with TLS rejects the handshake before announcing what it is.
+        The client cannot know for sure: a peer port with TLS rejects the handshake before announcing that it is a peer
+        port.
         """
         is_client_port = self.endpoint.startswith(UNIX_SCHEME) or self.address[1] == DEFAULT_PORT
         return "" if is_client_port else " (or this may be a peer port, not a client port)"
@@ -474,7 +490,11 @@ class Connection(asyncio.BufferedProtocol):
             self.close("timed out connecting", Cause.CONNECT_TIMEOUT)
 
     def _check_liveness(self) -> None:
-        """Probe a silent server. Silence is counted in ticks, so that a pause of this process does not add to it."""
+        """Probe a silent server, and fail the calls if the probe goes unanswered.
+
+        Silence is counted in timer ticks instead of clock time, so that a pause of this process does not count as
+        silence.
+        """
         self._schedule_tick()
         if self.failure is not None or not self.handshake.done():
             return
@@ -503,13 +523,14 @@ class Connection(asyncio.BufferedProtocol):
         extra_ticks = (latency_s + upload_s) // LIVENESS_TICK_S
         self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + extra_ticks * LIVENESS_TICK_S
         self._send_mark()
-        # Within an upload, the probe takes the place of the next mark, so it must count as one.
+        # A probe is a mark, so sending it has reset `_bytes_since_mark`. During an upload, the probe therefore takes
+        # the place of the upload's next mark, and its acknowledgement must count as progress.
         if self._marks_acknowledged < self._last_upload_mark or any(stream.unsent for stream in self._streams.values()):
             self._last_upload_mark = self._marks_sent
 
     def _send_mark(self) -> None:
-        # This is an empty SETTINGS frame, because etcd would disconnect a client that sent PINGs so often.
-        # Marks and their acknowledgements bypass h2, as they are most of the traffic of an idle watch.
+        # A mark is an empty SETTINGS frame instead of a PING, because etcd would disconnect a client that sent PINGs so
+        # often. Marks and their acknowledgements bypass h2 for speed, as they are most of the traffic of an idle watch.
         self._write(self._h2.data_to_send() + frames.encode(frames.SETTINGS, 0, b""))
         self._marks_sent += 1
         self._bytes_since_mark = 0
@@ -524,7 +545,7 @@ class Connection(asyncio.BufferedProtocol):
             self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fail all RPCs. A server that rejects a handshake often just disconnects, so name the likely cause."""
+        """Fail all RPCs. A server that rejects a handshake often just disconnects, so report the likely cause."""
         if self.handshake.done():
             self.close(f"connection lost: {_describe(exc)}" if exc else "the server closed the connection")
         elif self._tls is None:
@@ -561,7 +582,9 @@ class Connection(asyncio.BufferedProtocol):
             if self._is_socket_full and len(unsent[0]) > SMALL_MESSAGE_BYTES:
                 break
             if self._bytes_since_mark >= UPLOAD_PIECE_BYTES:
-                if self._marks_acknowledged == self._marks_sent:  # an upload begins, and has had no chance to advance
+                # If no mark is unacknowledged, an upload is just starting. Count the start as progress, because no
+                # acknowledgement can have arrived yet.
+                if self._marks_acknowledged == self._marks_sent:
                     stream.advanced_at = self.loop.time()
                 self._send_mark()
                 self._last_upload_mark = self._marks_sent
@@ -587,12 +610,13 @@ class Connection(asyncio.BufferedProtocol):
 
     def resume_writing(self) -> None:
         self._is_socket_full = False
-        self.loop.call_soon(self._resume_sending)  # not from within the transport's own write
+        # Resume on the next iteration of the loop, because the transport calls this method from inside its own write.
+        self.loop.call_soon(self._resume_sending)
 
     def _flush_soon(self) -> None:
         if len(self._streams) <= 2:  # deferring gains nothing if few calls are running
             self._flush()
-        elif not self._flush_scheduled:  # concurrent calls share a system call
+        elif not self._flush_scheduled:  # defer the flush, so that concurrent calls share one system call
             self._flush_scheduled = True
             self.loop.call_soon(self._flush)
 
@@ -715,9 +739,10 @@ class Connection(asyncio.BufferedProtocol):
                 self._on_mark_acknowledged()
 
     def _on_mark_acknowledged(self) -> None:
-        """Record progress for every request that is queued behind the mark."""
+        """Record progress for every request that is queued behind the mark that the server has just acknowledged."""
         self._marks_acknowledged += 1
-        # A proxy answers probes for a node that has vanished. Counting them would keep a busy stream there for ever.
+        # Only marks within an upload count as progress, not liveness probes. A proxy answers probes even if the node
+        # behind it has vanished, so counting them would keep a busy stream waiting on that node forever.
         is_uploading = self._marks_acknowledged <= self._last_upload_mark
         for stream in self._streams.values():
             is_behind_mark = stream.marks_ahead >= self._marks_acknowledged
@@ -726,7 +751,11 @@ class Connection(asyncio.BufferedProtocol):
                 stream.advanced_at = self.loop.time()
 
     def _on_peer_port(self, setting: int) -> None:
-        """Close a connection that has reached a peer port. Follow its redirect only on loopback without TLS."""
+        """Close a connection that has reached a node's peer port instead of its client port.
+
+        The node announces its client port in `setting`. Record that port as a redirect, but only if the connection is
+        over loopback and without TLS.
+        """
         assert self._transport is not None
         host, _, *scope = self.address
         caller_port = self._transport.get_extra_info("sockname")[1]
@@ -776,7 +805,8 @@ def _new_http2() -> H2Connection:
             SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
         }
     )
-    h2.max_inbound_frame_size = FRAME_BYTES_MAX  # a large frame may arrive together with the settings' acknowledgement
+    # Accept large frames right away, because one may arrive together with the acknowledgement of these settings.
+    h2.max_inbound_frame_size = FRAME_BYTES_MAX
     h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
     return h2
 
@@ -796,7 +826,8 @@ def _to_one_line(text: str) -> str:
 
 def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> tuple[str, Cause]:
     """Return the likely reason that a server's first bytes are not a SETTINGS frame."""
-    if uses_tls and reply[frames.TYPE_OFFSET] == frames.GOAWAY:  # kvstore says there why it refuses a certificate
+    # kvstore's GOAWAY frame says why it refuses the client certificate.
+    if uses_tls and reply[frames.TYPE_OFFSET] == frames.GOAWAY:
         payload = reply[frames.HEADER_BYTES :]
         return payload[_GOAWAY_DEBUG_DATA].decode(errors="replace"), Cause.TLS_HANDSHAKE
     if reply.startswith(_TLS_ALERT) or b"TLS" in reply or b"HTTPS" in reply:

@@ -69,12 +69,13 @@ class ConnectionManager:
         self._driver: SessionDriver | None = None
         self._pool: ConnectionPool | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        # For each `interrupted_by_close` block: a future that is done when it ends, and a function that interrupts it.
+        # One entry for each running `interrupted_by_close` block. The key is a future that completes when the block
+        # exits, and the value is a function that interrupts the block.
         self._waits: dict[asyncio.Future[None], Callable[[], None]] = {}
         self._cleanups: dict[asyncio.Task[None], float] = {}  # the tasks that `close` waits for, and until when
         self._is_closing = False  # `close` has begun, but interrupted blocks may still make calls to clean up
         self._closed = False  # no more calls are accepted
-        self._binding = _new_lock()  # the loops of several threads may try to bind the client at once
+        self._binding = _new_lock()  # a lock, because loops in several threads may try to bind the client at once
         self.contended_keys: dict[bytes, Contention] = {}
         objects_to_reset_after_fork.add(self)
 
@@ -117,21 +118,21 @@ class ConnectionManager:
         return pool
 
     def check_loop(self) -> None:
-        """Raise RuntimeError if the client belongs to another event loop than the running one."""
+        """Raise RuntimeError if the client is bound to another event loop that is still open."""
         pool = self._pool
         if pool is None or pool.loop is asyncio.get_running_loop():
             return
         if not pool.loop.is_closed():
             raise RuntimeError(
-                "this AsyncClient is in use on another event loop, so nothing was sent; create one for each loop, or "
-                "share a blocking Client between threads"
+                "this AsyncClient is in use on another event loop, so nothing was sent; create an AsyncClient for each "
+                "loop, or share a blocking Client between threads"
             )
 
     def _leave_closed_loop(self) -> None:
         """Unbind the client if its loop has closed. Raise RuntimeError if it is bound to another open loop."""
         self.check_loop()
         if self._pool is not None and self._pool.loop.is_closed():
-            self._unbind()  # the connections of a closed loop are as unusable as those of a parent process
+            self._unbind()  # a closed loop's connections are unusable, like the connections inherited in a fork
 
     def session_driver(self) -> SessionDriver | None:
         """Return the session driver, or None if calls must be unary. Raises `ClientClosed` after `close`."""
@@ -185,11 +186,15 @@ class ConnectionManager:
         return await self.run_unary(call.to_unary(), timeout_s, is_idempotent=is_idempotent)
 
     async def run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Await `coroutine`: the caller is on the client's loop already."""
+        """Await `coroutine` directly, because the caller is already on the client's loop."""
         return await coroutine
 
     def current_caller(self) -> object:
-        """Return the current task, and bind the client, with its `contended_keys`, to that task's loop."""
+        """Return the current task.
+
+        This also binds the client to the task's loop, so that `contended_keys`, which holds asyncio locks, belongs to
+        that loop.
+        """
         self.pool()
         return asyncio.current_task()
 
@@ -208,8 +213,8 @@ class ConnectionManager:
             timeout_s: Time for all attempts; None for the client's default.
             cluster_id: The only cluster that may execute the call. With 0, a write is restricted to the cluster that
                 the client saw last and a read is unrestricted.
-            is_idempotent: For writes only. Retry even after an attempt that may have been applied. The earlier copy
-                may then arrive after later calls, and must do no harm.
+            is_idempotent: For writes only. Retry even after an attempt that may have been applied. Pass True only if it
+                is harmless for the earlier attempt to arrive late, even after the client's later calls.
             patience_s: For a call in the background, the longest pause between attempts.
 
         Raises:
@@ -242,7 +247,11 @@ class ConnectionManager:
         return lease.granted_ttl_s
 
     async def _run_with_separate_grants(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool) -> T:
-        """Grant a transaction's leases first, as etcd needs, and revoke those that are known to be unused."""
+        """Run a transaction that grants leases, using separate LeaseGrant calls.
+
+        etcd cannot grant a lease inside a transaction. So grant the leases first, then run the transaction, and then
+        revoke the leases that are known to be unused.
+        """
         deadline = monotonic() + self.context.timeout_or_default(timeout_s)
         request = cast("TxnRequest", call.request)
         success_leases = calls.grants(request.success)
@@ -268,7 +277,7 @@ class ConnectionManager:
             unused_lease_ids = set(leases)
             raise
         finally:
-            if not is_idempotent:  # otherwise an earlier attempt may have used them
+            if not is_idempotent:  # with retries, an earlier attempt may have used these leases
                 for lease_id in unused_lease_ids:
                     with suppress(KvError):
                         await self.run_unary(calls.revoke_call(lease_id), remaining_s(deadline, monotonic()))
@@ -289,7 +298,7 @@ class ConnectionManager:
 
     async def _refresh_endpoints(self, interval_s: float) -> None:
         """Refresh the endpoints until `close`. The read is linearizable, so it never returns a stale member list."""
-        with suppress(asyncio.CancelledError):  # otherwise the task keeps a traceback that holds connections
+        with suppress(asyncio.CancelledError):  # otherwise the cancelled task's traceback would keep connections alive
             while not self._closed:
                 with suppress(KvError):
                     call = calls.members(with_details=False)
@@ -310,17 +319,23 @@ class ConnectionManager:
         return task
 
     def finish_before_close(self, task: "asyncio.Task[None]", within_s: float) -> None:
-        """Make `close` wait for `task`, but no longer than until `within_s` from now."""
+        """Make `close` wait for `task` to finish. `close` stops waiting `within_s` seconds after this call."""
         self._cleanups[task] = monotonic() + within_s
         task.add_done_callback(self._cleanups.pop)
 
     def is_running(self, task: "asyncio.Task[None] | None") -> bool:
-        """Return whether a spawned task is unfinished, and not left behind by a fork or a closed loop. Thread-safe."""
+        """Return whether a task started by `spawn` is still running. Thread-safe.
+
+        A task that was inherited in a fork, or whose loop has closed, does not count as running.
+        """
         return task in self._tasks and not task.get_loop().is_closed()
 
     @asynccontextmanager
     async def interrupted_by_close(self) -> AsyncIterator[None]:
-        """Let `close` interrupt the block with `ClientClosed`, while the connections are still open for its cleanup."""
+        """Let `close` interrupt the `async with` block, which then raises `ClientClosed`.
+
+        `close` keeps the connections open for up to `INTERRUPTED_WAIT_S` longer, so that the block can clean up.
+        """
         if self._is_closing:
             raise ClientClosed
         task = asyncio.current_task()

@@ -1,8 +1,9 @@
-"""Reports why work that retries without end is getting nowhere, and when it works again.
+"""Logs why background work keeps failing, and logs again when it recovers.
 
-A call that has a caller raises its error. A watch, a mirror or a renewal has nobody to raise it to, so it would fail
-silently. Each client has one `Outage` for the failures that all of its background work shares. A loop that retries
-errors of its own, such as a mirror's denied read, has another.
+An ordinary call raises its error to the caller. A watch, a mirror or a lease renewal retries indefinitely and has no
+caller to raise to, so it would fail silently. Each client has one `Outage` for the failures that affect all of its
+background work. A background loop that retries errors specific to it, such as a mirror whose read is denied, has a
+separate `Outage`.
 """
 
 import logging
@@ -22,10 +23,12 @@ def _warn(text: str) -> None:
 
 
 class Outage:
-    """Reports each type of error once from the first failure until the next success, and then reports that success.
+    """Reports an outage, which lasts from the first failure until the next success.
+
+    During the outage, each type of error is reported once. If any error was reported, the recovery is reported too.
 
     Args:
-        action: What fails, to follow "cannot", such as "reach the cluster".
+        action: The action that fails, such as "reach the cluster". It follows "cannot" in the message.
         quiet_s: How long failures must last before they are reported.
         report: Prints or logs one line.
     """

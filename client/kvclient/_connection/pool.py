@@ -44,13 +44,18 @@ from kvclient._connection.retry import (
 )
 from kvclient.errors import ClientClosed, Code
 
-NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between the addresses of one name
+NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between connection attempts to the addresses of one host name
 REFRESH_WAIT_S: Final = 0.25  # how long a dial waits for fresh addresses or certificates before it uses the old ones
-REDIAL_AFTER_S: Final = 1.0  # TCP's own retries back off, and would be slow to notice that a server is back
+# How long a dial may go unanswered before a new dial can start. TCP's own retries back off, and would be slow to notice
+# that a server is back.
+REDIAL_AFTER_S: Final = 1.0
 CONNECTIONS_MAX: Final = 256  # per endpoint
 LOGIN_TIMEOUT_S: Final = 30.0
 WRONG_PASSWORD_PAUSE_S: Final = 1.0  # checking a password is expensive for the server
-OUTDATED_PASSWORD_PAUSE_S: Final = 10.0  # all clients of a user may have one; meanwhile they only read their files
+# How long the client waits before it sends an outdated password to a server again. In the meantime it only rereads the
+# password file. The pause is long because all of a user's clients may be retrying at once, and each attempt is
+# expensive for the server.
+OUTDATED_PASSWORD_PAUSE_S: Final = 10.0
 _DEFAULT_ENDPOINT_ADVICE: Final = (
     "this is the default address: start kv-server, or name your nodes with the endpoints argument or KV_ENDPOINTS"
 )
@@ -59,11 +64,11 @@ _DEFAULT_ENDPOINT_ADVICE: Final = (
 class Channel:
     """The connections to one endpoint.
 
-    There is usually one. Another is opened if the existing ones are at their limit of streams or are *draining*, which
-    means that they take no new calls and close once their current calls have ended.
+    There is usually one connection. Another is opened if the existing connections are at their limit of streams or are
+    *draining*, which means that they take no new calls and close once their current calls have ended.
 
-    After a failure, the endpoint is dialed again only when its backoff is over. Until then, calls use an existing
-    connection, or get the same failure at once.
+    After a failure, the endpoint is dialed again only when its backoff is over. Until then, a call uses an existing
+    connection if there is one, and otherwise immediately gets the most recent failure.
     """
 
     def __init__(self, endpoint: str, context: ClientContext) -> None:
@@ -75,7 +80,7 @@ class Channel:
 
         # Recent failures.
         self._backoff = DialBackoff(context.rng)
-        self._last_failure: Failure | None = None  # of the latest dial, or of an RPC since then
+        self._last_failure: Failure | None = None  # from the latest dial, or from an RPC since then
         self._suspect: Connection | None = None  # a connection on which an RPC has failed with UNAVAILABLE
 
         # Dialing.
@@ -89,14 +94,14 @@ class Channel:
 
     @property
     def awaits_leader(self) -> bool:
-        """Whether a node is connected, and has reported that it has no leader."""
+        """Whether this channel is connected to a node that has reported that it has no leader."""
         has_no_leader = self._last_failure is not None and self._last_failure.message.startswith(NO_LEADER)
         return has_no_leader and self._usable() is not None
 
     async def connect(self, timeout_s: float, *, deadline: float, patience_s: float) -> Connection | Failure:
-        """Return a usable connection. Dialing continues after a timeout, so a later call may find it finished.
+        """Return a usable connection, or a failure. After a timeout the dial continues, so a later call may use it.
 
-        A busy event loop extends `timeout_s`, but not beyond `deadline`.
+        Time by which a busy event loop runs late does not count against `timeout_s`. `deadline` is a hard limit.
         """
         timeout_at = min(deadline, monotonic() + timeout_s)
         while (connection := self._usable()) is None:
@@ -130,7 +135,8 @@ class Channel:
         if connection.is_draining:
             return
         self._suspect = connection
-        # With other endpoints to try, even the first dial can wait. Then a short election costs no handshakes.
+        # If there are other endpoints to try, start the backoff now, so that even the first new dial waits. A short
+        # election is then over before the client opens any new connection.
         if len(self._context.endpoints) > 1 and not self._backoff.is_active:
             self._backoff.start_interval(monotonic())
 
@@ -190,8 +196,8 @@ class Channel:
         """Start connecting to each address in turn, while the earlier attempts continue.
 
         Returns:
-            None if an attempt has succeeded or was redirected, or none has failed yet. Otherwise a failure, preferably
-            a TLS failure.
+            None if an attempt has succeeded or was redirected, or if no attempt has failed yet. Otherwise the failure
+            of one attempt. A TLS failure is chosen over other failures.
         """
         redirects = self._take_redirects()
         self.connections = [connection for connection in self.connections if not connection.task.done()]
@@ -238,9 +244,10 @@ class Channel:
                 connection.drain()
 
     def _take_redirects(self) -> list[tuple[int, Any]]:
-        """Return and forget the client addresses to which nodes redirected this client from their peer ports.
+        """Return and clear the addresses to which this client has been redirected.
 
-        Each redirect is used only once, because a node's client port may change when the node restarts.
+        If a client connects to a node's peer port, the node redirects it to the client port. Each redirect is used only
+        once, because a node's client port may change when the node restarts.
         """
         redirects = [connection.redirect for connection in self.connections if connection.redirect]
         for connection in self.connections:
@@ -268,7 +275,8 @@ class Channel:
     def _choose_first_address(self) -> int:
         """Return the index of the address to dial first."""
         if self._addresses and self._last_address is None:
-            # Spread the clients of a name over its addresses, within the family that the resolver prefers.
+            # On the first dial, pick a random address, so that clients spread over all addresses of the host name. Stay
+            # within the address family that the resolver prefers.
             preferred_family, _ = self._addresses[0]
             indexes = [index for index, (family, _) in enumerate(self._addresses) if family == preferred_family]
             return self._context.shuffled(indexes)[0]
@@ -290,14 +298,16 @@ class ConnectionPool:
         self.channels: dict[str, Channel] = {}
         self.is_closed = False
         self.context = context
-        self._token = None if context.credentials.user else ""  # None until the next login; empty if none is needed
+        self._token = None if context.credentials.user else ""  # None if a login is needed; empty if no token is needed
         self._asked: WeakSet[Connection] = WeakSet()  # the connections on which a login has been answered
         self._login: asyncio.Task[Failure | None] | None = None
         self._next_login_at = 0.0
-        self._outdated_password: Failure | None = None  # the answer to a password that its file still has
+        # The failure from a rejected password, kept until the password file contains a different password.
+        self._outdated_password: Failure | None = None
         self._outdated_password_at = 0.0
         self._password_file = Refresher(context.credentials.read_password_again)
-        self._recovery: asyncio.Future[str] = self.loop.create_future()  # the next endpoint that begins to serve
+        # Resolves to the next endpoint that serves a request after a dial or a failure. `pause` waits for it.
+        self._recovery: asyncio.Future[str] = self.loop.create_future()
         self._outage = Outage("use the cluster")
         self._retrying: set[Failover] = set()  # the background requests between `on_retry` and `on_retries_ended`
 
@@ -313,14 +323,20 @@ class ConnectionPool:
         patience_s: float | None = None,
         on_message: Callable[[bytes], None] | None = None,
     ) -> Stream | Failure:
-        """Start an RPC, allowing `timeout_s` to connect and log in, or less if the caller `can_fail_over`.
+        """Start an RPC on `endpoint`, connecting and logging in first if necessary.
 
-        `is_safe_to_retry` says whether the caller may start the RPC again. If `on_message` is given, it is called with
-        each response, and the caller does not read the responses from the stream. `patience_s` limits the
-        endpoint's backoff, and is None if a caller is waiting.
+        Args:
+            is_safe_to_retry: Whether the caller may start the RPC again.
+            timeout_s: The time limit for connecting and logging in.
+            can_fail_over: Whether the caller can try another endpoint. If so, this method may give up before
+                `timeout_s`.
+            patience_s: The upper limit on the endpoint's backoff. Pass None if an application is waiting for the
+                result.
+            on_message: If given, it is called with each response, and the caller does not read the responses from the
+                stream.
 
         Returns:
-            The stream, or a failure before anything was sent.
+            The stream, or a failure that occurred before anything was sent.
 
         Raises:
             ClientClosed: If the pool is closed.
@@ -332,7 +348,7 @@ class ConnectionPool:
             connect_timeout_s = self.context.connect_timeout_s
             login_deadline = min(deadline, monotonic() + self.context.login_wait_s)
         else:
-            patience_s = 0.0  # a call to one specific endpoint dials again, rather than report an earlier failure
+            patience_s = 0.0  # a call to one specific endpoint dials again instead of reporting an earlier failure
 
         while True:
             connection = await self._connect(endpoint, connect_timeout_s, deadline=deadline, patience_s=patience_s)
@@ -340,7 +356,9 @@ class ConnectionPool:
                 return connection
             credentials = self.context.credentials
             if self._token == "" and credentials.user and credentials.cert and connection not in self._asked:
-                # Authentication may be on by now. No server would say so: it would take the certificate's user.
+                # Authentication was off at the last login, but may be on by now, so log in again on each new
+                # connection. No error would tell the client to do so: a server runs a request without a token as the
+                # user in the client certificate, instead of as `credentials.user`.
                 self._token = None
             if self._token is not None:
                 if self._token:
@@ -381,18 +399,23 @@ class ConnectionPool:
             self._outage.on_success()
 
     def on_retry(self, failover: Failover, failure: Failure) -> None:
-        """Note that a background request will be tried again. If that goes on for long, a warning gives the reason."""
+        """Note that a background request will be retried. If the retries go on for long, log their cause."""
         self._retrying.add(failover)
         self._outage.on_failure(to_error(failure))
 
     def on_retries_ended(self, failover: Failover) -> None:
-        """Note that a request has succeeded or given up. An outage lasts at least until all have."""
+        """Note that a request has succeeded or given up. An outage is not over while any request is still retrying."""
         self._retrying.discard(failover)
 
     async def pause(self, duration_s: float, failover: Failover) -> None:
-        """Wait between two attempts. If another request finds a working endpoint, move `failover` there early."""
+        """Wait between two attempts.
+
+        If another request finds a working endpoint in the meantime, stop waiting early and move `failover` to that
+        endpoint.
+        """
         recovery = self._recovery
-        # This part is never cut short, or two requests that each succeed and then fail would keep waking each other.
+        # This first part of the pause is never cut short. Otherwise two requests that each succeed and then fail would
+        # keep waking each other.
         await asyncio.sleep(min(duration_s, CALLER_PATIENCE_S))
         if duration_s > CALLER_PATIENCE_S:
             await asyncio.wait([recovery], timeout=duration_s - CALLER_PATIENCE_S)
@@ -415,7 +438,8 @@ class ConnectionPool:
         channel = self._channel(endpoint)
         channel.leave_suspect(BACKGROUND_PATIENCE_S if patience_s is None else patience_s)
         if patience_s is None:
-            # A node that lacks only a leader will serve once the cluster is back, so dialing others is not urgent.
+            # If a connected node has reported that it has no leader, that node will serve again once a leader is
+            # elected. Dialing the other endpoints is then not urgent.
             awaits_leader = any(other.awaits_leader for other in self.channels.values())
             patience_s = BACKGROUND_PATIENCE_S if awaits_leader else CALLER_PATIENCE_S
         return await channel.connect(timeout_s, deadline=deadline, patience_s=patience_s)
@@ -428,7 +452,7 @@ class ConnectionPool:
         return self.channels[endpoint]
 
     def _shared_login(self, connection: Connection) -> "asyncio.Task[Failure | None]":
-        """Return the login that all calls share, whatever their deadlines. Start a new login if one is due."""
+        """Return the login task that all calls share, whatever their deadlines. Start a new login if one is due."""
         if self._login is not None:
             is_pausing = monotonic() < self._next_login_at  # after a wrong password
             if is_pausing or not self._login.done():
@@ -441,7 +465,12 @@ class ConnectionPool:
         return self._login
 
     async def _log_in(self, stream: Stream, endpoint: str) -> Failure | None:
-        """Authenticate and store the token. Return None on success, if no login is needed, or for a new password."""
+        """Log in and store the token.
+
+        Returns:
+            None if the login succeeded, if the server needs no login, or if the password was rejected but the password
+            file has a new one to try. Otherwise the failure.
+        """
         credentials = self.context.credentials
         request = rpc.AuthenticateRequest(name=credentials.user, password=credentials.password)
         response = await stream.call(request.SerializeToString(), LOGIN_TIMEOUT_S)
@@ -451,13 +480,14 @@ class ConnectionPool:
             except DecodeError as error:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
             credentials.has_logged_in = True
-            self._asked.add(stream.connection)  # a server may return an empty token
+            self._asked.add(stream.connection)  # so that `open` does not log in again if the token is empty
         elif response.message.startswith(AUTH_DISABLED) or response.code is Code.UNIMPLEMENTED:
             self._token = ""
             self._asked.add(stream.connection)
         elif response.message.startswith(AUTH_FAILED):
             if credentials.password_file and credentials.has_logged_in:
-                # A password and its file cannot change at the same instant, so the time in between is an outage.
+                # The password worked before, so it is probably being rotated. The server and the password file cannot
+                # be updated at the same instant, so treat the time in between as an outage, which is retried.
                 advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
                 message = f"{response.message}; unless the user was deleted, {advice}"
                 response = Failure(Code.UNAVAILABLE, message, endpoint, cause=Cause.PASSWORD_OUTDATED)
@@ -472,7 +502,7 @@ class ConnectionPool:
         return None
 
     async def _on_wrong_password(self, failure: Failure) -> Failure | None:
-        """Take a new password from the password file and return None, or else return `failure`."""
+        """Reread the password file. If it has a new password, adopt it and return None. Otherwise return `failure`."""
         credentials = self.context.credentials
         password = await self._password_file.result(REFRESH_WAIT_S) if credentials.password_file else None
         if password and password != credentials.password:
@@ -515,5 +545,9 @@ def _look_up(endpoint: str) -> list[tuple[int, Any]]:
 
 
 def timeout_header(timeout_s: float) -> tuple[str, str]:
-    """Return the header that tells the server when to give up, in whole seconds so that HPACK can reuse it."""
+    """Return the header that tells the server when to give up.
+
+    The timeout is rounded up to whole seconds, so that the value repeats and HTTP/2's header compression (HPACK) can
+    reuse it.
+    """
     return ("grpc-timeout", f"{math.ceil(timeout_s)}S")

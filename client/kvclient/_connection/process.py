@@ -3,8 +3,9 @@
 A forked child inherits the parent's sockets and the state of its clients, but not its threads. The child gives up the
 sockets without sending anything on them, and each client starts afresh.
 
-gevent turns threads into greenlets. The client's background work stays on threads of the operating system, where a
-busy greenlet cannot delay a lease renewal and where the application does not see the client's event loop as its own.
+gevent turns threads into greenlets. The client's background work nevertheless stays on operating system threads, for
+two reasons. A busy greenlet then cannot delay a lease renewal, and the application's asyncio code does not mistake the
+client's event loop for its own running loop.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 T = TypeVar("T")
 
-_PAUSE_TIMEOUT_S: Final = 1.0  # a fork goes ahead even if a background thread is stuck
+_PAUSE_TIMEOUT_S: Final = 1.0  # after this time, a fork goes ahead even if a background thread is stuck
 
 
 def unpatched_by_gevent(module: str, name: str) -> Any:
@@ -54,7 +55,8 @@ def start_thread(function: Callable[[], None]) -> None:
     def run() -> None:
         _background_threads.add(_get_thread_id())
         try:
-            # Python runs signal handlers on the main thread, which would not wake if this thread got the signal.
+            # Block signals on this thread, so that they go to the main thread. Python runs signal handlers only there,
+            # and the main thread would not wake if this thread received the signal.
             if hasattr(signal, "pthread_sigmask"):
                 faults = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
                 signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
@@ -139,7 +141,7 @@ class ResetAfterFork(Protocol):
     """An object with state that a forked child must not use."""
 
     def reset_after_fork(self) -> object:
-        """Start afresh without I/O. Return the old state, which the caller keeps so that no finalizers run."""
+        """Start afresh without I/O. Return the old state, which the caller keeps alive so that no finalizers run."""
 
 
 objects_to_reset_after_fork: "weakref.WeakSet[ResetAfterFork]" = weakref.WeakSet()
@@ -150,13 +152,13 @@ neither a half-updated watch nor a lock inside OpenSSL that nobody will release.
 
 _pid = os.getpid()  # differs from the current pid in a forked child that has not reset its clients yet
 _sockets: dict[socket.socket, tuple[int, os.stat_result]] = {}  # each socket's descriptor and its `fstat` result
-_forking_greenlets: list[object] = []  # those between `_pause_threads` and `_resume_threads`
+_forking_greenlets: list[object] = []  # the greenlets that are between `_pause_threads` and `_resume_threads`
 _inherited: list[object] = []  # keeps the results of `reset_after_fork` alive
 
 
 @contextmanager
 def closed_in_forked_children(sock: socket.socket) -> Iterator[None]:
-    """Keep children that are forked during the block from using `sock` or holding its connection open."""
+    """Keep child processes forked during the `with` block from using `sock` or holding its connection open."""
     if hasattr(os, "fork"):
         _sockets[sock] = (sock.fileno(), os.fstat(sock.fileno()))
     try:
@@ -168,7 +170,8 @@ def closed_in_forked_children(sock: socket.socket) -> Iterator[None]:
 def reset_clients_if_forked() -> None:
     """Reset all clients if the process has forked.
 
-    Clients also call this directly, because servers written in C, such as uWSGI, fork without running Python's hooks.
+    This runs as a fork hook. Clients also call it directly, because application servers written in C, such as uWSGI,
+    fork without running Python's hooks.
     """
     global _pid  # noqa: PLW0603
     if _pid == os.getpid():
@@ -193,8 +196,10 @@ def reset_clients_if_forked() -> None:
 def is_another_greenlet_forking() -> bool:
     """Return whether a fork is under way in a greenlet other than the caller's.
 
-    `fork_locks` belong to a thread, and so to all its greenlets. Others run if a later fork hook yields, as loguru's
-    does. They can wait for the fork to end, but the greenlet that forks cannot.
+    During a fork, the forking thread holds `fork_locks`, so all greenlets of that thread appear to hold them. Other
+    greenlets can run during the fork if a later fork hook yields, as the hook of the loguru library does. Those
+    greenlets may block on a client call, because the fork will finish and release the locks. The forking greenlet
+    itself would deadlock.
     """
     return bool(_forking_greenlets) and _current_greenlet() not in _forking_greenlets
 
@@ -216,7 +221,7 @@ def _resume_threads() -> None:
         with suppress(RuntimeError):  # `_pause_threads` did not get this lock
             lock.release()
     if _forking_greenlets:
-        with suppress(ValueError):  # this is a child of another greenlet's fork
+        with suppress(ValueError):  # in a child that another greenlet forked, this greenlet is not in the list
             _forking_greenlets.remove(_current_greenlet())
 
 

@@ -4,8 +4,8 @@ Two classes of failure matter most. A *rejection* means that a working server re
 failure leaves a write *in doubt* if the client cannot tell whether the write was applied.
 
 The transport and proxies generate some statuses themselves (UNAVAILABLE, DEADLINE_EXCEEDED, CANCELLED, INTERNAL,
-UNKNOWN and RESOURCE_EXHAUSTED), so these codes prove nothing by themselves. etcd's errors are recognized by their
-texts, and kvstore's own by their `Reason`.
+UNKNOWN and RESOURCE_EXHAUSTED), so these codes alone do not tell what the server did. etcd's errors are recognized by
+their texts, and kvstore's own errors by their `Reason`.
 """
 
 import enum
@@ -48,7 +48,8 @@ _ERRORS_BY_MESSAGE: dict[str, type[KvError]] = {
     **dict.fromkeys(STALE_TOKEN_MESSAGES, errors.Unauthenticated),
 }
 
-# Codes with which a server rejects a request. Proxies also use two of them: see `is_rejection`.
+# Codes with which a server rejects a request. Proxies also use RESOURCE_EXHAUSTED and PERMISSION_DENIED, so
+# `is_rejection` checks the message for those two.
 _REJECTIONS_BY_CODE: dict[Code, type[KvError]] = {
     Code.INVALID_ARGUMENT: errors.InvalidArgument,
     Code.NOT_FOUND: errors.NotFound,
@@ -155,9 +156,15 @@ def is_access_denied(failure: Failure) -> bool:
 def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure:
     """Return the more informative failure, or the later one in a tie.
 
-    From most to least informative: an error from a server or from TLS, a failure to connect, a timeout in a preparatory
-    step such as connecting or logging in, and a timeout while waiting for the response. But what a server has said is
-    out of date once that server refuses connections.
+    From most to least informative, the failures are:
+
+    1. An error from a server or from TLS.
+    2. A failure to connect.
+    3. A timeout in a preparatory step, such as connecting or logging in.
+    4. A timeout while waiting for the response.
+
+    There is one exception. If a server returned an error and later refuses connections, its error is out of date, so
+    the later failure wins.
     """
 
     def rank(failure: Failure) -> int:
@@ -177,7 +184,7 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
 
 
 def leaves_write_in_doubt(failure: Failure) -> bool:
-    """Return whether a write may be applied: it was sent, and the server has not reported that it refused it."""
+    """Return whether a write may have been applied: it was sent, and the server has not reported refusing it."""
     # The code alone does not prove a refusal: "request timed out" and "leader changed" are also UNAVAILABLE.
     says_unproposed = failure.reason == Reason.NOT_PROPOSED or failure.message.startswith(NO_LEADER)
     is_unproposed = failure.code is Code.UNAVAILABLE and says_unproposed
@@ -188,10 +195,10 @@ def is_rejection(failure: Failure) -> bool:
     """Return whether a working server refused the request, and changed nothing."""
     if failure.reason in _REJECTIONS_BY_REASON:
         return True
-    if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # proxies use them too
-        # The size error means that the server discarded an oversized request. It cannot refer to the response to an
-        # applied write, because the client has no receive limit. The first letter of "received" is left out because
-        # some gRPC libraries capitalize it.
+    if failure.code in (Code.RESOURCE_EXHAUSTED, Code.PERMISSION_DENIED):  # proxies use these codes too
+        # "Received message larger than max" means that the server discarded an oversized request. It cannot refer to
+        # the response to an applied write, because the client has no receive limit. The first letter of "received" is
+        # left out because some gRPC libraries capitalize it.
         return failure.message.startswith("etcdserver: ") or "eceived message larger than max" in failure.message
     if failure.code is Code.UNAVAILABLE:
         return failure.message.startswith(NO_QUORUM_AFTER_CHANGE)

@@ -69,7 +69,7 @@ class UnaryCall(Generic[T]):
         self._streams: set[Stream] = set()  # the streams of the attempts that have not failed
 
     async def run(self) -> Answer[T]:
-        """Try the endpoints in turn, as long as that is safe and time is left. Raises `KvError` otherwise."""
+        """Try the endpoints in turn until one answers. Raise `KvError` if a retry is unsafe or time runs out."""
         try:
             outcome = await self._next_outcome()
             while isinstance(outcome, Failure):
@@ -170,7 +170,7 @@ class UnaryCall(Generic[T]):
             return self._pool.on_failure(stream, response)
         try:
             return Answer(self._call.decode(response), _parse_cluster_id(self._call, response), stream)
-        except ValueError as error:  # INTERNAL leaves a write's outcome unknown
+        except ValueError as error:  # with the code INTERNAL, a write raises `UnknownOutcome`
             return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
 
     async def _open(self, endpoint: str, *, can_fail_over: bool) -> Stream | Failure:
@@ -199,6 +199,7 @@ class UnaryCall(Generic[T]):
 
 
 def _parse_cluster_id(call: Call[T], response: bytes) -> int:
-    """Return the cluster id in a response, or 0 if even a node without a leader could have sent it."""
-    # Every response has its header in field 1. `LeaseRevokeResponse` has no other field, so it can parse them all.
+    """Return the cluster id in a response, or 0 if the call is one that a node can answer without a leader."""
+    # Every response has its header in field 1. `LeaseRevokeResponse` has no other field, so that class can parse the
+    # header of any response.
     return LeaseRevokeResponse.FromString(response).header.cluster_id if call.needs_leader else 0

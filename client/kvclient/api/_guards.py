@@ -1,11 +1,12 @@
-"""Builds the transaction that commits a plan, for `plan.Planner`.
+"""Builds the transaction that commits a plan (the writes of a rollback or of `put_many`), for `plan.Planner`.
 
-A *guard* is a condition that rejects the transaction if something that the plan has read has changed since. A key is
+A *guard* is a condition that rejects the transaction if data has changed since the planner read it. A key is
 *permanent* if it has no lease, and otherwise *leased*.
 
 A comparison over a range detects new keys but not deleted keys, so each permanent key also has a guard of its own.
-Leased keys, such as locks, come and go all the time, which must not stop a plan. For a range that holds only leased
-keys, the guard therefore requires only that no permanent key has appeared.
+
+Leased keys, such as locks, are created and deleted all the time, and that must not stop a plan. If a range holds only
+leased keys, its guard therefore requires only that no permanent key has appeared in it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,8 +21,9 @@ from kvclient.model.results import KeyValue
 PARTS_MAX: Final = 40_000
 """The most comparisons and operations that kvstore accepts in one transaction, however it is configured."""
 
-# The most entries in each list of the tree that `build_txn` builds. The server adds up the list lengths along each path
-# of nested transactions, and compares the sum with its limit. Three levels of this length stay within that limit.
+# `build_txn` builds a tree of nested transactions. This is the maximum length of each list of comparisons or operations
+# in that tree. The server adds up the list lengths along each path from the root to a leaf, and compares the sum with
+# its limit on operations. Three levels of this length stay within that limit.
 _FAN_OUT: Final = TXN_OPERATIONS_MAX // 4
 _REVISION_MAX: Final = 2**63 - 1
 
@@ -40,7 +42,7 @@ class Guards:
         self._leased_ranges: list[KeyRange] = []
 
     def require_revision(self, key: bytes, mod_revision: int) -> None:
-        """Require that `key` was last written in `mod_revision`, or with 0 that it is absent."""
+        """Require that `key` was last written in `mod_revision`. A `mod_revision` of 0 requires that it is absent."""
         self._add(rpc.Compare(key=key, target="MOD", result="EQUAL", mod_revision=mod_revision))
 
     def require_lease(self, key: bytes) -> None:
@@ -57,7 +59,7 @@ class Guards:
         self._add(rpc.Compare(key=start, range_end=end, target="MOD", result="LESS", mod_revision=revision + 1))
 
     def require_no_permanent_key(self, keys: KeyRange) -> None:
-        """Require that every key in a range has a lease, or that it has no keys."""
+        """Require that every key in a range has a lease. An empty range satisfies this condition."""
         self.count += 1
         if self.count <= PARTS_MAX:
             self._leased_ranges.append(keys)
@@ -70,10 +72,11 @@ class Guards:
     def build_txn(self, operations: Sequence[rpc.RequestOp]) -> rpc.TxnRequest:
         """Build a transaction that runs `operations` if all conditions hold, and otherwise fails as `FutureRevision`.
 
-        A flat transaction holds only 128 comparisons and operations, so they are spread over the leaves of a tree. A
-        failed comparison would normally skip only the operations of its own leaf. So the failure branch of each leaf
-        reads at a future revision, which is an error. kvstore and etcd choose and validate all branches before they
-        write, so this error rejects the whole request.
+        A flat transaction holds only 128 comparisons and operations, so they are spread over the leaves of a tree of
+        nested transactions. A failed comparison would normally skip only the operations of its own leaf, and the other
+        leaves would still write. To prevent that, the failure branch of each leaf reads at a future revision, which is
+        an error. kvstore and etcd choose and validate all branches before they write, so this error rejects the whole
+        request.
         """
         assert len(operations) <= len(self._compares) <= self.count <= PARTS_MAX
         nodes = []
@@ -82,7 +85,8 @@ class Guards:
             nodes.append(_leaf(self._compares[start:end], operations[start:end]))
         nodes += map(_reject_permanent_keys, self._leased_ranges)
 
-        # Even a single leaf is nested, because etcd's other members skip the reads of the outermost transaction.
+        # Even a single leaf is wrapped in an outer transaction. In etcd, only the member that received a request runs
+        # the reads of the outermost transaction, so the other members would skip the read that rejects the request.
         while True:
             children = [rpc.RequestOp(request_txn=node) for node in nodes]
             starts = range(0, len(children), _FAN_OUT)
@@ -92,18 +96,21 @@ class Guards:
 
 
 class NewKeyGuard:
-    """Adds the conditions that a range has gained no permanent key since `revision`.
+    """Adds the conditions which ensure that no permanent key has been created in a range since `revision`.
 
-    Call `add_key` for each key of that revision in order, and then `finish`. A *gap* is the range between two
-    neighboring permanent keys. A gap with leased keys gets its own condition. All the keys between two such gaps
-    share one stricter condition, which fails on any put, even of a leased key.
+    Call `add_key`, in key order, for each key that existed at `revision`. Then call `finish`.
+
+    A *gap* is the range between two neighboring permanent keys. A gap that contains leased keys gets its own condition,
+    which allows leased keys to come and go. Each remaining part of the range gets one stricter condition, which fails
+    on any put, even a put of a leased key.
 
     For example, if `a`, `b` and `d` are permanent and `c` is leased, there are three conditions: no put up to and
     including `b`, no permanent key between `b` and `d`, and no put from `d` on.
 
     Args:
-        leased_gaps: The starts of the gaps in which leased keys have been seen; `add_key` extends the set. All attempts
-            of a plan share it, because a lock that is free at `revision` may well be taken again before the commit.
+        leased_gaps: The start key of each gap in which leased keys have been seen. `add_key` adds to this set. All
+            attempts to commit a plan share the set, because a lock that is free at `revision` may well be taken again
+            before the commit.
     """
 
     def __init__(self, guards: Guards, keys: KeyRange, revision: int, leased_gaps: set[bytes]) -> None:
@@ -115,7 +122,7 @@ class NewKeyGuard:
         self._leased_gaps = leased_gaps
 
     def add_key(self, key: bytes, *, is_leased: bool) -> None:
-        """Note the next key."""
+        """Process the next key of the range. A permanent key closes the current gap and starts a new gap."""
         if is_leased:
             self._leased_gaps.add(self._gap_start)
             return
@@ -140,7 +147,7 @@ class NewKeyGuard:
 
 
 def never_run(txn: rpc.TxnRequest, key: bytes) -> None:
-    """Add a false comparison of `key`, so that the server checks `txn` but runs none of it."""
+    """Add a comparison of `key` that is always false, so that the server validates `txn` but runs none of it."""
     txn.compare.add(key=key, target="MOD", result="LESS", mod_revision=0)
 
 
@@ -160,7 +167,8 @@ def _leaf(compares: Sequence[rpc.Compare], operations: Sequence[rpc.RequestOp]) 
 
 def _reject_permanent_keys(keys: KeyRange) -> rpc.TxnRequest:
     """Build a transaction that rejects the whole request if the range has a permanent key."""
-    # An empty range is compared like one absent key, which has no lease, so it needs a second comparison.
+    # The server compares an empty range as if it were one absent key, which has no lease. `all_leased` is therefore
+    # false for an empty range, and a second comparison is needed to let that case pass.
     all_leased = rpc.Compare(key=keys.key, range_end=keys.range_end, target="LEASE", result="NOT_EQUAL", lease=0)
     is_empty = rpc.Compare(key=keys.key, range_end=keys.range_end, target="VERSION", result="EQUAL", version=0)
     reject_unless_empty = rpc.RequestOp(request_txn=_leaf([is_empty], []))

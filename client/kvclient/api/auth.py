@@ -30,7 +30,8 @@ class Permission:
 
     Attributes:
         key: The key, or the start of the range.
-        range_end: The exclusive end. As in etcd, empty means only `key`, and a zero byte means no upper bound.
+        range_end: The exclusive end of the range. As in etcd, an empty value means that the permission covers only
+            `key`, and a single zero byte means that the range has no upper bound.
     """
 
     access: Access
@@ -57,10 +58,10 @@ class AsyncAuth:
         self._connections = connections
 
     async def enable(self, *, timeout: Duration | None = None) -> None:
-        """Require authentication.
+        """Turn authentication on, so that clients must log in.
 
         Raises:
-            FailedPrecondition: Unless the user "root" exists and has the role "root".
+            FailedPrecondition: If the user "root" does not exist or lacks the role "root".
         """
         await self._call("AuthEnable", rpc.AuthEnableRequest(), timeout)
 
@@ -94,7 +95,7 @@ class AsyncAuth:
         await self._call("UserDelete", rpc.AuthUserDeleteRequest(name=user), timeout)
 
     async def change_password(self, user: str, password: str, *, timeout: Duration | None = None) -> None:
-        """Set a user's password. Clients that were created with the old one lose access.
+        """Set a user's password. Clients that were created with the old password lose access.
 
         Raises:
             FailedPrecondition: If there is no such user.
@@ -190,7 +191,7 @@ class AsyncAuth:
     async def revoke_permission(
         self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: Duration | None = None
     ) -> None:
-        """Remove a permission. Name its keys exactly as in `grant_permission`.
+        """Remove a permission from a role. Specify the keys exactly as they were passed to `grant_permission`.
 
         Args:
             key: The key, the prefix or the start of the range.

@@ -15,7 +15,7 @@ from kvclient.model.results import Member
 
 
 def _to_url(address: str, connections: ConnectionManager) -> str:
-    """Add a missing scheme, on the assumption that peers use TLS if clients do."""
+    """Add `http://` or `https://` to an address that has no scheme. Assume that peers use TLS if this client does."""
     scheme = "https" if connections.context.uses_tls else "http"
     return address if "://" in address else f"{scheme}://{address}"
 
@@ -39,7 +39,8 @@ def describe_pending_upgrade(members: Sequence[Member]) -> tuple[str, str] | Non
         return None
     state = f"an upgrade from cluster version {current} to {newest} is pending, and can still be rolled back"
 
-    # A member without a name has never started. It need not be upgraded, since it cannot join with an older release.
+    # A member without a name has never started. The operator need not be told to upgrade it, because it cannot join the
+    # cluster with an older release anyway.
     started_members = [member for member in members if member.name]
     outdated_members = [member for member in started_members if 0 < member.supported_version < newest]
     silent_members = [member for member in started_members if not member.supported_version]
@@ -63,7 +64,9 @@ class AsyncCluster:
     async def add_member(
         self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
     ) -> Member:
-        """Register a member before starting its node. A node started with `kv-server --join` can register itself.
+        """Register a new member before you start its node, and return the member.
+
+        This call is optional for a node that is started with `kv-server --join`, which can register itself.
 
         Args:
             peer_address: The `host:port` or URL at which other members reach the node.
@@ -113,9 +116,10 @@ class AsyncCluster:
         await self._change("MemberRemove", rpc.MemberRemoveRequest(ID=member_id), timeout)
 
     async def finalize_upgrade(self, *, timeout: Duration | None = None) -> int:
-        """Raise the cluster version to the newest that the members support, and return it. Safe to repeat.
+        """Raise the cluster version to the newest version that the members support, and return that version.
 
-        This enables the features of a new release. No node can go back to the previous release afterwards.
+        This enables the features of a new release. No node can go back to the previous release afterwards. The call is
+        safe to repeat.
 
         Raises:
             FailedPrecondition: If a member runs an older release than the others, or does not respond.

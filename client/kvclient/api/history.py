@@ -1,8 +1,9 @@
 """Implements `Client.history`, `Client.diff`, `Client.rollback` and `Client.revision_at`.
 
 These calls are built on etcd's reads, watches and transactions, and need only the permissions for those requests. Past
-changes are *replayed* by a watch that starts at an old revision. Only their times and authors come from a service that
-etcd lacks. To replay even one key, the server reads the changes of all keys, so a replay ends as early as it can.
+changes are *replayed* by a watch that starts at an old revision. Only the times and authors of the changes come from a
+service that etcd lacks. To replay even one key, the server reads the changes of all keys, so the code here stops each
+replay at the earliest revision that it can.
 
 Compaction keeps the last put of each key that still exists, called a *kept put* here. Suppose that a key was last
 written in revision 5, and the store is compacted at revision 9. The server refuses to read at revision 7. But a read at
@@ -57,12 +58,18 @@ __all__ = ["Change", "Diff", "Moment", "format_time", "parse_moment"]
 logger = logging.getLogger(__name__)
 
 Moment: TypeAlias = int | datetime | timedelta | str
-"""A revision, a time, a duration ago on the cluster's clock, or text for `parse_moment`. A naive time is local."""
+"""A point in the store's history, in one of four forms.
+
+- An `int` is a revision.
+- A `datetime` is a point in time. Without a time zone, it is taken as local time.
+- A `timedelta` means that long ago, according to the cluster's clock.
+- A `str` is any of these as text, such as `"42"`, `"2025-01-31T12:00Z"` or `"15m"`. See `parse_moment`.
+"""
 
 _PROGRESS_POLL_S: Final = 0.02
-_NOTICE_INTERVAL_S: Final = 3.0  # between the log lines of a long replay
+_NOTICE_INTERVAL_S: Final = 3.0  # the time between log lines that report on a long replay
 _STAMPS_PER_REQUEST: Final = 1000
-_STAMP_KEY_BYTES: Final = 256 << 10  # per request
+_STAMP_KEY_BYTES: Final = 256 << 10  # the limit on the total size of the keys in one request for stamps
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _MILLISECOND: Final = timedelta(milliseconds=1)
 _UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
@@ -70,7 +77,11 @@ _DURATION_PART: Final = re.compile(rf"([0-9]+(?:\.[0-9]+)?)({'|'.join(_UNITS_S)}
 
 
 def parse_moment(text: str) -> int | datetime | timedelta:
-    """Parse a revision, an ISO 8601 time (local without a zone) or a duration such as `1h30m`, or raise ValueError."""
+    """Parse a revision, an ISO 8601 time or a duration such as `1h30m`. A time without a zone is local time.
+
+    Raises:
+        ValueError: If `text` is none of these.
+    """
     try:
         if not text.isdecimal():
             return _parse_duration_or_time(text)
@@ -95,7 +106,10 @@ def _parse_if_text(moment: Moment) -> int | datetime | timedelta:
 
 
 async def to_revision(connections: ConnectionManager, moment: Moment, timeout: Duration | None) -> int:
-    """Look up the revision of a time. A moment that is already a revision, or 0, is returned unchecked."""
+    """Return the revision for `moment`, asking the server if `moment` is a time or a duration.
+
+    An integer, including 0, is returned as it is, without checking that the revision is available.
+    """
     moment = _parse_if_text(moment)
     if isinstance(moment, int):
         return moment
@@ -114,8 +128,8 @@ class Change(Event[V]):
     """An event from a key's history.
 
     Attributes:
-        time: When the leader proposed the change, in UTC; None if unknown, as with etcd.
-        author: The user, or a cause such as `(lease expiry)`; empty without authentication.
+        time: When the leader proposed the change, in UTC. None if the time is unknown, which it always is on etcd.
+        author: The user who made the change, or a cause such as `(lease expiry)`. Empty without authentication.
     """
 
     time: datetime | None = None
@@ -139,7 +153,11 @@ class Diff(Generic[V]):
 
 @dataclass(frozen=True, slots=True)
 class _State:
-    """The keys at `revision`. They are read at `read_revision`, which is later if `revision` has been compacted."""
+    """Says where to read the keys as they were at `revision`.
+
+    They are read at `read_revision`. That is normally `revision` itself, but is a later revision if `revision` has been
+    compacted.
+    """
 
     revision: int
     read_revision: int
@@ -174,12 +192,12 @@ class History(Generic[V]):
         self._values = values
         self._timeout_s = connections.context.timeout_or_default(timeout)
         self._reader = KeyReader(connections, namespace, self._timeout_s)
-        self._next_revision = 0  # where the next page starts
-        self._last_revision = 0  # where the last page ends; 0 before the first page
+        self._next_revision = 0  # the revision at which the next page of changes starts
+        self._last_revision = 0  # the revision at which the final page ends; 0 until the first page is read
         self._notice_at = monotonic() + _NOTICE_INTERVAL_S
 
     async def next_page(self, since: Moment | None) -> list[Change[V]] | None:
-        """Return the next changes, or None after the last. No stream stays open between pages."""
+        """Return the next page of changes, or None after the last page. No stream stays open between pages."""
         events = await self._next_events(since)
         if events is None:
             return None
@@ -216,7 +234,7 @@ class History(Generic[V]):
         return [_Stamp(stamp.time_ms, stamp.author) for stamp in response.stamps]
 
     async def revision_at(self, moment: Moment) -> int:
-        """Return the revision of a moment, which must be available. See `Client.revision_at`."""
+        """Return the revision for `moment`, or raise if that revision is not available. See `Client.revision_at`."""
         moment = _parse_if_text(moment)
         if isinstance(moment, int) and not isinstance(moment, bool):
             await self._check_available(moment)
@@ -237,7 +255,7 @@ class History(Generic[V]):
         try:
             return await self._look_up(request)
         except Unsupported as error:
-            message = "this server does not record times, as etcd does not; use a revision"
+            message = "this server, like etcd, does not record the times of changes; use a revision instead"
             raise Unsupported(code=error.code, message=message, endpoint=error.endpoint) from None
 
     async def _look_up(self, request: RevisionAtRequest) -> RevisionAtResponse:
@@ -248,7 +266,10 @@ class History(Generic[V]):
     async def _split_kept_puts(
         self, moment: Moment, compact_revision: int
     ) -> tuple[list[Event[bytes]], list[Event[bytes]]]:
-        """Return the kept puts in two lists: the puts known to be no later than `moment`, and all others."""
+        """Split the puts that compaction kept into two lists, and return both.
+
+        The first list has the puts that are known to have been made at or before `moment`. The second has the rest.
+        """
         puts = await self._kept_puts(compact_revision)
         moment = _parse_if_text(moment)
         if isinstance(moment, int):
@@ -273,7 +294,8 @@ class History(Generic[V]):
     async def _next_events(self, since: Moment | None) -> list[Event[bytes]] | None:
         """Return the next page of events, or None after the last page.
 
-        The first call fixes the range of revisions. If `since` has been compacted, the first page holds kept puts.
+        The first call determines the range of revisions to read. If `since` has been compacted, the first page holds
+        the puts after `since` that compaction kept.
         """
         if not self._last_revision:
             self._last_revision = await self._end_of_history()
@@ -291,7 +313,11 @@ class History(Generic[V]):
         return events
 
     async def _end_of_history(self) -> int:
-        """Return a revision since which the keys have not changed. Only a single live key proves an earlier one."""
+        """Return a revision after which the keys have not changed, so that a replay can stop there.
+
+        For a single key that exists, this is the key's `mod_revision`. For a prefix or an absent key, it is the current
+        revision, because a read does not show when keys were deleted.
+        """
         if self._keys.range_end:
             return await self._current_revision()
         result = await self._connections.run_unary(calls.range_(self._keys, keys_only=True), self._timeout_s)
@@ -302,7 +328,8 @@ class History(Generic[V]):
         cursor = WatchCursor(self._keys, start_revision=first_revision, prev_kv=False, namespace=self._namespace)
         events: list[Event[bytes]] = []
         size_bytes = 0
-        # A server is silent while it passes over the changes of other keys, of which one revision has few.
+        # The server sends nothing while it skips the changes of other keys, so a replay of many revisions may be silent
+        # for a long time. A single revision has too few changes to explain a long silence.
         may_be_silent = first_revision < last_revision
         deadline = monotonic() + self._timeout_s
 
@@ -322,7 +349,9 @@ class History(Generic[V]):
                     if is_full and watch.revision >= event.revision:
                         return events, watch.revision + 1
                 elif watch.revision < last_revision:
-                    if watch._is_reconnecting:  # noqa: SLF001  # the search starts over, and could do so forever
+                    # After a reconnection, the server searches the history again from the last revision that it
+                    # reported. That could repeat forever, so from now on a silence counts as a timeout.
+                    if watch._is_reconnecting:  # noqa: SLF001
                         may_be_silent = False
                     if monotonic() > deadline:
                         await self._check_silent_replay(watch.revision, may_be_silent=may_be_silent)
@@ -332,10 +361,11 @@ class History(Generic[V]):
         return events, last_revision + 1
 
     async def _check_silent_replay(self, revision: int, *, may_be_silent: bool) -> None:
-        """Raise `KvError` unless a replay that has been silent since `revision` is worth waiting for.
+        """Raise `KvError` unless it is worth waiting longer for a replay that has been silent since `revision`.
 
-        It is if a replay of only the current revision succeeds. That needs a quorum, and a server that answers progress
-        requests, which old releases of etcd and its gRPC proxy do not.
+        Waiting is worthwhile if `may_be_silent` is true and a test replay of only the current revision succeeds. The
+        test needs a quorum, and a server that answers progress requests. Old releases of etcd and etcd's gRPC proxy do
+        not answer them.
         """
         if not may_be_silent:
             message = f"timed out reading the history after revision {revision}; check the node, or raise the timeout"
@@ -349,7 +379,7 @@ class History(Generic[V]):
             logger.info("still searching revisions %d to %d for changes of %s", revision + 1, last_revision, self._name)
 
     async def diff(self, since: Moment, until: Moment | None) -> Diff[V]:
-        """Compare two moments. See `Client.diff`."""
+        """Compare the keys at two points in the history. See `Client.diff`."""
         old = await self._state_at(since)
         if until is None:
             until = await self._current_revision()
@@ -360,13 +390,14 @@ class History(Generic[V]):
         return Diff(old.revision, new.revision, tuple(differences))
 
     async def rollback(self, to: Moment | None, *, unchanged_since: Moment | None, dry_run: bool, atomic: bool) -> Plan:
-        """Restore the values of a moment. See `Client.rollback`."""
+        """Restore the values that the keys had at `to`. See `Client.rollback`."""
         base = await self._base_revision(unchanged_since)
         if to is None:
             to = await self._before_last_change(base)
         moment = _parse_if_text(to)
         target = await self._state_at(moment)
-        if target.revision == 1 and not isinstance(moment, int):  # more likely a typo than a wish to delete everything
+        # A time before the first write is more likely a typo than a wish to delete everything.
+        if target.revision == 1 and not isinstance(moment, int):
             message = (
                 f"{_describe(moment)} is before the cluster's first write, so a rollback would delete "
                 f"{self._name}; choose a later time, or roll back to revision 1 if you want that"
@@ -380,7 +411,7 @@ class History(Generic[V]):
     async def undo(
         self, changes: Iterable[int], *, unchanged_since: Moment | None, dry_run: bool, atomic: bool
     ) -> Plan:
-        """Undo the writes of some revisions, and no others. See `Client.rollback`."""
+        """Undo only the writes that were made in the revisions `changes`. See `Client.rollback`."""
         effects = await self._net_effects(set(changes))
         base = await self._base_revision(unchanged_since)
         if not effects:
@@ -442,7 +473,10 @@ class History(Generic[V]):
                     yield revision, list(events)
 
     def _require_still_has(self, effect: Difference[bytes], stored_kv: KeyValue | None) -> None:
-        """Raise `PlanConflict` unless `stored_kv` has the value that `effect` gave the key. None is an absent key."""
+        """Raise `PlanConflict` unless `stored_kv` still has the value that `effect` gave the key.
+
+        `stored_kv` is None if the key does not exist.
+        """
         if differs(Difference(effect.key, effect.new, stored_kv)):
             change = f"was changed again in revision {stored_kv.mod_revision}" if stored_kv else "was deleted later"
             message = (
@@ -466,16 +500,19 @@ class History(Generic[V]):
         current = {kv.key: kv async for kv in self._reader.scan(self._keys, base)}
         last_put = max((kv.mod_revision for kv in current.values() if not kv.lease), default=0)
 
-        # The last change is usually the last put or a later delete, so try a short replay first. If that put only
-        # wrote the same value again, the history before it is needed. A folder must be replayed up to `base`, since
-        # no read shows a key that was created and deleted meanwhile.
+        # The last change is usually the last put or a later delete, so first try a short replay that starts at the last
+        # put. If that put only wrote the same value again, the history before it must be searched too.
+        #
+        # For a single key that exists, the replay can stop at the last put. For a prefix, it must go on up to `base`,
+        # because a read does not show keys that were deleted after the last put.
         end = last_put if last_put and not self._keys.range_end else base
         before_last_put = max(last_put - 1, oldest)
         for start in sorted({before_last_put, oldest}, reverse=True):
             last_change = await self._find_last_change(current, start=start, end=end, base=base)
             if last_change:
                 return last_change - 1
-            end = min(end, start + 1)  # the later revisions have been searched; the last put ends the next replay
+            # The later revisions have been searched, so the next replay can stop at the last put.
+            end = min(end, start + 1)
 
         if oldest == 1:
             return base
@@ -510,7 +547,7 @@ class History(Generic[V]):
         try:
             revision = await self.revision_at(moment)
         except Compacted as error:
-            if self._keys.range_end:  # a kept put can stand in only for a single key
+            if self._keys.range_end:  # a put that compaction kept proves the past state of a single key only
                 raise
             earlier_puts, _ = await self._split_kept_puts(moment, error.compact_revision)
             if not earlier_puts:
@@ -528,7 +565,7 @@ class History(Generic[V]):
 
     async def _check_available(self, revision: int) -> None:
         """Check that `revision` can be read. If not, raise an error that says which revisions are available."""
-        if revision < 1:  # a read would take it to mean "now"
+        if revision < 1:  # a read would treat such a revision as the current revision
             raise ValueError(f"revisions start at 1, not at {revision}")
         try:
             await self._reader.probe(self._keys.key, revision)
@@ -547,7 +584,7 @@ class History(Generic[V]):
             return RevisionAtResponse(header={"revision": current}, oldest_revision=oldest)
 
     async def _oldest_revision(self, current: int) -> int:
-        """Find the compacted revision by bisection, because etcd's API reports it only to a watch that fails."""
+        """Find the oldest readable revision by bisection. etcd reports it only to a watch that fails, not to a read."""
         low = 1
         high = current
         guess = 1
@@ -565,17 +602,17 @@ class History(Generic[V]):
 
     @property
     def _endpoint(self) -> str:
-        """The endpoint to name in errors that the client raises itself."""
+        """The endpoint to report in errors that the client raises itself."""
         return self._connections.context.endpoints[0]
 
 
 def _is_restored(item: Difference[bytes]) -> bool:
-    """Return whether a rollback writes this key. It leaves keys with a lease alone."""
+    """Return whether a rollback writes this key. A rollback skips keys that are unchanged or have a lease."""
     return differs(item) and not is_leased(item)
 
 
 def _describe(moment: Moment) -> str:
-    """Name a moment in the notation of `parse_moment`."""
+    """Describe a revision, a time or a duration for an error message, in the notation of `parse_moment`."""
     time = _parse_if_text(moment)
     if isinstance(time, int):
         return f"revision {time}"
@@ -593,7 +630,10 @@ def _describe(moment: Moment) -> str:
 
 
 def _unavailable(moment: str, span: RevisionAtResponse, *, is_future: bool, endpoint: str) -> OutOfRange:
-    """Build the error for a moment that is compacted or in the future. `span` gives the available revisions."""
+    """Build the error for a point in the history that has been compacted or is in the future.
+
+    `moment` describes that point, and `span` gives the available revisions.
+    """
     problem = "is in the future" if is_future else "has been compacted"
     message = f"{moment} {problem}; revisions {span.oldest_revision} to {span.header.revision} are available"
     if span.now_ms:

@@ -1,10 +1,14 @@
-"""Keeps one lease alive in the background, and tracks how long the lease is certain to exist.
+"""Keeps one lease alive in the background, and tracks how long the client can rely on the lease.
 
 Leases, locks and group members (see `lease.AsyncLeaseHolder`) create a `KeepAlive` each time they are acquired.
 
-A lease expires by the server's clock, which the client cannot read. The client therefore counts the TTL from the moment
-before it sent the request, and considers the lease lost no later than the server can expire it. A process can still be
-paused right after checking its lease, so resources outside the store must be protected with a fencing token.
+A lease expires by the server's clock, which the client cannot read. The client therefore counts the TTL from just
+before it sent the grant or the latest successful renewal. As long as this machine's clock keeps running, the client
+considers the lease lost no later than the server can expire it.
+
+A holder can still act after its lease has expired, in two cases. Its process can be paused right after it has checked
+the lease. Or all of the machine's clocks can stop, as in a paused virtual machine, so that the client does not see that
+time has passed. Resources outside the store must therefore be protected with a fencing token.
 
 A lock, a leadership or a membership is a key on a lease, and someone may delete that key while the lease lives on. The
 key is therefore read with each renewal. Watching the key would not be enough: a node that has stopped applying writes
@@ -50,12 +54,14 @@ from kvclient.model.keys import single_key, to_printable
 logger = logging.getLogger(__name__)
 
 RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thirds for retries
-CLOCK_CHECK_S: Final = 1.0  # how often to read `clock`, since asyncio's timers stop while the machine is suspended
+# The longest sleep between two readings of `clock`. asyncio's timers stop while the machine is suspended, so one long
+# sleep could end long after the lease has expired.
+CLOCK_CHECK_S: Final = 1.0
 
 T = TypeVar("T")
 
-# A lease can expire while this machine is suspended, so `clock` must count that time. CLOCK_BOOTTIME on Linux and
-# CLOCK_MONOTONIC on macOS do. `time.monotonic` does so only on Windows.
+# A lease can expire while this machine is suspended, so `clock` must include the time spent in suspension.
+# CLOCK_BOOTTIME includes it on Linux, and CLOCK_MONOTONIC on macOS. `time.monotonic` includes it only on Windows.
 _CLOCK_NAME: Final = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
 _CLOCK_ID: Final = getattr(time, _CLOCK_NAME, None)
 clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
@@ -110,14 +116,19 @@ class CancelScope:
 
 
 class KeepAlive:
-    """Grants one lease, renews it in the background and detects when the lease or `key` is lost. Bound to one loop."""
+    """Grants one lease, renews it in the background, and detects when the lease or `key` is lost.
+
+    An instance belongs to one event loop.
+    """
 
     def __init__(self, connections: ConnectionManager, *, ttl_s: int, lease_id: int = 0) -> None:
         self.lease_id = lease_id or new_lease_id()
         self.cluster_id = 0  # the cluster that granted the lease
         self.ttl_s = ttl_s
         self.stopped = asyncio.Event()  # set once the lease is released or lost
-        self.subject = ""  # names what is held, in the warning about its loss; empty if a loss is reported otherwise
+        # What the lease holds, such as "the lock jobs", for the warning that is logged if the lease is lost. If it is
+        # empty, no warning is logged, because the owner reports the loss itself.
+        self.subject = ""
 
         self.key: bytes | None = None  # the key that must stay attached to the lease; set by `follow`
         self._create_revision = 0  # the create revision that `key` must have, or 0 for any
@@ -126,7 +137,8 @@ class KeepAlive:
         self._scopes: WeakSet[CancelScope] = WeakSet()  # the blocks to cancel if the lease is lost
 
         self._was_released = False
-        self._was_given_up = False  # whether the key or the cluster is known to be gone
+        # True once the client knows that the key is gone, or that the cluster has been replaced.
+        self._was_given_up = False
         self._is_in_doubt = False  # whether an unfinished `start` may have granted the lease
         self._unrenewed = Failure(Code.NOT_FOUND, "not renewed within the TTL", connections.context.endpoints[0])
         self._failure = self._unrenewed  # the reason to report if the lease is lost; a failed renewal replaces it
@@ -145,12 +157,15 @@ class KeepAlive:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lease is certain to be alive now. Thread-safe."""
+        """Whether this process still holds the lease, judging by `clock` and the latest renewal. Thread-safe."""
         return not self.stopped.is_set() and not self.is_inherited and clock() < self._deadline.expires_at
 
     @property
     def held_until(self) -> float:
-        """The time on `clock` at which `is_held` ends unless a renewal succeeds, or 0 if it has ended. Thread-safe."""
+        """The time on `clock` at which `is_held` becomes false unless a renewal succeeds. Thread-safe.
+
+        The value is 0 if `is_held` is already false.
+        """
         return self._deadline.expires_at if self.is_held else 0.0
 
     @property
@@ -160,12 +175,12 @@ class KeepAlive:
 
     @property
     def loss_reason(self) -> str:
-        """Why the lease counts as lost. It may still exist on the server."""
+        """The reason why the lease counts as lost. The lease may still exist on the server."""
         return self._failure.message
 
     @property
     def renewal_failure(self) -> Failure | None:
-        """Why the renewal that is due has not succeeded yet, if an attempt has failed. Thread-safe."""
+        """Why the current renewal has not succeeded yet, or None if no attempt has failed. Thread-safe."""
         return self._renewer.failure
 
     def lease_lost_error(self) -> LeaseLost:
@@ -191,7 +206,7 @@ class KeepAlive:
         while True:
             result = await self._grant(grant, deadline)
             has_half_ttl_left = clock() < self._deadline.expires_at - self.ttl_s / 2
-            if has_half_ttl_left:  # enough for an equally slow renewal
+            if has_half_ttl_left:  # enough time for a renewal that is as slow as the grant was
                 break
             await self._confirm(deadline)
             if self.is_held:
@@ -209,7 +224,7 @@ class KeepAlive:
         considered lost during an outage usually still exists.
 
         Raises:
-            KvError: If the cluster rejects a renewal, was replaced, or fails again.
+            KvError: If the cluster rejects a renewal, was replaced, or becomes unavailable again.
         """
         if self._was_given_up or self._task is None:
             return None
@@ -220,7 +235,8 @@ class KeepAlive:
 
         successor = KeepAlive(self._connections, ttl_s=self.ttl_s, lease_id=self.lease_id)
         successor.cluster_id = self.cluster_id
-        await successor._confirm(clock() + self.ttl_s)  # the first renewal may have been requested long ago
+        # The renewal above may have been sent long ago, so renew again to get a fresh deadline.
+        await successor._confirm(clock() + self.ttl_s)
         successor._start_renewing()
         return successor
 
@@ -236,7 +252,7 @@ class KeepAlive:
                 self.ttl_s = await self._connections.grant_lease(self.lease_id, self.ttl_s, left_s)
             else:
                 result = await self._connections.run(grant, left_s, is_idempotent=True)
-        except Unavailable:  # certainly not applied
+        except Unavailable:  # this error means that the grant was certainly not applied
             self._is_in_doubt = was_in_doubt
             raise
         self._deadline.reset(self.ttl_s, requested_at=requested_at)
@@ -272,7 +288,7 @@ class KeepAlive:
             result = await self._connections.run_unary(
                 range_(single_key(key)), self.ttl_s, cluster_id=self.cluster_id, patience_s=BACKGROUND_PATIENCE_S
             )
-        except (KvError, asyncio.CancelledError):  # the next renewal brings another check
+        except (KvError, asyncio.CancelledError):  # the key is checked again with the next renewal
             return
         self._connections.context.latest_key_check = RevisionRead(result.revision, requested_at)
 
@@ -298,7 +314,7 @@ class KeepAlive:
             return
         if self.is_held or self._is_in_doubt:
             self._was_released = True
-        if self.is_lost:  # after a pause, the caller can notice the loss before the renewals do
+        if self.is_lost:  # if the process was paused, the renewal task may not have noticed the loss yet
             self._mark_lost()
 
         may_exist = clock() < self._deadline.expires_at or self._is_in_doubt
@@ -314,7 +330,11 @@ class KeepAlive:
             await asyncio.wait([self._revocation], timeout=wait_s)
 
     def limit_revocation_wait(self, exc_type: type[BaseException] | None, *, deadline: float = math.inf) -> None:
-        """Let `stop` wait for the revocation until `deadline`, and only briefly if `exc_type` is an interrupt."""
+        """Limit how long `stop` waits for the revocation.
+
+        `stop` waits until `deadline` at the latest. If `exc_type` is an interrupt, such as `KeyboardInterrupt` or a
+        cancellation, it also waits no longer than `INTERRUPTED_WAIT_S` from now.
+        """
         is_interrupt = exc_type is not None and not issubclass(exc_type, Exception)
         if is_interrupt:
             deadline = min(deadline, clock() + INTERRUPTED_WAIT_S)
@@ -326,9 +346,13 @@ class KeepAlive:
             self._connections.finish_before_close(self._revocation, deadline - clock())
 
     async def _revoke(self, timeout_s: float) -> None:
-        """Retry the revocation for one TTL, so that an abandoned lock does not block others once an outage is over."""
+        """Revoke the lease, retrying for up to one TTL.
+
+        The retries keep an abandoned lock from blocking its waiters once an outage is over.
+        """
         deadline = clock() + self.ttl_s
-        # A task stores its exception, whose traceback would keep the connections from being garbage-collected.
+        # No exception may escape. The task would store it, and its traceback would keep the connections from being
+        # garbage-collected.
         with suppress(KvError, asyncio.CancelledError):
             while clock() < deadline:
                 with suppress(Unavailable, DeadlineExceeded, UnknownOutcome):
@@ -368,20 +392,22 @@ class KeepAlive:
     def _patience_s(self) -> float:
         """The longest pause between attempts to renew, chosen so that trying every endpoint takes at most half the TTL.
 
-        That is soon enough after an outage. The cluster does not count time without a leader, so the lease still has
-        the two thirds of its TTL that were left when the outage began.
+        After an outage, a renewal therefore still arrives in time. The cluster does not count time without a leader, so
+        the lease still has the two thirds of its TTL that were left when the outage began.
         """
         pauses = max(len(self._connections.context.endpoints), RENEWALS_PER_TTL)
         return min(BACKGROUND_PATIENCE_S, self.ttl_s / 2 / pauses)
 
     async def _renew_loop(self) -> None:
-        with suppress(asyncio.CancelledError, ClientClosed):  # for the same reason as in `_revoke`
+        # No exception may escape, because its traceback would keep the connections from being garbage-collected.
+        with suppress(asyncio.CancelledError, ClientClosed):
             while self.is_held:
                 wait_s = self._deadline.renew_at - clock()
                 if wait_s > 0:
                     await asyncio.sleep(min(CLOCK_CHECK_S, wait_s))
                     continue
-                # The renewal does not wait for the read, which a long command or a slow disk can delay beyond the TTL.
+                # The key is read in a separate task, so that the renewal does not wait for it. A long command or a slow
+                # disk on the node can delay a read beyond the TTL.
                 if self.key is not None and not self._connections.is_running(self._key_check):
                     self._key_check = self._connections.spawn(self._check_key(self.key))
                 await self._renew()
@@ -393,7 +419,7 @@ class KeepAlive:
             ttl_s = await self._renewer.renew(left_s, cluster_id=self.cluster_id, patience_s=self._patience_s)
         except ClusterChanged:
             self._deadline.reset(0, requested_at=requested_at)  # `_on_cluster_changed` has recorded the reason
-        except KvError as error:  # a rejection, or the TTL is about to run out
+        except KvError as error:  # the server rejected the renewal, or the TTL is about to run out
             self._failure = Failure(error.code, f"keep-alive failed: {error.message}", error.endpoint)
             left_s = self._deadline.expires_at - clock()
             await asyncio.sleep(min(CALLER_PATIENCE_S, left_s))
@@ -427,9 +453,12 @@ class KeepAlive:
         self._mark_lost()
 
     def _mark_lost(self) -> None:
-        """Set `stopped`, cancel the blocks that depend on the lease, and warn, since nothing stops blocking code."""
+        """Set `stopped`, cancel the `async with` blocks that depend on the lease, and log a warning.
+
+        The warning is needed because blocking code cannot be cancelled, and so carries on without the lease.
+        """
         if not self.stopped.is_set() and not self.is_inherited:
-            is_unintended = self._was_given_up or self.is_lost  # otherwise the client or its loop is closing
+            is_unintended = self._was_given_up or self.is_lost  # false if the client or its loop is just closing
             self.stopped.set()
             for scope in self._scopes:
                 scope.cancel()

@@ -33,7 +33,7 @@ from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import LeaseStatus
 
-DEFAULT_TTL_S: Final = 10  # outlasts a leader election, yet frees a crashed holder's lock quickly
+DEFAULT_TTL_S: Final = 10  # longer than a leader election, but short enough to free a crashed holder's lock quickly
 
 
 def time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:
@@ -58,11 +58,15 @@ def list_call() -> Call[tuple[int, ...]]:
 
 
 class Mutex(asyncio.Lock):
-    """An `asyncio.Lock` that moves with its client to the next event loop. Call `check_loop` before acquiring it."""
+    """An `asyncio.Lock` that keeps working when its client moves to another event loop.
+
+    Call the connection manager's `check_loop` before acquiring it, to rule out use by two loops at once.
+    """
 
     async def acquire(self) -> Literal[True]:
         """Wait for the lock on the running loop."""
-        self._loop = None  # asyncio binds a lock for good to the first loop on which a task has waited for it
+        # Undo asyncio's binding, which ties a lock permanently to the first loop on which a task has waited for it.
+        self._loop = None
         return await super().acquire()
 
 
@@ -74,7 +78,8 @@ class Use:
         caller: The thread or task.
         scope: For an `async with` block, the scope that cancels the block if the lease is lost.
         is_released: Whether the holder was released during the block. Another use may have acquired the holder since.
-        loss: The error that the block must raise, if the lease was lost before that release or the end of the block.
+        loss: The error that the block must raise on exit. It is set if the lease was lost before the holder was
+            released or the block ended.
     """
 
     caller: object
@@ -106,10 +111,14 @@ class AsyncLeaseHolder:
 
     @property
     def is_held(self) -> bool:
-        """Whether this is acquired and not known to be lost. Does not contact a server.
+        """Whether this object has been acquired and is not known to be lost. Does not contact a server.
 
-        It becomes False before the lease can expire. A revocation of the lease, or a deletion of the holder's key, is
-        noticed within a third of the TTL.
+        If renewals fail, `is_held` becomes False before the lease can expire, provided that this machine's clock keeps
+        running. If all of the machine's clocks stop, as in a paused virtual machine, `is_held` can still be True after
+        the lease has expired. With a lock, protect against that case by using its fencing token.
+
+        If someone revokes the lease or deletes the holder's key, `is_held` becomes False within a third of the TTL,
+        plus the time for one request.
         """
         return self._is_acquired and self._require_keep_alive().is_held
 
@@ -119,7 +128,10 @@ class AsyncLeaseHolder:
         return self._require_keep_alive().lease_id
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until the lease is lost or released. Return False if `timeout` passes first; None means no limit."""
+        """Wait until the lease is lost or released, and return True.
+
+        Return False if `timeout` passes first. With `timeout=None`, wait without a time limit.
+        """
         self._connections.check_loop()
         try:
             async with asyncio.timeout(to_wait_s(timeout)):
@@ -166,9 +178,10 @@ class AsyncLeaseHolder:
         return block
 
     def _find_block(self, caller: object) -> Use:
-        """Return the caller's newest block.
+        """Return the caller's newest `with` block.
 
-        A caller without a block is exiting a block that another thread or task entered, and gets the oldest block.
+        If the caller has no block, it must be exiting a block that another thread or task entered. In that case, return
+        the oldest open block.
         """
         blocks = self._blocks.copy()
         for block in reversed(blocks):
@@ -187,7 +200,10 @@ class AsyncLeaseHolder:
             await self._release()
 
     async def _abandon(self, use: Use) -> None:
-        """Clean up after an interrupted `use`: close its block, and release its lease unless another block needs it."""
+        """Clean up after `use` was interrupted.
+
+        Close its `with` block, and release its lease unless another block still needs the lease.
+        """
         was_open = use in self._blocks
         if was_open:
             self._blocks.remove(use)
@@ -198,16 +214,22 @@ class AsyncLeaseHolder:
     # Acquiring
 
     async def acquire(self) -> bool:
-        """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
+        """Grant the lease and start renewing it. Do nothing if the lease is already held.
+
+        The caller is not interrupted if the lease is lost later. Use `is_held` or `wait_until_lost` to find out.
 
         Raises:
-            LeaseLost: If the previous lease was lost, and it has not been released or its `with` block is still open.
+            LeaseLost: If this object's previous lease was lost, and either you have not called `release` since, or a
+                `with` block that used that lease is still open.
         """
         await self._take(Use(asyncio.current_task()))
         return True
 
     async def _take(self, use: Use) -> None:
-        """Acquire the resource or raise. All uses share one acquisition, which lasts until the last block ends."""
+        """Acquire the resource, or raise an error.
+
+        If the resource is already held, `use` shares that acquisition, which lasts until the last `with` block ends.
+        """
         self._connections.check_loop()
         self._reset_if_forked()
         async with self._mutex:
@@ -218,7 +240,8 @@ class AsyncLeaseHolder:
             losses = [block.loss for block in self._blocks.copy() if block.loss is not None]
             if losses:
                 # Some blocks that lost the previous lease are still open. A new lease would make `is_held` true again,
-                # and hide the loss from them. The sleep lets them end even if the caller retries at once.
+                # and hide the loss from them. The sleep gives those blocks a chance to exit, even if the caller retries
+                # in a tight loop.
                 await asyncio.sleep(BACKOFF_INITIAL_S)
                 raise copy(losses[0])
 
@@ -231,12 +254,12 @@ class AsyncLeaseHolder:
             self._is_acquired = True
 
     async def _start(self, _use: Use) -> None:
-        """Take the resource on the server. A subclass adds its key to the lease."""
+        """Acquire the resource on the server. Here that is only a lease; subclasses also create their key on it."""
         keep_alive = await self._start_lease()
         keep_alive.subject = "a lease"
 
     def _reset_if_forked(self) -> None:
-        """Let a forked child acquire the resource like any other process."""
+        """In a forked child, forget the parent's acquisition, so that the child can acquire the resource itself."""
         if self._pid != os.getpid():
             self._pid = os.getpid()
             self._mutex = Mutex()
@@ -246,10 +269,10 @@ class AsyncLeaseHolder:
             self._is_acquired = False
 
     async def _release_after_failure(self, error: BaseException, *, deadline: float = 0.0) -> None:
-        """Revoke the lease of a failed acquisition.
+        """Revoke the lease of an acquisition that failed with `error`.
 
-        After an interrupt, wait only briefly for the revocation. If the acquisition ran out of time, wait only until
-        `deadline`, which by default means not at all.
+        If `error` is an interrupt, such as `KeyboardInterrupt`, wait only briefly for the revocation. If the
+        acquisition ran out of time, wait only until `deadline`. The default deadline means not waiting at all.
         """
         has_timed_out = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome | NotAcquired)
         wait_until = deadline if has_timed_out else math.inf
@@ -265,7 +288,7 @@ class AsyncLeaseHolder:
     # Releasing and losing
 
     async def release(self) -> None:
-        """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
+        """Revoke the lease, which deletes its keys. If the revocation fails, the lease is left to expire."""
         self._connections.check_loop()
         if self._is_acquired:
             await self._release()
@@ -280,11 +303,11 @@ class AsyncLeaseHolder:
         await self._require_keep_alive().stop(self._timeout_s)
 
     def _held_until(self) -> float:
-        """Return the time on `keep_alive.clock` until which the lease is certainly held, or else 0. Thread-safe."""
+        """Return the time on `keep_alive.clock` until which the lease is held, or 0 if it is not held. Thread-safe."""
         return self._require_keep_alive().held_until
 
     def loss_error(self) -> LeaseLost | None:
-        """Return the reason that the lease was lost, or None if it was not."""
+        """Return a `LeaseLost` error that says why the lease was lost, or None if it was not lost."""
         keep_alive = self._require_keep_alive()
         return keep_alive.lease_lost_error() if keep_alive.is_lost else None
 

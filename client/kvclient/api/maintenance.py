@@ -34,7 +34,8 @@ from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
 
 _CATCH_UP_POLL_S: Final = 0.02
-# The default limit for a call that reads a node's whole history. The connection's probes notice a dead node sooner.
+# The default timeout of a call that reads a node's whole history. It can be this long because the connection's probes
+# detect a dead node much sooner.
 _SCAN_TIMEOUT_S: Final = 1800.0
 _DIGEST_BYTES: Final = hashlib.sha256().digest_size
 
@@ -46,7 +47,8 @@ def _parse_alarms(response: rpc.AlarmResponse) -> tuple[Alarm, ...]:
     return tuple(Alarm(alarm.memberID, rpc.AlarmType.Name(alarm.alarm)) for alarm in response.alarms)
 
 
-# A directory may not be opened, or its file system cannot sync one. Some report that as EBADF.
+# The errors which mean that a directory cannot be synced: either the process lacks permission to open it, or its file
+# system does not support syncing directories. Some file systems report the second case as EBADF.
 _CANNOT_SYNC: Final = {errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.EBADF}
 
 
@@ -106,8 +108,8 @@ async def _download_from(
     size = 0
     digest = _TrailingDigest()
     pool = connections.pool()
-    # Retrying would be safe, but the pool gives up sooner on a silent server if `is_safe_to_retry` is set, and the
-    # download would then have to start over.
+    # Retrying would be safe, but `is_safe_to_retry` is deliberately False. With True, the pool would give up sooner on
+    # a silent server, and the download would then have to start over.
     stream = await pool.open(endpoint, PATHS["Maintenance/Snapshot"], REQUIRE_LEADER, is_safe_to_retry=False)
     if isinstance(stream, Failure):
         return stream
@@ -147,12 +149,15 @@ def _sync(file: BinaryIO) -> None:
         try:
             fcntl.fcntl(file.fileno(), fcntl.F_FULLFSYNC)
         except OSError as error:
-            if error.errno != errno.ENOTSUP:  # as on network file systems
+            if error.errno != errno.ENOTSUP:  # network file systems may not support F_FULLFSYNC
                 raise
 
 
 def _sync_directory(directory: Path) -> None:
-    """Make a rename durable, where that is possible: not on Windows, or in a directory that is only writable."""
+    """Sync `directory`, to make a rename in it durable.
+
+    Do nothing where that is impossible, as on Windows or in a directory that this user may write but not read.
+    """
     try:
         descriptor = os.open(directory, os.O_RDONLY)
         try:
@@ -175,7 +180,8 @@ class AsyncMaintenance:
         """Discard history older than `revision`. Reads and watches of older revisions then raise `Compacted`.
 
         Args:
-            revision: Oldest revision that stays readable, or a time such as `"1h"` ago.
+            revision: The oldest revision that stays readable. It can also be given as a time, or as a duration such as
+                `"1h"`, which means one hour ago.
             physical: Wait until the old versions have been deleted from the database.
 
         Raises:
@@ -203,8 +209,10 @@ class AsyncMaintenance:
     async def hash_kv(self, revision: Moment = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
         """Hash the key history on every endpoint.
 
-        Hashes that differ at the same compact revision indicate corruption.
-        Unless the call or the client sets a `timeout`, a node that stays reachable gets half an hour.
+        If two endpoints report the same `compact_revision` but different hashes, the data of one of them is corrupt.
+
+        If neither this call nor the client was given a `timeout`, the call waits up to half an hour for each node, as
+        long as the node stays reachable.
 
         Args:
             revision: The last revision to include, or a time; 0 for the latest.
@@ -235,7 +243,8 @@ class AsyncMaintenance:
 
         async def fetch_hash(endpoint: str) -> EndpointHash:
             answer = await fetch_hash_at(endpoint, last_revision)
-            # If the latest revision is the compacted one, as after a restore, a node hashes it only as revision 0.
+            # The latest revision may also be the compacted revision, as after a restore. A node then refuses to hash
+            # that revision by its number, but does hash it when asked for revision 0.
             if revision == 0 and isinstance(answer.error, Compacted):
                 latest = await fetch_hash_at(endpoint, 0)
                 if latest.error is not None or latest.revision == last_revision:
@@ -247,7 +256,8 @@ class AsyncMaintenance:
     async def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
         """List how much time and memory each caller uses on each endpoint.
 
-        This call needs the root role, and is not available on etcd.
+        A caller is a user, or a host while authentication is off. This call needs the root role, and is not available
+        on etcd.
 
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.
@@ -267,13 +277,17 @@ class AsyncMaintenance:
         return tuple(await asyncio.gather(*map(fetch, self._connections.context.endpoints)))
 
     async def usage(self, prefix: Text = b"", *, timeout: Duration | None = None) -> tuple[PrefixUsage, ...]:
-        """Sum the sizes of the keys under `prefix`, grouped by their next `/` segment. This needs the root role.
+        """Sum the sizes of the keys under `prefix`, grouped by their next `/` segment.
 
-        The node reads its whole history, which takes about a second per 300,000 changes. etcd lacks this call.
-        Unless the call or the client sets a `timeout`, a node that stays reachable gets half an hour.
+        For example, with the prefix `app/`, the keys `app/users/1` and `app/users/2` both count towards `app/users/`.
+        This call needs the root role, and is not available on etcd.
+
+        The node reads its whole history, which takes about a second per 300,000 changes. If neither this call nor the
+        client was given a `timeout`, the call waits up to half an hour, as long as the node stays reachable.
 
         Returns:
-            At most 10,000 entries, largest first. If there would be more, the prefixes are cut shorter.
+            At most 10,000 entries, largest first. If there would be more, long prefixes are shortened, so that their
+            entries merge.
         """
 
         def parse(response: UsageResponse) -> tuple[PrefixUsage, ...]:
@@ -290,7 +304,8 @@ class AsyncMaintenance:
 
         context = self._connections.context
         for _ in range(len(context.endpoints)):
-            await self._current_revision(None)  # finds an endpoint that serves, at which the next request starts
+            # This read finds an endpoint that is serving. The next request starts at that endpoint.
+            await self._current_revision(None)
             result = await self._scan(call, context.new_failover().endpoint)
             if not isinstance(result, Failure):
                 return result
@@ -314,7 +329,8 @@ class AsyncMaintenance:
             text = "the leader is not among the endpoints"
             raise NoLeader(code=Code.UNAVAILABLE, message=text, endpoint=",".join(self._connections.context.endpoints))
 
-        leader = max(leaders, key=lambda status: status.ballot_round)  # the counterpart of Raft's term
+        # If several nodes claim to lead, the newest leader has the highest ballot round, which is like Raft's term.
+        leader = max(leaders, key=lambda status: status.ballot_round)
         request = rpc.MoveLeaderRequest(targetID=member_id)
         call = Call(PATHS["Maintenance/MoveLeader"], request, rpc.MoveLeaderResponse, lambda _: None, is_read=False)
         await self._call_endpoint(call, leader.endpoint, remaining_s(deadline, monotonic()))
@@ -341,7 +357,8 @@ class AsyncMaintenance:
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
 
         Raises:
-            OSError: If the file cannot be written, or is one of those in a node's data directory.
+            OSError: If the file cannot be written, or if `path` is in a node's data directory and has a name that the
+                node uses for its own files.
         """
         with await run_in_thread(_begin_backup, Path(path)) as partial_file:
             size = await _download(self._connections, partial_file.file, progress)
@@ -353,13 +370,13 @@ class AsyncMaintenance:
     async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
         """Return a page of the replicated log, for `kv-admin archive`.
 
-        If the node that answers has truncated `first_slot`, the other endpoints and members are asked. The page has
-        `is_truncated` set only if none of them returns the slot.
+        If the node that answers no longer has `first_slot` in its log, the other endpoints and members are asked. The
+        page has `is_truncated` set only if none of them returns the slot.
 
         This call needs the root role, and is not available on etcd.
 
         Args:
-            first_slot: The position of the page's first value.
+            first_slot: The position in the log at which the page starts.
         """
         method = PATHS["Log/LogRead"]
         request = LogReadRequest(first_slot=first_slot)
@@ -387,7 +404,11 @@ class AsyncMaintenance:
         return timeout is None and self._connections.context.has_default_timeout
 
     async def _scan(self, call: Call[T], endpoint: str) -> T | Failure:
-        """Send a call that reads a node's whole history. Only the usual timeout is spent on reaching the node."""
+        """Send a call that reads a node's whole history, and allow it `_SCAN_TIMEOUT_S`.
+
+        A status request with the usual timeout is sent first, so that the call fails quickly if the node is
+        unreachable.
+        """
         answer = await self._connections.call_endpoint(status(endpoint), endpoint, self._connections.context.timeout_s)
         if isinstance(answer, Failure):
             return answer

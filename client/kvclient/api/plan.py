@@ -1,12 +1,13 @@
 """Changes many keys at once, for `Client.rollback` and `Client.put_many`.
 
 `Planner` reads the stored keys, and compares them with the wanted values. The differences are the plan, which it then
-commits in a transaction. The two calls differ only in where the wanted values come from. Everything here is built on
-etcd's reads and transactions.
+commits in a transaction. `rollback` and `put_many` differ only in where the wanted values come from. Everything here is
+built on etcd's reads and transactions.
 
-- A *guard* is a comparison that rejects the transaction if something that the plan has read has changed since.
+- A *guard* is a comparison that rejects the transaction if data has changed since the planner read it.
 - A *blind* write overwrites a key whatever its value. Its guard requires only that the key has no lease.
-- A *step* is a transaction that guards only the keys that it writes. A large plan takes several.
+- A *step* is a transaction that makes some of a plan's writes, and guards only the keys that it writes. With
+  `atomic=False`, a plan that is too large for one transaction is committed in several steps.
 """
 
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
@@ -60,9 +61,10 @@ class Plan(Generic[V]):
     Attributes:
         base_revision: The revision before the writes.
         differences: The writes, in key order: `old` is replaced by `new`.
-        leased_keys: Keys that differ but are left alone, because they have a lease in either state.
+        leased_keys: Keys that differ from the wanted state but are not written. A key is skipped if it has a lease now,
+            or had a lease in the state that is being restored.
         revisions: The revision of each transaction that was written. `rollback(changes=revisions)` undoes them.
-        to: For a rollback, the revision whose values are restored; None if it undoes selected `changes`.
+        to: For a rollback, the revision whose values are restored. None if the rollback was called with `changes`.
     """
 
     base_revision: int
@@ -73,7 +75,7 @@ class Plan(Generic[V]):
 
     @property
     def revision(self) -> int | None:
-        """The revision of the writes, or of their last step; None if nothing was written."""
+        """The revision of the last transaction that was written, or None if nothing was written."""
         return max(self.revisions, default=None)
 
 
@@ -90,11 +92,11 @@ def decode_plan(codec: Codec[V], plan: Plan[Any]) -> Plan[V]:
 
 
 Pairs: TypeAlias = AsyncIterator[Difference[bytes]]
-"""Every key of two states in key order, whether or not its values differ."""
+"""One item for each key that exists in either of two states, in key order. Unchanged keys are included."""
 
 
 def differs(item: Difference[bytes]) -> bool:
-    """Return whether the key exists in only one state, or has two values."""
+    """Return whether the key exists in only one of the two states, or has a different value in each."""
     old_value = item.old.value if item.old else None
     new_value = item.new.value if item.new else None
     return old_value != new_value
@@ -121,12 +123,12 @@ async def pair_up(olds: AsyncIterator[KeyValue], news: AsyncIterator[KeyValue]) 
 
 
 def split_into_steps(items: Iterable[T], key_and_value: Callable[[T], tuple[bytes, bytes]]) -> Iterator[list[T]]:
-    """Group writes so that each group fits in one transaction of a default server."""
+    """Group writes so that each group fits in one transaction on a server with the default limits."""
     step: list[T] = []
     step_bytes = 0
     for item in items:
         key, value = key_and_value(item)
-        item_bytes = 2 * len(key) + len(value)  # the key is also compared
+        item_bytes = 2 * len(key) + len(value)  # the key is sent twice: in the write and in its guard
         is_full = len(step) == _STEP_KEYS or step_bytes + item_bytes > _STEP_BYTES
         if step and is_full:
             yield step
@@ -219,16 +221,16 @@ class _Attempt:
 
 
 class Planner:
-    """Plans and commits one change of many keys, with the same result as if it ran alone.
+    """Plans and commits one change of many keys, with the same result as if no other client were writing.
 
-    The transaction is guarded by everything that the plan has read. If a guard fails, the planner reads again, and
-    goes on only if the writes are still the same.
+    The transaction has guards for all the data that the planner has read. If a guard fails, the planner reads the keys
+    again. It retries only if the new plan has the same writes as the first plan.
 
     Args:
         compare: Given a revision, yields each key with its stored entry as `old` and its wanted entry as `new`.
         scope: The range in which a new key would change the plan, including the namespace. If there is no such range,
             pass any one key of the plan.
-        overwrites: Whether to go on even if the writes have changed. Such a plan must have only puts.
+        overwrites: Whether to retry even if the new plan has different writes. Such a plan must have only puts.
     """
 
     def __init__(
@@ -241,7 +243,7 @@ class Planner:
         self._leased_gaps: set[bytes] = set()  # shared by all attempts; see `NewKeyGuard`
 
     async def run(self, base_revision: int | None, *, dry_run: bool, atomic: bool) -> Plan:
-        """Plan at a revision, by default the current one, and commit. See `Client.rollback`."""
+        """Plan at `base_revision`, or at the current revision if it is None, and commit. See `Client.rollback`."""
         current = await self._reader.probe(self._scope.key)
         attempt = await self._plan(base_revision or current)
         if dry_run:
@@ -256,8 +258,9 @@ class Planner:
     async def _plan(self, revision: int, *, overwrite_since: int | None = None) -> _Attempt:
         """Read the keys at `revision`, and return the writes with their guards.
 
-        With `overwrite_since`, the writes are blind. They then include each key that was modified after that revision,
-        even if it has the wanted value at the moment. Otherwise a key that keeps changing could fail every attempt.
+        If `overwrite_since` is given, the writes are blind: they overwrite their keys whatever the values. They then
+        include each key that was modified after `overwrite_since`, even if it has the wanted value right now.
+        Otherwise, a key that keeps changing could make every attempt fail.
         """
         is_blind = overwrite_since is not None
         writes = []
@@ -287,14 +290,15 @@ class Planner:
         """Add the guard that fails if a concurrent write would change what the plan must do with this key."""
         key = self._reader.namespace + item.key
         if item.new and item.new.lease:
-            return  # the key is left alone, whatever happens to it
+            return  # the wanted entry has a lease, so the plan skips this key whatever happens to it
         if is_blind:
             guards.require_no_lease(key)
         elif not is_leased(item):
             guards.require_revision(key, _mod_revision(item))
         elif item.new or not self._scope.range_end:
-            # The plan skips this key because of its lease, so it must still have one. An unwanted key in a range needs
-            # no such guard: it is free to expire, and `NewKeyGuard` notices if it becomes permanent.
+            # The plan skips this key because it has a lease, so the key must still have a lease at the commit. No such
+            # guard is needed for a leased key that lies in the range and has no wanted value. That key is free to
+            # expire, and `NewKeyGuard` notices if it becomes permanent.
             guards.require_lease(key)
 
     async def _plan_again(self, plan: Plan) -> _Attempt:
@@ -312,8 +316,11 @@ class Planner:
     async def _commit(self, attempt: _Attempt, *, atomic: bool) -> Plan:
         """Commit in one transaction. Whenever a guard fails, plan again and retry, until the timeout.
 
-        Unless `atomic`, go on in steps if the transaction is too large, or if writes to other keys of the range have
-        rejected it. Leased keys that appear in ever new gaps would reject each retry too.
+        If `atomic` is false, switch to steps, which guard only the keys that they write, in two cases:
+
+        - The transaction is too large.
+        - Writes to other keys of the range made a guard fail. Retrying might never succeed, because leased keys can
+          keep appearing in parts of the range that had none before (see `NewKeyGuard`).
         """
         first_plan = attempt.plan
         deadline = monotonic() + self._reader.timeout_s
@@ -327,7 +334,9 @@ class Planner:
             if response is not None:
                 return self._committed_plan(attempt, response)
 
-            is_late = monotonic() > deadline  # a large plan can take longer than the timeout to read again
+            # Check the deadline before planning again, because reading a large plan can take longer than the whole
+            # timeout.
+            is_late = monotonic() > deadline
             attempt = await self._plan_again(first_plan)
             if self._scope.range_end and not atomic:
                 return await self._commit_in_steps(attempt.plan)
@@ -417,7 +426,8 @@ class Planner:
         await self._send(attempt, request, is_read=True)
 
     def _build_txn(self, attempt: _Attempt) -> rpc.TxnRequest:
-        if attempt.guards.count + len(attempt.writes) > PARTS_MAX:  # building it would take kilobytes for each key
+        # Check the count before building the transaction, which takes kilobytes of memory for each key.
+        if attempt.guards.count + len(attempt.writes) > PARTS_MAX:
             raise self._too_large(attempt, f"more than {PARTS_MAX} writes and comparisons")
         operations = [self._operation(item, prev_kv=attempt.is_blind) for item in attempt.writes]
         return attempt.guards.build_txn(operations)
@@ -436,7 +446,7 @@ class Planner:
         call = calls.Call(calls.TXN_METHOD, request, rpc.TxnResponse, lambda response: response, is_read=is_read)
         try:
             return await self._reader.connections.run(call, self._reader.timeout_s)
-        except FutureRevision:  # see `Guards.build_txn`
+        except FutureRevision:  # a failed guard causes this error; see `Guards.build_txn`
             return None
         except RequestRejected as error:
             if not _is_about_size(error):
@@ -453,7 +463,8 @@ class Planner:
     def _too_busy(self) -> PlanConflict:
         message = (
             f"other keys under the prefix, such as keys with a TTL, kept changing for {self._reader.timeout_s:g} s, so "
-            "the plan was not written; check only the keys that it writes with --in-steps, or in Python atomic=False"
+            "the plan was not written; to check only the keys that are written, pass --in-steps "
+            "(in Python, atomic=False)"
         )
         return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
 
@@ -464,7 +475,10 @@ class Planner:
             remedy = "raise the servers' --max-request-bytes"
         else:
             subject += f", with {attempt.guards.count} checks for concurrent changes,"
-            remedy = "allow several, which check only the keys they write, with --in-steps or in Python atomic=False"
+            remedy = (
+                "pass --in-steps (in Python, atomic=False) to split it into several transactions, "
+                "each of which checks only the keys that it writes"
+            )
         message = f"the change of {subject} does not fit in one transaction ({reason}); {remedy}"
         return PlanTooLarge(code=Code.INVALID_ARGUMENT, message=message, endpoint=self._endpoint)
 
@@ -520,4 +534,4 @@ def _is_about_size(error: RequestRejected) -> bool:
     """Return whether the server refused a request for being too large or too expensive."""
     if isinstance(error, TooExpensive):
         return True
-    return any(text in error.message for text in SIZE_MESSAGE_PARTS)  # etcd has no code for these
+    return any(text in error.message for text in SIZE_MESSAGE_PARTS)  # etcd has no specific code for size errors

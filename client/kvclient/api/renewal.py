@@ -20,20 +20,22 @@ from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import Failure, more_informative_failure
 from kvclient._connection.unary import Answer, UnaryCall
 
-_STREAMS_TO_TRY: Final = 3  # even with a single endpoint
-# Streams stay open on this many connections, or about 4,000 leases. More could use up the client's connections.
+_STREAMS_TO_TRY: Final = 3  # a renewal divides its time among at least this many streams, even with one endpoint
+# Renewal streams are kept open only on this many connections to an endpoint, which is enough for about 4,000 leases.
+# Keeping more streams open could use up the client's connections.
 _KEPT_CONNECTIONS_MAX: Final = 32
 
 
 async def renew_once(connections: ConnectionManager, lease_id: int, timeout_s: float, *, cluster_id: int) -> int:
     """Renew a lease for a caller that is waiting. Return its TTL in seconds, or 0 if it does not exist."""
-    # A unary call would end its side of the stream, and etcd's gRPC proxy would then drop the renewal.
+    # Use a stream even for one renewal. A unary call would half-close its stream, and etcd's gRPC proxy would then drop
+    # the renewal.
     with closing(Renewer(connections, lease_id)) as renewer:
         return await renewer.renew(timeout_s, cluster_id=cluster_id, patience_s=CALLER_PATIENCE_S)
 
 
 def _keep_alive_call(lease_id: int) -> Call[int]:
-    """Build one exchange of a LeaseKeepAlive stream. It counts as a read because it is safe to repeat."""
+    """Build one request and response on a LeaseKeepAlive stream. It is marked as a read, as it is safe to repeat."""
     request = rpc.LeaseKeepAliveRequest(ID=lease_id)
     method = PATHS["Lease/LeaseKeepAlive"]
     return Call(method, request, rpc.LeaseKeepAliveResponse, lambda response: response.TTL, is_read=True)
@@ -83,7 +85,7 @@ class Renewer:
         self.failure = more_informative_failure(self.failure, failure)
 
     def close(self) -> None:
-        """End the stream. A later renewal opens another."""
+        """Close the stream. A later renewal opens a new stream."""
         if self._stream is not None:
             self._stream.cancel()
             self._stream = None
@@ -121,7 +123,8 @@ class _Renewal(UnaryCall[int]):
                 stream.cancel()
 
     def _count_attempts_left(self) -> int:
-        # The endpoint may be a balancer, which keeps a stream to a vanished node open, and sends a new one elsewhere.
+        # Allow several attempts even with a single endpoint, which may be a load balancer. A balancer can keep an old
+        # stream open although its node has vanished, while it routes a new stream to another node.
         return max(super()._count_attempts_left(), _STREAMS_TO_TRY - len(self._hedged_attempts))
 
     async def _prepare_retry(self, failure: Failure) -> None:

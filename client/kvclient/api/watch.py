@@ -6,8 +6,9 @@ The application iterates over an `AsyncWatch`. Behind it, a `_WatchTask` reads t
 Each watch has its own gRPC stream and reads at most one response ahead. HTTP/2 flow control therefore throttles only
 the stream of a slow consumer, and events do not accumulate in the client.
 
-A silent stream can mean that nothing has changed, or that the node behind a balancer has vanished. To tell which, the
-task sends a *probe* on the stream, and resumes the watch elsewhere if no answer comes.
+A silent stream can mean that nothing has changed, or that the node behind a load balancer has vanished. To tell which,
+the task sends a *probe* on the stream: a request that a live server answers at once. If no answer comes, the task
+resumes the watch elsewhere.
 """
 
 import asyncio
@@ -50,7 +51,9 @@ from kvclient.model.values import Codec, check_codec, decode_event
 
 _WATCH_METHOD: Final = PATHS["Watch/Watch"]
 _STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
-_PROMPTLY_PROBED_CONNECTIONS: Final = 4  # about 500 streams, which limits a client to about 100 probes a second
+# With up to this many connections (about 500 streams), silent watches are probed promptly. With more connections, the
+# probes are spread over a longer time, which limits a client to about 100 probes a second.
+_PROMPTLY_PROBED_CONNECTIONS: Final = 4
 
 
 class WatchCursor:
@@ -63,10 +66,11 @@ class WatchCursor:
     Attributes:
         next_revision: The first revision not yet received; 0 until the server reports its current revision.
         look_up_start: For a watch that starts at a given time, a function that returns the revision at that time.
-        past_revision: For a watch that starts now, the cluster's revision when the watch began. Events start after
-            this revision, even if the server that accepts the watch lags behind.
-        is_created: Whether any server has accepted the watch. After that, a server that refuses to resume it
-            makes the client try another server, unless access is denied or the events are compacted or too large.
+        past_revision: For a watch that starts now, the cluster's revision when the watch began. Events start after this
+            revision, even if the server that accepts the watch lags behind.
+        is_created: Whether any server has accepted the watch. From then on, the client tries another server if a server
+            refuses to resume the watch. The watch fails instead if access is denied, or if its next events have been
+            compacted or are too large.
         stream_count: How many times a server has accepted the watch.
         cluster_id: The cluster that the revisions refer to; 0 while unknown.
     """
@@ -198,22 +202,26 @@ def _parse_event(message: rpc.Event, namespace: bytes) -> Event:
 
 
 def _probe_request(keys: KeyRange) -> bytes:
-    """Return a request to watch an empty range, which kvstore and etcd refuse at once without ending the stream.
+    """Return a request that tests whether the server behind a silent stream is alive.
 
-    A progress request would not do. It gets no answer while the watch replays history or waits for its start revision.
+    The request asks to watch an empty range, which kvstore and etcd refuse at once without closing the stream. A
+    progress request would not work as a probe, because it gets no answer while the watch replays history or waits for
+    its start revision.
     """
-    # The range lies at the watch's own key, so that it needs no further permission.
+    # The empty range starts and ends at the watch's own key, so that the probe needs no further permission.
     key = keys.key + b"\0" if keys.key == NO_END else keys.key
-    # Once the token has expired, etcd 3.4.16 silences the id that the request names. The watch itself has the id 0.
+    # The probe must not use id 0, which belongs to the real watch. Once the stream's token has expired, etcd 3.4.16
+    # stops sending the events of the watch whose id the probe specifies.
     request = rpc.WatchCreateRequest(key=key, range_end=key, watch_id=1)
     return rpc.WatchRequest(create_request=request).SerializeToString()
 
 
 def _has_reliable_progress(version: str) -> bool:
-    """Return whether a server version answers progress requests correctly. Kubernetes requires the same versions.
+    """Return whether a server version answers progress requests correctly.
 
     Older etcd releases can report progress ahead of their events (https://github.com/etcd-io/etcd/issues/15220), or
-    stop answering on a watch without events (https://github.com/etcd-io/etcd/issues/17507).
+    stop answering on a watch without events (https://github.com/etcd-io/etcd/issues/17507). Kubernetes checks for the
+    same minimum versions.
     """
     numbers = tuple(map(int, re.findall(r"[0-9]{1,9}", version)))
     return numbers >= (3, 5, 13) or (3, 4, 31) <= numbers < (3, 5)
@@ -237,7 +245,7 @@ class _WatchTask:
         # How long to wait for a server's first response before trying another server.
         self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
-        self._silence_s = silence_s  # the wait before a probe, and again for its answer
+        self._silence_s = silence_s  # how long to wait before sending a probe, and then how long for its answer
 
         # The state that the task shares with the watch's consumer.
         self._batch: _EventBatch | None = None  # the response that has been read ahead
@@ -256,7 +264,7 @@ class _WatchTask:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether the task belongs to the process that this one was forked from, or to a loop that has closed."""
+        """Whether the task can no longer run, because it belongs to the parent of a fork or its loop has closed."""
         return self._pid != os.getpid() or self._task.get_loop().is_closed()
 
     @property
@@ -266,7 +274,11 @@ class _WatchTask:
 
     @property
     def _patience_s(self) -> float | None:
-        """The longest pause between attempts. None selects a short pause, while a caller waits for the creation."""
+        """The longest pause between attempts to connect.
+
+        Until the watch has been created, a caller is waiting for it. The value is then None, which selects a short
+        pause.
+        """
         return BACKGROUND_PATIENCE_S if self._cursor.is_created else None
 
     async def wait_created(self) -> int:
@@ -381,7 +393,7 @@ class _WatchTask:
         self._state_changed.set()
 
     def _cap_to_create_deadline(self, duration_s: float) -> float:
-        """Shorten a wait so that it ends by the deadline for creating the watch."""
+        """Shorten a wait so that it ends by the deadline for creating the watch, if the watch is not yet created."""
         left_s = self._create_deadline - asyncio.get_running_loop().time()
         return duration_s if self._cursor.is_created else min(duration_s, left_s)
 
@@ -400,7 +412,8 @@ class _WatchTask:
         if isinstance(stream, Failure):
             return stream
         with stream:
-            stream.send(self._cursor.request())  # without half-closing, which a server may treat as the watch's end
+            # Do not half-close the stream, because a server may treat that as the end of the watch.
+            stream.send(self._cursor.request())
             failure = await self._read_responses(stream, endpoint)
             return pool.on_failure(stream, failure)
 
@@ -426,13 +439,16 @@ class _WatchTask:
         return payload or Failure(Code.UNAVAILABLE, "the server ended the stream", endpoint)
 
     def _choose_silence_s(self, endpoint: str) -> float:
-        """Return the wait before a probe. A client with thousands of watches spreads its probes over a longer time."""
+        """Return how long a stream may be silent before it is probed.
+
+        A client with thousands of watches waits longer, by a random factor, to spread out its probes.
+        """
         connection_count = len(self._connections.pool().channels[endpoint].connections)
         stretch_max = max(1, connection_count / _PROMPTLY_PROBED_CONNECTIONS)
         return self._silence_s * self._connections.context.rng.uniform(1, stretch_max)
 
     async def _handle_response(self, response: rpc.WatchResponse, stream: Stream, endpoint: str) -> Failure | None:
-        """Note the watch's creation or deliver its events. Return the failure if the server has ended the watch."""
+        """Record that the watch was created, or deliver its events. Return a failure if the server canceled it."""
         if response.created:
             self._check_cluster(response.header.cluster_id, endpoint)
         events = self._cursor.advance(response, endpoint=endpoint)
@@ -462,7 +478,8 @@ class _WatchTask:
         """Offer `events` to `fill`, and wait until they have been taken."""
         self._batch = _EventBatch(events, complete_revision=self._cursor.next_revision - 1)
         self._state_changed.set()
-        # A batch without events may be overwritten, so the cursor keeps up even if the application is not reading.
+        # Do not wait if the batch has no events. The next batch may overwrite it, and so the cursor keeps up with
+        # progress notifications even if the application is not reading.
         while events and self._batch is not None:
             self._batch_consumed.clear()
             await self._batch_consumed.wait()
@@ -505,7 +522,8 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
     def revision(self) -> int:
         """The revision up to which all events have been consumed. To resume later, watch from `revision + 1`.
 
-        The events of a transaction share one revision, which counts only once the last of them has been consumed.
+        The events of a transaction share one revision. This property advances to that revision only once the last of
+        those events has been consumed.
         """
         return self._buffer.revision
 
@@ -572,7 +590,8 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
     def _require_prompt_start(self) -> None:
         """Make `next` raise if the caller yields to the event loop before starting the watch.
 
-        Such a watch would miss the changes made meanwhile. `async for event in client.watch(...)` starts it in time.
+        A watch that starts late would miss the changes made since `watch()` was called.
+        `async for event in client.watch(...)` starts the watch without yielding first, so it is allowed.
         """
         try:
             asyncio.get_running_loop().call_soon(setattr, self, "_is_start_overdue", True)

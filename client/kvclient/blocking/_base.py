@@ -20,10 +20,11 @@ T = TypeVar("T")
 
 
 class Runner(Protocol):
-    """Runs a coroutine on a client's event loop and returns its result, or raises `ClientClosed`.
+    """Runs a coroutine on a client's event loop and returns its result. Raises `ClientClosed` if the client is closed.
 
-    A thread that the loop depends on cannot wait, and gets `RuntimeError`. With `is_cleanup`, which is for a coroutine
-    without a result, it leaves the coroutine to run in the background instead.
+    Some callers would deadlock if they waited for the loop, such as a finalizer that runs on the loop's own thread.
+    Such a caller gets `RuntimeError`. If it passes `is_cleanup=True`, the coroutine is left to run in the background
+    instead, so use that option only for a coroutine without a result.
     """
 
     def __call__(self, coroutine: Coroutine[Any, Any, T], /, *, is_cleanup: bool = False) -> T: ...
@@ -63,7 +64,10 @@ class BlockingIterator(Blocking[_Closable[T]], Iterator[T]):
 
 
 def started(resource: S) -> S:
-    """Start a new resource, such as a watch, and return it. A later `with` block must be able to enter it again."""
+    """Start a new resource, such as a watch, by calling its `__enter__`, and return it.
+
+    The application may also use the resource in a `with` block, so its `__enter__` must be safe to call twice.
+    """
     resource.__enter__()
     return resource
 
@@ -78,8 +82,8 @@ def run_inline(function: Callable[[], Coroutine[Any, Any, T]]) -> T:
         result: T = stop.value
         return result
     except RuntimeError as error:
-        # Python turns a StopIteration that leaves a coroutine into a RuntimeError. A blocking caller knows of no
-        # coroutine, so give it back the StopIteration that its own code raised.
+        # Python turns a StopIteration that leaves a coroutine into a RuntimeError. The caller of a blocking method does
+        # not know that a coroutine is involved, so give it back the StopIteration that its own code raised.
         cause = error.__cause__
         if isinstance(cause, StopIteration) and _has_left_coroutine(cause):
             raise cause from None

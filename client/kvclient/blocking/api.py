@@ -44,7 +44,8 @@ class Watch(BlockingIterator[Event[V]]):
     def revision(self) -> int:
         """The revision up to which all events have been consumed. To resume later, watch from `revision + 1`.
 
-        The events of a transaction share one revision, which counts only once the last of them has been consumed.
+        The events of a transaction share one revision. This property advances to that revision only once the last of
+        those events has been consumed.
         """
         return self._inner.revision
 
@@ -81,10 +82,14 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
 
     @property
     def is_held(self) -> bool:
-        """Whether this is acquired and not known to be lost. Does not contact a server.
+        """Whether this object has been acquired and is not known to be lost. Does not contact a server.
 
-        It becomes False before the lease can expire. A revocation of the lease, or a deletion of the holder's key, is
-        noticed within a third of the TTL.
+        If renewals fail, `is_held` becomes False before the lease can expire, provided that this machine's clock keeps
+        running. If all of the machine's clocks stop, as in a paused virtual machine, `is_held` can still be True after
+        the lease has expired. With a lock, protect against that case by using its fencing token.
+
+        If someone revokes the lease or deletes the holder's key, `is_held` becomes False within a third of the TTL,
+        plus the time for one request.
         """
         return self._inner.is_held
 
@@ -94,7 +99,10 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
         return self._inner.lease_id
 
     def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until the lease is lost or released. Return False if `timeout` passes first; None means no limit."""
+        """Wait until the lease is lost or released, and return True.
+
+        Return False if `timeout` passes first. With `timeout=None`, wait without a time limit.
+        """
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 
     def __bool__(self) -> bool:
@@ -122,22 +130,25 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
             raise
 
     def acquire(self) -> bool:
-        """Grant the lease and start renewing it, unless it is held. Losing it later does not interrupt the caller.
+        """Grant the lease and start renewing it. Do nothing if the lease is already held.
+
+        The caller is not interrupted if the lease is lost later. Use `is_held` or `wait_until_lost` to find out.
 
         Raises:
-            LeaseLost: If the previous lease was lost, and it has not been released or its `with` block is still open.
+            LeaseLost: If this object's previous lease was lost, and either you have not called `release` since, or a
+                `with` block that used that lease is still open.
         """
         self._use(self._inner._take)
         return True
 
     def release(self) -> None:
-        """Revoke the lease, which deletes its keys. On failure the lease is left to expire."""
+        """Revoke the lease, which deletes its keys. If the revocation fails, the lease is left to expire."""
         with suppress(ClientClosed):
             self._run(self._inner.release(), is_cleanup=True)
 
 
 class Lease(LeaseHolder):
-    """An automatically renewed lease, returned by `Client.lease`. Its keys are deleted when it ends.
+    """An automatically renewed lease, returned by `Client.lease`. Its keys are deleted when it is released or expires.
 
         with client.lease(ttl=10) as lease:
             client.put("hosts/7", "alive", lease=lease.lease_id)
@@ -159,7 +170,9 @@ class Cluster(Blocking[AsyncCluster]):
     def add_member(
         self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
     ) -> Member:
-        """Register a member before starting its node. A node started with `kv-server --join` can register itself.
+        """Register a new member before you start its node, and return the member.
+
+        This call is optional for a node that is started with `kv-server --join`, which can register itself.
 
         Args:
             peer_address: The `host:port` or URL at which other members reach the node.
@@ -204,9 +217,10 @@ class Cluster(Blocking[AsyncCluster]):
         self._run(self._inner.remove_member(member_id, timeout=timeout))
 
     def finalize_upgrade(self, *, timeout: Duration | None = None) -> int:
-        """Raise the cluster version to the newest that the members support, and return it. Safe to repeat.
+        """Raise the cluster version to the newest version that the members support, and return that version.
 
-        This enables the features of a new release. No node can go back to the previous release afterwards.
+        This enables the features of a new release. No node can go back to the previous release afterwards. The call is
+        safe to repeat.
 
         Raises:
             FailedPrecondition: If a member runs an older release than the others, or does not respond.
@@ -222,15 +236,16 @@ class Auth(Blocking[AsyncAuth]):
         client.auth.add_user("web", "secret")
         client.auth.grant_role("web", "shop")
 
-    Once authentication is enabled, the methods raise `PermissionDenied` unless the client has the role "root" or reads
-    its own user or roles. Timeouts and other errors are as for `Client`.
+    Once authentication is enabled, these methods need the role "root", and otherwise raise `PermissionDenied`. As an
+    exception, any user may list their own roles, and the permissions of those roles. Timeouts and other errors are as
+    for `Client`.
     """
 
     def enable(self, *, timeout: Duration | None = None) -> None:
-        """Require authentication.
+        """Turn authentication on, so that clients must log in.
 
         Raises:
-            FailedPrecondition: Unless the user "root" exists and has the role "root".
+            FailedPrecondition: If the user "root" does not exist or lacks the role "root".
         """
         self._run(self._inner.enable(timeout=timeout))
 
@@ -262,7 +277,7 @@ class Auth(Blocking[AsyncAuth]):
         self._run(self._inner.delete_user(user, timeout=timeout))
 
     def change_password(self, user: str, password: str, *, timeout: Duration | None = None) -> None:
-        """Set a user's password. Clients that were created with the old one lose access.
+        """Set a user's password. Clients that were created with the old password lose access.
 
         Raises:
             FailedPrecondition: If there is no such user.
@@ -350,7 +365,7 @@ class Auth(Blocking[AsyncAuth]):
     def revoke_permission(
         self, role: str, key: Text, *, prefix: bool = False, range_end: Text = b"", timeout: Duration | None = None
     ) -> None:
-        """Remove a permission. Name its keys exactly as in `grant_permission`.
+        """Remove a permission from a role. Specify the keys exactly as they were passed to `grant_permission`.
 
         Args:
             key: The key, the prefix or the start of the range.
@@ -370,7 +385,8 @@ class Maintenance(Blocking[AsyncMaintenance]):
         """Discard history older than `revision`. Reads and watches of older revisions then raise `Compacted`.
 
         Args:
-            revision: Oldest revision that stays readable, or a time such as `"1h"` ago.
+            revision: The oldest revision that stays readable. It can also be given as a time, or as a duration such as
+                `"1h"`, which means one hour ago.
             physical: Wait until the old versions have been deleted from the database.
 
         Raises:
@@ -390,8 +406,10 @@ class Maintenance(Blocking[AsyncMaintenance]):
     def hash_kv(self, revision: Moment = 0, *, timeout: Duration | None = None) -> tuple[EndpointHash, ...]:
         """Hash the key history on every endpoint.
 
-        Hashes that differ at the same compact revision indicate corruption.
-        Unless the call or the client sets a `timeout`, a node that stays reachable gets half an hour.
+        If two endpoints report the same `compact_revision` but different hashes, the data of one of them is corrupt.
+
+        If neither this call nor the client was given a `timeout`, the call waits up to half an hour for each node, as
+        long as the node stays reachable.
 
         Args:
             revision: The last revision to include, or a time; 0 for the latest.
@@ -404,7 +422,8 @@ class Maintenance(Blocking[AsyncMaintenance]):
     def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
         """List how much time and memory each caller uses on each endpoint.
 
-        This call needs the root role, and is not available on etcd.
+        A caller is a user, or a host while authentication is off. This call needs the root role, and is not available
+        on etcd.
 
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.
@@ -412,13 +431,17 @@ class Maintenance(Blocking[AsyncMaintenance]):
         return self._run(self._inner.callers(timeout=timeout))
 
     def usage(self, prefix: Text = b"", *, timeout: Duration | None = None) -> tuple[PrefixUsage, ...]:
-        """Sum the sizes of the keys under `prefix`, grouped by their next `/` segment. This needs the root role.
+        """Sum the sizes of the keys under `prefix`, grouped by their next `/` segment.
 
-        The node reads its whole history, which takes about a second per 300,000 changes. etcd lacks this call.
-        Unless the call or the client sets a `timeout`, a node that stays reachable gets half an hour.
+        For example, with the prefix `app/`, the keys `app/users/1` and `app/users/2` both count towards `app/users/`.
+        This call needs the root role, and is not available on etcd.
+
+        The node reads its whole history, which takes about a second per 300,000 changes. If neither this call nor the
+        client was given a `timeout`, the call waits up to half an hour, as long as the node stays reachable.
 
         Returns:
-            At most 10,000 entries, largest first. If there would be more, the prefixes are cut shorter.
+            At most 10,000 entries, largest first. If there would be more, long prefixes are shortened, so that their
+            entries merge.
         """
         return self._run(self._inner.usage(prefix, timeout=timeout))
 
@@ -443,13 +466,13 @@ class Maintenance(Blocking[AsyncMaintenance]):
     def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
         """Return a page of the replicated log, for `kv-admin archive`.
 
-        If the node that answers has truncated `first_slot`, the other endpoints and members are asked. The page has
-        `is_truncated` set only if none of them returns the slot.
+        If the node that answers no longer has `first_slot` in its log, the other endpoints and members are asked. The
+        page has `is_truncated` set only if none of them returns the slot.
 
         This call needs the root role, and is not available on etcd.
 
         Args:
-            first_slot: The position of the page's first value.
+            first_slot: The position in the log at which the page starts.
         """
         return self._run(self._inner.read_log(first_slot, timeout=timeout))
 
@@ -461,6 +484,7 @@ class Maintenance(Blocking[AsyncMaintenance]):
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
 
         Raises:
-            OSError: If the file cannot be written, or is one of those in a node's data directory.
+            OSError: If the file cannot be written, or if `path` is in a node's data directory and has a name that the
+                node uses for its own files.
         """
         return self._run(self._inner.snapshot(path, progress=progress))

@@ -48,40 +48,43 @@ class Client(Blocking[AsyncClient[V]]):
         with Client("10.0.0.1:2379,10.0.0.2:2379") as client:
             client.put("greeting", "hello")
 
-    By default, keys and values may be bytes or str, which is encoded as UTF-8, and results contain bytes. The `values`
-    argument selects another format for values.
-    A `key` means exactly that key unless `prefix=True`. A duration is a number of seconds or a `timedelta`.
+    By default, you may pass keys and values as bytes or as str, which is encoded as UTF-8. Results contain bytes. The
+    `values` argument selects another format for values. A `key` argument means exactly that key, unless you pass
+    `prefix=True`. A duration is a number of seconds or a `timedelta`.
 
-    For calls that wait for other clients (locks, elections, groups, watches), `timeout` limits that wait: 0 means no
-    wait, and None no limit. Their requests use the client's timeout. Elsewhere, unless a method says otherwise,
-    `timeout` limits the whole call, including retries, and None means the client's default.
+    For most methods, `timeout` limits the whole call, including retries, and None means the client's default timeout.
+    Methods that wait for other clients are different (locks, elections, groups and watches). There, `timeout` limits
+    only that wait: 0 means no wait, and None means no limit. The requests that those methods send use the client's
+    timeout. If a method treats `timeout` in yet another way, its docstring says so.
 
-    A watch, a leadership or a membership is active as soon as its call returns, and leaving its `with` block ends it.
+    A watch, a leadership or a membership is active as soon as its call returns, and until you leave its `with` block.
     Leases, locks and semaphores become active only through `with` or `acquire`. Using any of these objects as a
     condition, as in `if lock:`, raises `TypeError` while the object is not active.
 
     Any call can raise a `KvError`, such as `Unavailable` if no server accepts it or `DeadlineExceeded` if a read times
-    out. A write that raises `UnknownOutcome` may have been applied; after any other error it was not.
+    out. If a write raises `UnknownOutcome`, it may or may not have been applied. If it raises any other error, it was
+    not applied.
 
-    A client may be created at import time and used before a fork. The child opens connections of its own, and
-    leaves the parent's leases and locks alone. Under gevent, a call blocks only its greenlet.
+    A client may be created at import time and used before a fork. The child opens connections of its own, and does not
+    renew or release the parent's leases and locks. Under gevent, a call blocks only its greenlet.
 
     Args:
         endpoints: Servers as `host:port`, in a comma-separated string or an iterable. The port defaults to 2379. An
-            `http://` prefix is allowed, and `https://` turns TLS on. `unix://PATH` is a Unix socket, without TLS.
-            If None, the endpoints and any omitted timeout or credentials come from the environment; see `from_env`.
+            `http://` prefix is allowed, and `https://` turns TLS on. `unix://PATH` is a Unix socket, without TLS. If
+            None, the endpoints and any omitted timeout or credentials come from the environment; see `from_env`.
         timeout: Default time limit per call in seconds, including retries; by default 5.
         values: The format of values: `TEXT`, `JSON`, another `Codec`, `"text"` or `"json"`. By default they are bytes.
-        exactly_once: Whether to open a session, which costs one write. In it, calls are batched, go to the leader, and
-            are retried without being applied twice. With False, and against etcd, each call is a unary RPC, and a write
-            whose connection breaks raises `UnknownOutcome`.
+        exactly_once: Whether to open a session, which costs one extra write. In a session, calls are batched and sent
+            to the leader, and a write can be retried without being applied twice. With False, and against etcd, each
+            call is a unary RPC. A write then raises `UnknownOutcome` if its connection breaks.
         refresh_members: Update the endpoints from the member list at the first call, and then at this interval in
             seconds, so that the client keeps working as nodes are replaced. None keeps the endpoints fixed.
-        shuffle_endpoints: Whether to try the endpoints in a random order, which spreads many clients over the nodes.
-            To prefer a near node, list it first and pass False.
+        shuffle_endpoints: Whether to try the endpoints in a random order, which spreads many clients over the nodes. To
+            prefer a nearby node, list it first and pass False.
         ca_cert: PEM file with the CAs that sign the servers' certificates. Turns TLS on. Without it, `https://`
             endpoints are verified against the system's CAs.
-        cert: PEM file with the client's certificate. Turns TLS on. Replaced files take effect at the next connection.
+        cert: PEM file with the client's certificate. Turns TLS on. If you replace the certificate files, the client
+            uses the new files for its next connection.
         key: PEM file with the certificate's private key, unless `cert` contains it.
         user: The user to authenticate as. The client logs in again whenever its token stops being valid.
         password: The user's password.
@@ -182,8 +185,8 @@ class Client(Blocking[AsyncClient[V]]):
             Client.from_url("https://app:secret@10.0.0.1:2379,10.0.0.2:2379?ca_cert=ca.crt&timeout=2")
 
         Args:
-            url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The names are
-                `timeout`, `exactly_once`, `refresh_members`, `shuffle_endpoints`, `ca_cert`, `cert`, `key` and
+            url: `http[s]://[user[:password]@]host[:port][,...][?name=value&...]`, percent-encoded. The query parameters
+                are `timeout`, `exactly_once`, `refresh_members`, `shuffle_endpoints`, `ca_cert`, `cert`, `key` and
                 `password_file`.
             **overrides: Arguments of `Client`, which take precedence over the URL.
 
@@ -210,19 +213,22 @@ class Client(Blocking[AsyncClient[V]]):
     def from_env(cls, *, values: Literal["json"], **overrides: Unpack[ClientOptions]) -> "Client[Any]": ...
     @classmethod
     def from_env(cls, *, values: Any = None, **overrides: Unpack[ClientOptions]) -> "Client[Any]":
-        """Create a client from the environment variables of `kv-client`, as `Client()` without endpoints does.
+        """Create a client from the environment variables of `kv-client`. `Client()` without endpoints does the same.
 
-        These are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password comes from
-        `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`, in that order. Empty variables are ignored.
+        The variables are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password
+        comes from the first of these that is set: `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`. Empty
+        variables are ignored.
 
-        `KV_CONTEXT` names a context, which supplies the endpoints and credentials in place of those variables. Without
-        `KV_CONTEXT` and `KV_ENDPOINTS`, the context that `kv-client context use` has selected applies.
+        The endpoints and credentials can instead come from a *context*, which is a set of settings saved by
+        `kv-client context add`. To use a context, set `KV_CONTEXT` to its name. If neither `KV_CONTEXT` nor
+        `KV_ENDPOINTS` is set, the client uses the context selected with `kv-client context use`, if any.
 
         Args:
             **overrides: Arguments of `Client`, which take precedence over the environment.
 
         Raises:
-            ValueError: If a variable or a file is unusable, or a context is unknown or mixed with variables.
+            ValueError: If a variable or a file is unusable, or the context does not exist. Also if a context applies
+                while a variable for endpoints or credentials is set.
         """
         endpoints, options = parse_environment(overrides)
         return cls(endpoints, values=values, **options)
@@ -249,7 +255,7 @@ class Client(Blocking[AsyncClient[V]]):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The servers as `host:port`. They change only with `refresh_members`."""
+        """The servers' addresses, as `host:port`. They change only if the client has the option `refresh_members`."""
         return self._inner.endpoints
 
     def __enter__(self) -> Self:
@@ -259,7 +265,10 @@ class Client(Blocking[AsyncClient[V]]):
         self.close()
 
     def close(self) -> None:
-        """Close all connections and fail the pending calls. Calls that wait for a lock leave its queue first."""
+        """Close all connections and fail the pending calls.
+
+        Calls that are waiting for a lock are removed from the lock's queue before the connections close.
+        """
         self._dispatcher.close()
 
     # Reads
@@ -295,15 +304,16 @@ class Client(Blocking[AsyncClient[V]]):
         timeout: Duration | None = None,
         **options: Unpack[RangeOptions],
     ) -> KeyValue[V] | RangeResult[V] | None:
-        """Read one key, or return None if it does not exist. With `prefix`, read a range in the order of its keys.
+        """Read one key, or return None if it does not exist. With `prefix=True`, read many keys, sorted by key.
 
         By default the read is linearizable: it sees every write that completed before it started.
 
         Args:
             prefix: Read all keys that start with `key`, in one response. Use `scan` for large results.
-            revision: The revision to read at, or a time such as `"15m"` ago; 0 for the latest.
+            revision: The revision or the point in time to read at, such as `"15m"` for 15 minutes ago. 0 reads the
+                latest revision.
             serializable: Read the endpoint's local state, which needs no quorum but may be stale.
-            **options: With `prefix`, see `RangeOptions`.
+            **options: Options such as `limit`, which are allowed only with `prefix=True`. See `RangeOptions`.
 
         Raises:
             Compacted: If `revision` has been compacted.
@@ -349,9 +359,9 @@ class Client(Blocking[AsyncClient[V]]):
         timeout: Duration | None = None,
         **options: Unpack[RangeOptions],
     ) -> RangeResult[V]:
-        """Read the keys in [start, end), sorted by their bytes. An `end` of None means no bound.
+        """Read the keys in [start, end), sorted by their bytes. An `end` of None means no upper bound.
 
-        The other arguments and errors are those of `get` with `prefix=True`.
+        The other arguments and the errors are the same as for `get` with `prefix=True`.
 
         Raises:
             ValueError: If `end` is empty or a single zero byte.
@@ -369,7 +379,8 @@ class Client(Blocking[AsyncClient[V]]):
 
         Args:
             prefix: The key prefix; empty for all keys.
-            revision: The revision or time to read at; 0 for the latest when the first page is read.
+            revision: The revision or the point in time to read at. 0 uses the revision that is current when the first
+                page is read.
             keys_only: Omit the values.
             timeout: Time limit per page in seconds.
 
@@ -388,7 +399,7 @@ class Client(Blocking[AsyncClient[V]]):
         puts: bool = True,
         deletes: bool = True,
     ) -> Watch[V]:
-        """Start watching a key or prefix. With asyncio, use `async with`, `async for` or `await`.
+        """Start watching a key or prefix. With asyncio, start the watch with `async with`, `async for` or `await`.
 
         Args:
             prefix: Watch all keys that start with `key`.
@@ -409,14 +420,15 @@ class Client(Blocking[AsyncClient[V]]):
         serializable: bool = False,
         timeout: Duration | None = None,
     ) -> Mirror[V]:
-        """Create a local, read-only mapping of a prefix, kept current by a watch.
+        """Create a local, read-only mapping of the keys under a prefix, which a watch keeps up to date.
 
         Args:
             prefix: The key prefix, which is removed from the mapping's keys.
             check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
                 below twice this interval. Changes arrive independently of these checks.
-            serializable: If no quorum answers within a second, load the keys from any node. They may then be stale,
-                and `Mirror.error` is set until the mirror has caught up. A login with a password still needs a quorum.
+            serializable: If no quorum answers within a second, load the keys from any node. They may then be stale, and
+                `Mirror.error` is set until the mirror has caught up. A client that must log in with a password still
+                needs a quorum for the login.
             timeout: Time limit for loading the keys, in seconds.
         """
         mirror = self._inner.mirror(prefix, check_interval=check_interval, serializable=serializable, timeout=timeout)
@@ -436,9 +448,9 @@ class Client(Blocking[AsyncClient[V]]):
         """Set the value of a key.
 
         Args:
-            lease: A lease or a lease id. The key is deleted when that lease ends.
-            ttl: Delete the key after this time; None for never. The key gets a new lease, which ends early if no key
-                is attached to it any more.
+            lease: A lease or a lease id. The key is deleted when that lease expires or is revoked.
+            ttl: Delete the key after this time; None for never. The key is attached to a new lease with this TTL.
+                kvstore removes that lease early once it has no keys, for example after the key is overwritten.
 
         Raises:
             ValueError: If `ttl` is not positive, or both `lease` and `ttl` are given.
@@ -458,10 +470,14 @@ class Client(Blocking[AsyncClient[V]]):
         atomic: bool = True,
         timeout: Duration | None = None,
     ) -> Plan[V]:
-        """Atomically set many keys, as `kv-client import` does. Keys with a lease or the same value are left alone.
+        """Atomically set many keys, as `kv-client import` does.
 
-        The other arguments and errors are those of `rollback`. Without `prune` and `unchanged_since`, a concurrent
-        write is overwritten, as by `put`. Concurrent calls take effect as if one ran after the other.
+        A key is not written if it has a lease, or if it already has the given value.
+
+        If you pass neither `prune` nor `unchanged_since`, the call overwrites a value that another client writes at the
+        same time, as `put` would. Concurrent calls of `put_many` take effect as if one ran after the other.
+
+        For `dry_run`, `unchanged_since`, `atomic`, `timeout` and the other errors, see `rollback`.
 
         Args:
             prune: Also delete the keys under this prefix that are not in `values`, unless they have a lease.
@@ -482,7 +498,7 @@ class Client(Blocking[AsyncClient[V]]):
         )
 
     def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
-        """Delete one key, or with `prefix` atomically all keys that start with it.
+        """Delete one key. With `prefix=True`, atomically delete all keys that start with `key`.
 
         Returns:
             The store's revision and the number of keys deleted, which is 0 if none existed.
@@ -493,7 +509,7 @@ class Client(Blocking[AsyncClient[V]]):
         return run_inline(partial(self._inner.delete, key, prefix=prefix, timeout=timeout))
 
     def delete_range(self, start: Text, end: Text | None, *, timeout: Duration | None = None) -> DeleteResult:
-        """Atomically delete the keys in [start, end). An `end` of None means no bound.
+        """Atomically delete the keys in [start, end). An `end` of None means no upper bound.
 
         Raises:
             ValueError: If `end` is empty or a single zero byte.
@@ -510,7 +526,7 @@ class Client(Blocking[AsyncClient[V]]):
         ttl: Duration | None = None,
         timeout: Duration | None = None,
     ) -> bool:
-        """Atomically set a key if it has the expected value.
+        """Atomically set a key if it has the expected value. Return whether the key was set.
 
         Args:
             expected: The required current value, or None if the key must not exist.
@@ -548,13 +564,14 @@ class Client(Blocking[AsyncClient[V]]):
     def incr(self, key: Text, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """Atomically add to a counter, and return its new value. The key keeps its lease.
 
-        The counter is stored as decimal text, and a missing key counts as 0. kvstore applies the increment itself,
-        exactly once. Against etcd, or with `exactly_once=False`, this falls back to `update`, which is much slower.
+        The counter is stored as decimal text, and a missing key counts as 0. A kvstore server performs the addition
+        itself, exactly once. Against etcd, or with `exactly_once=False`, the client falls back to `update`, which is
+        much slower.
 
         Args:
             by: The amount to add, which may be negative.
-            ttl: If this call creates the counter, delete it after this time. Later calls do not extend that, so the
-                counter counts within a fixed window, as a rate limit needs.
+            ttl: If this call creates the counter, delete the counter after this time. Later calls do not postpone the
+                deletion. For example, `ttl=60` counts in fixed windows of one minute, which suits a rate limit.
 
         Raises:
             FailedPrecondition: If the key holds anything but a signed 64-bit integer.
@@ -572,27 +589,31 @@ class Client(Blocking[AsyncClient[V]]):
     def history(
         self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
     ) -> Iterator[Change[V]]:
-        """Iterate over the retained changes of a key or prefix, oldest first, fetching them in pages.
+        """Iterate over the past changes of a key or prefix, oldest first, fetching them in pages.
 
-        The iteration ends at the revision that was current when it began.
+        The iteration stops at the revision that was current when it began.
+
+        Changes from before the last compaction are no longer available, with one exception: for each key that existed
+        at that compaction, its last put before the compaction is kept.
 
         Args:
             prefix: Include all keys that start with `key`.
-            since: Return only the changes after this moment. Changes before the last compaction are gone, except for
-                the last put of each key that existed at that compaction.
+            since: Return only the changes after this revision or point in time.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If `since` is in the future, or a compaction overtakes the iteration.
+            OutOfRange: If `since` is in the future, or a compaction discards changes that the iteration has not read
+                yet.
         """
         return iterate_inline(self._inner.history(key, prefix=prefix, since=since, timeout=timeout))
 
     def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
-        """Return the revision that was current at a moment, such as `"15m"` ago.
+        """Return the revision that was current at a point in time, such as `"15m"` for 15 minutes ago.
 
         Raises:
-            OutOfRange: If the moment is compacted or in the future. The message names the available span.
-            Unsupported: For a time or a duration, if the server is etcd.
+            OutOfRange: If `moment` has been compacted or is in the future. The message says which revisions are
+                available.
+            Unsupported: If `moment` is a time or a duration and the server is etcd, which does not record times.
         """
         return run_inline(partial(self._inner.revision_at, moment, timeout=timeout))
 
@@ -605,15 +626,18 @@ class Client(Blocking[AsyncClient[V]]):
         prefix: bool = False,
         timeout: Duration | None = None,
     ) -> Diff[V]:
-        """Compare a key or prefix at two moments. A key that was changed and changed back does not differ.
+        """Compare a key or prefix at two revisions or points in time.
+
+        A key that was changed and then changed back to the same value is not reported.
 
         Args:
-            until: The moment to compare `since` with; by default the latest revision.
+            until: The revision or point in time to compare `since` with; by default the latest revision.
             prefix: Include all keys that start with `key`.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If a moment is in the future, or its values have been compacted, as for `rollback`.
+            OutOfRange: If `since` or `until` is in the future, or compaction has discarded the values of that time. See
+                `rollback` for which values survive a compaction.
         """
         return run_inline(partial(self._inner.diff, key, since, until, prefix=prefix, timeout=timeout))
 
@@ -629,29 +653,42 @@ class Client(Blocking[AsyncClient[V]]):
         atomic: bool = True,
         timeout: Duration | None = None,
     ) -> Plan[V]:
-        """Atomically restore a key or prefix to its earlier values. Keys with a lease are left alone, and may change.
+        """Atomically restore a key or prefix to its earlier values.
 
-        The rollback is a new write, so watchers see it and it can be rolled back too. If the moment has been compacted,
-        a prefix is refused, and a single key is restored only if compaction kept its value of that moment.
+        The rollback is a new write, so watchers see it and it can be rolled back too.
+
+        Keys with a lease are not restored, and other clients may change them during the call. If such keys keep
+        appearing under the prefix, the call can still fail with `PlanConflict`. To avoid that, pass `atomic=False`.
+
+        If `to` is older than the last compaction, a prefix cannot be restored. A single key can still be restored if it
+        existed at `to` and did not change until the compaction, because compaction keeps the last value of each key.
 
         Args:
-            to: The moment whose values to restore; by default, just before the last change of a key without a lease.
+            to: The revision or point in time whose values to restore. By default, the rollback undoes the most recent
+                change, not counting changes to keys with a lease.
             prefix: Include all keys that start with `key`.
-            changes: Instead of `to`, the revisions to undo, such as `Plan.revisions`. All other changes stay.
-            dry_run: Only read, which needs no permission to write.
-            unchanged_since: The `base_revision` of a dry run. The call then writes exactly that plan, or nothing.
-            atomic: If False, writes that do not fit in one transaction go in several. Each requires that its own keys
-                are unchanged. A default server takes 1.5 MiB, or over 10,000 small keys, in one transaction.
-                Such steps are also used if writes to other keys of the prefix, as with a TTL, reject the transaction.
+            changes: The revisions to undo, such as the `Plan.revisions` of an earlier call. The changes of all other
+                revisions stay. Pass either `to` or `changes`, not both.
+            dry_run: Return the plan without writing it. This needs no write permission.
+            unchanged_since: The `base_revision` of the plan that a dry run returned. The call then writes exactly that
+                plan, or nothing.
+            atomic: If False, the call may split its writes into several transactions, each of which checks only that
+                the keys it writes are unchanged. The call splits them if they do not fit in one transaction, which on a
+                default server holds 1.5 MiB, or over 10,000 small keys. It also splits them if the single transaction
+                fails because other keys under the prefix changed, such as keys with a TTL.
             timeout: Time limit per request in seconds.
 
         Raises:
-            OutOfRange: If a moment is in the future, or its values have been compacted. Also if `to` is a time before
-                the cluster's first write; to delete the keys, pass revision 1.
-            NotFound: If none of `changes` wrote to the key or prefix.
-            PlanConflict: If the keys changed after `unchanged_since` or `changes`, or during the call.
-            PlanTooLarge: If the writes, and a comparison for each key that stays, do not fit in one transaction.
-            UnknownOutcome: If the rollback may or may not have been applied; `PartlyApplied` if some steps were.
+            OutOfRange: If `to`, `changes` or `unchanged_since` is in the future, or its values have been compacted.
+                Also if `to` is a time before the cluster's first write, since that rollback would delete the keys. If
+                you do want to delete them, pass `to=1`.
+            NotFound: If none of the revisions in `changes` wrote to the key or prefix.
+            PlanConflict: If the keys changed after `unchanged_since`, after the revisions in `changes`, or during the
+                call.
+            PlanTooLarge: If the transaction is too large. Besides the writes, it contains a comparison for each key
+                that stays unchanged.
+            UnknownOutcome: If the rollback may or may not have been applied. With `atomic=False`, the subclass
+                `PartlyApplied` means that at least one of the transactions was written before the failure.
         """
         return run_inline(
             partial(
@@ -670,9 +707,10 @@ class Client(Blocking[AsyncClient[V]]):
     # Leases and coordination
 
     def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> Lease:
-        """Create a lease that `with` or `acquire` grants, and that is then renewed until it is released.
+        """Create a lease that is renewed automatically until it is released.
 
-        For a key that expires, pass `ttl` to `put`, or use `grant_lease`.
+        The lease is not granted until you enter it with `with` or call `acquire`. If you only want a key to expire,
+        pass `ttl` to `put`, or use `grant_lease`.
 
         Args:
             ttl: Time to live in seconds, at least 1.
@@ -726,12 +764,14 @@ class Client(Blocking[AsyncClient[V]]):
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
-            name: The non-empty lock name. Keys under `name/` are reserved for locks; `name/1` is a separate lock.
+            name: The lock's name, which must not be empty. Do not store other keys under `name/`, because locks use
+                that prefix. Nested names are independent: the lock `jobs/1` does not conflict with the lock `jobs`.
             ttl: Seconds until the lock is released if its holder dies, at least 1.
             timeout: How long to wait for other holders. 0 does not wait, and None waits without limit. After the
                 timeout, `with` raises `NotAcquired` and `acquire` returns False.
-            holder: The text by which `NotAcquired` and the web console name this holder to others, cut to 200 bytes.
-                The default is the host name and the process id at each acquisition. None or "" records nothing.
+            holder: A description of this holder, which other clients see in `NotAcquired` errors and in the web
+                console. It is truncated to 200 bytes. The default is the host name and the process id, as they are when
+                the lock is acquired. With None or "", no description is stored.
         """
         return Lock(self._inner.lock(name, ttl, timeout=timeout, holder=holder), self._run)
 
@@ -753,10 +793,11 @@ class Client(Blocking[AsyncClient[V]]):
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
     ) -> Semaphore:
-        """Create a distributed semaphore. The other arguments are those of `lock`.
+        """Create a distributed semaphore. The other arguments are the same as for `lock`.
 
         Args:
-            limit: The number of permits. A caller waits until fewer than its own `limit` callers are ahead of it.
+            limit: The number of permits. A caller gets a permit once fewer than `limit` callers are ahead of it in the
+                queue, including the current holders. Each caller applies the `limit` that it passed itself.
         """
         return Semaphore(self._inner.semaphore(name, limit, ttl, timeout=timeout, holder=holder), self._run)
 
@@ -768,14 +809,15 @@ class Client(Blocking[AsyncClient[V]]):
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
     ) -> ReadWriteLock:
-        """Create a distributed lock for many readers or one writer. The arguments are those of `lock`."""
+        """Create a distributed lock for many readers or one writer. The arguments are the same as for `lock`."""
         return ReadWriteLock(self._inner.rwlock(name, ttl, timeout=timeout, holder=holder), self._run)
 
     def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> Group[V]:
         """Create a handle for joining or observing a group of live members.
 
         Args:
-            name: The non-empty name. Keys directly under `name/` are reserved; `name/web` is a separate group.
+            name: The group's name, which must not be empty. Do not store other keys directly under `name/`, because the
+                members' keys are there. Nested names are independent: `app/web` is a separate group from `app`.
             ttl: Seconds until a member that has died is dropped.
         """
         return Group(self._inner.group(name, ttl), self._run)
@@ -794,7 +836,7 @@ class Client(Blocking[AsyncClient[V]]):
         """List the cluster members.
 
         Args:
-            serializable: Accept the endpoint's own list, which needs no quorum but may be stale.
+            serializable: Return the list that the answering node has locally, which needs no quorum but may be stale.
         """
         return run_inline(partial(self._inner.members, serializable=serializable, timeout=timeout))
 

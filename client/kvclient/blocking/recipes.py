@@ -41,15 +41,18 @@ class Lock(LeaseHolder):
     def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take the lock, like `threading.Lock.acquire`. Threads or tasks may share one lock object.
 
+        `timeout` also limits the wait during an outage, but the call can overrun it for two reasons. Each request is
+        allowed at least about 2 s, so that it can fail over to another node. And a client that has not reached the
+        cluster yet is allowed up to 5 s to connect.
+
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: How long to wait, also in an outage, though each request gets about 2 s or more. None or -1
-                waits for other holders without limit, and 0 not at all; the requests then have the client's timeout.
-                A client that has yet to reach the cluster gets up to 5 s to do so. The default is the `timeout` that
-                the lock was created with.
+            timeout: How long to wait for the lock. The default is the `timeout` that the lock was created with. None or
+                -1 waits for other holders without limit, and 0 does not wait for them. With None, -1 or 0, the requests
+                are limited by the client's timeout.
 
         Returns:
-            True if the lock is now held, and False if it was still taken when last seen.
+            True if the lock is now held. False if someone else still held it when this client last checked.
 
         Raises:
             ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
@@ -68,7 +71,9 @@ class Lock(LeaseHolder):
         super().release()
 
     def locked(self) -> bool:
-        """Ask the cluster whether any client holds a lock of this name. `is_held` says whether this object does.
+        """Ask the cluster whether any client holds a lock of this name.
+
+        To find out whether this object holds the lock, use `is_held`.
 
         Raises:
             KvError: If the request fails.
@@ -101,8 +106,8 @@ class Leadership(Lock, Generic[V]):
     def proclaim(self, value: V | str) -> None:
         """Show observers a new value, without a new election.
 
-        Calls that overlap are merged: only the newest value is written, and they share its outcome. Such a call can
-        take up to twice the client's timeout.
+        If several calls overlap, they are merged: only the newest value is written, and the calls share the outcome of
+        that write. A call that overlaps an earlier call can take up to twice the client's timeout.
 
         Raises:
             LeaseLost: If this client is no longer the leader.
@@ -113,8 +118,9 @@ class Leadership(Lock, Generic[V]):
 class Observer(BlockingIterator[T]):
     """An iterator over an election's leaders or a group's members, returned by `Election.observe` and `Group.watch`.
 
-    After its first item it continues through outages, compactions and restores, and raises only if access is denied
-    or the client is closed. It runs until closed or garbage collected.
+    Once it has yielded its first item, it continues through outages, compactions and restores from a backup. From then
+    on, it raises an error only if access is denied or the client is closed. It runs until it is closed or garbage
+    collected.
     """
 
 
@@ -187,7 +193,7 @@ class Semaphore:
         self._held.take(is_block=True).__exit__(exc_type)
 
     def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
-        """Take a permit and return whether that succeeded. The arguments and errors are those of `Lock.acquire`."""
+        """Take a permit and return whether that succeeded. The arguments and errors are as for `Lock.acquire`."""
         permit = self._new_permit()
         is_acquired = permit.acquire(blocking, timeout)
         if is_acquired:
@@ -204,7 +210,7 @@ class Semaphore:
 
     @property
     def fencing_token(self) -> int:
-        """The token of the caller's newest permit. Tokens increase in the order of arrival."""
+        """The fencing token of the caller's newest permit. Tokens increase in the order of the requests."""
         return self._held.find().fencing_token
 
 
@@ -214,15 +220,19 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
         with client.rwlock("schema").read():
             query()
 
-    It is not reentrant: a second `read` inside the first waits for ever if a writer has arrived in between.
+    It is not reentrant. If you take a second read lock while you hold the first, and a writer has started waiting in
+    between, you deadlock: the second read lock waits for the writer, which waits for the first.
     """
 
     def read(self) -> Lock:
-        """Create a lock that waits only for the writers that arrived before it."""
+        """Create a read lock, which waits only for the writers that arrived before it."""
         return Lock(self._inner.read(), self._run)
 
     def write(self) -> Lock:
-        """Create a lock that waits for all earlier readers and writers. A `Client.lock` of this name is a writer."""
+        """Create a write lock, which waits for all earlier readers and writers.
+
+        A lock that `Client.lock` creates with the same name also counts as a writer.
+        """
         return Lock(self._inner.write(), self._run)
 
 
@@ -230,8 +240,11 @@ class GroupMember(LeaseHolder):
     """A membership, returned by `Group.join`.
 
     If the member's lease or key is lost, as after a long pause, the member logs a warning and rejoins with a new lease.
-    If both still exist on the server, as after an outage, the member keeps using them and no watcher notices. If a
-    newer member has taken the id, this member waits until the id is free. After a release, `acquire` joins again.
+    After an outage, the lease and the key may turn out to still exist on the server. The member then keeps using them,
+    and watchers of the group see no change.
+
+    If a newer member has taken the id, this member waits until the id is free. After `release`, you can call `acquire`
+    to join again.
     """
 
     _inner: AsyncGroupMember
@@ -247,9 +260,10 @@ class GroupMember(LeaseHolder):
         return self._inner.is_held
 
     def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until this member is released or its client is closed.
+        """Wait until this member is released or its client is closed, and return True.
 
-        Return False if `timeout` passes first; None means no limit.
+        Losing the lease does not end the wait, because the member then rejoins. Return False if `timeout` passes first.
+        With `timeout=None`, wait without a time limit.
         """
         return self._run(self._inner.wait_until_lost(timeout=timeout))
 
@@ -266,15 +280,15 @@ class Group(Blocking[AsyncGroup[V]]):
     """
 
     def join(self, data: V | str = "", *, member_id: str | None = None) -> "GroupMember":
-        """Join the group. With asyncio, use `async with` or `await`.
+        """Join the group, and return the new member. With asyncio, use `async with` or `await`.
 
         The member leaves when it is released, its `with` block ends or its process dies.
 
         Args:
             data: What the other members see, in the client's `values` format.
-            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
-                process need not wait for its old lease to expire. If the replaced member is still alive, it rejoins
-                once the id is free.
+            member_id: An id without `/`; random by default. If a member already has this id, the new member replaces
+                it, so that a restarted process need not wait for its old lease to expire. If the replaced member is
+                still alive, it rejoins once the id is free.
         """
         member = GroupMember(self._inner.join(data, member_id=member_id), self._run)
         member.acquire()
@@ -288,21 +302,23 @@ class Group(Blocking[AsyncGroup[V]]):
         return self._run(self._inner.members())
 
     def watch(self) -> Observer[dict[str, V]]:
-        """Return an iterator over the result of `members`, now and after each change."""
+        """Return an iterator that yields the same dict as `members`: first at once, and then after each change."""
         return Observer(self._inner.watch(), self._run)
 
     def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.
 
-        After a thread or task has joined through this object, its first wait checks every revision since the join. A
-        barrier thus opens for all members that were present together, even if some leave before the others wait.
+        This can serve as a barrier. After a thread or task has joined through this object, its first `wait_for` checks
+        every revision since the join, not just the current state. So if `count` members were ever present together, the
+        call returns for each of them, even if some of them have left before the others call it.
 
         Args:
             timeout: How long to wait for more members. 0 does not wait, and None waits without limit. The cluster
                 always gets at least 1 s to answer.
 
         Raises:
-            DeadlineExceeded: If too few members have been seen after `timeout`, as in an outage.
+            DeadlineExceeded: If too few members have been seen after `timeout`, or the group could not be listed in
+                that time, as in an outage.
         """
         return self._run(self._inner._wait_for(count, to_wait_s(timeout), caller=threading.get_ident()))
 
@@ -313,16 +329,18 @@ class Mirror(MirrorBase[V]):
         with client.mirror("config/") as config:
             print(config.get("log-level", b"info"))  # the key config/log-level
 
-    Keys are strings without the prefix. The mirror loads them when entered or first read, which
-    can raise a `KvError`. Later reads are local and succeed even during an outage; `staleness` tells how far to trust
-    them. Two reads may see different revisions, so use `snapshot` for keys that belong together.
+    Keys are strings without the prefix. The mirror loads the keys when you enter its `with` block or first read it, and
+    that load can raise a `KvError`. Later reads are local, and succeed even during an outage. `staleness` says how out
+    of date the contents may be. Two reads may see different revisions, so use `snapshot` for keys that belong together.
 
-    If a new value cannot be decoded, the key keeps its last good value, and `error` names the key. A key that has never
-    had a good value is not listed, and reading it raises `UndecodableValue`.
+    If a new value cannot be decoded, the key keeps its last good value, and `error` reports the key. A key that has
+    never had a good value is not listed, and reading it raises `UndecodableValue`.
 
-    After a compaction or a restore from backup, the mirror lists the keys again. So does the first read in a forked
-    child. If the cluster does not answer within 1 s, that read gives the parent's contents, and `error` says why.
-    The mirror runs until it or its client is closed.
+    After a compaction or a restore from a backup, the mirror loads the keys again. In a forked child, the first read
+    also loads the keys again. If the cluster does not answer within 1 s, that read returns the contents inherited from
+    the parent, and `error` says why.
+
+    The mirror keeps updating until it or its client is closed.
     """
 
     def __init__(self, inner: AsyncMirror[V], run: Runner) -> None:

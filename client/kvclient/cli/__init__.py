@@ -11,7 +11,8 @@ import logging
 
 def main() -> None:
     """Run `kv-client` as this process's program."""
-    # The objects that imports create live until exit, so searching them for garbage would only cost time.
+    # The objects that the imports create live until the process exits, so keep the garbage collector from scanning
+    # them.
     gc.disable()
     from kvclient._connection.background_log import background_log  # noqa: PLC0415
     from kvclient.cli import common, program  # noqa: PLC0415
@@ -19,5 +20,7 @@ def main() -> None:
     gc.freeze()
     gc.enable()
     logging.lastResort = common.WarningPrinter(logging.WARNING)
-    background_log.uses_thread = False  # that handler does not block, and a warning must precede the final error
+    # Log without a background thread. `WarningPrinter` does not block, and a warning from another thread could appear
+    # after the command's final error message.
+    background_log.uses_thread = False
     program.main(prog_name="kv-client")

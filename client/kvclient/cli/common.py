@@ -66,7 +66,10 @@ class ExitCode(enum.IntEnum):
 
 
 class Interrupted(KeyboardInterrupt):
-    """A signal has told the process to end. As a `KeyboardInterrupt`, this causes the same cleanup as Ctrl-C."""
+    """Raised when a signal tells the process to exit.
+
+    It is a `KeyboardInterrupt`, so it causes the same cleanup as Ctrl-C.
+    """
 
     def __init__(self, signal_number: int) -> None:
         self.signal_number = signal_number
@@ -76,7 +79,9 @@ class Interrupted(KeyboardInterrupt):
 class Settings:
     """The global options. An `output` of None selects the command's default format."""
 
-    given_endpoints: str  # by an option, a variable or the default; a context may replace these and the credentials
+    # The endpoints from --endpoints, KV_ENDPOINTS or the default. A context may replace them and `given_credentials`,
+    # so commands use the properties `endpoints` and `credentials`.
+    given_endpoints: str
     timeout_s: float
     output: str | None
     given_credentials: CredentialOptions
@@ -85,7 +90,10 @@ class Settings:
 
     @cached_property
     def _cluster(self) -> tuple[str, CredentialOptions]:
-        """Apply the context only when needed, so that `--help` and `context use` work although it is unusable."""
+        """The endpoints and credentials, after applying the context.
+
+        They are computed on first use, so that `--help` and `context use` still work if the selected context is broken.
+        """
         return self.given_credentials.apply_context(self.given_endpoints)
 
     @property
@@ -100,15 +108,17 @@ class Settings:
 
     @property
     def in_cluster(self) -> str:
-        """A phrase for a question that says which cluster is about to change."""
+        """A phrase that identifies the cluster in a confirmation prompt, such as " in the context prod"."""
         return self.credentials.in_context or f" at {self.endpoints}"
 
     def connect(self, *, spreads: bool = False) -> Client:
         """Create a client that is closed when the command ends.
 
         With `spreads`, the endpoints are tried in random order. That spreads the load of commands that run on many
-        machines, such as `watch`. Other commands keep the given order and so reach the same node, where each command
-        deletes the session of the previous command.
+        machines, such as `watch`.
+
+        Otherwise the endpoints are tried in the given order, so consecutive commands reach the same node. When a
+        command opens its session there, the node deletes the finished session of the previous command.
         """
         timeout_s = None if self.has_default_timeout else self.timeout_s
         client = self.credentials.connect(Client, self.endpoints, timeout=timeout_s, shuffle_endpoints=spreads)
@@ -117,7 +127,7 @@ class Settings:
         return click.get_current_context().with_resource(client)
 
     def connection_options(self) -> str:
-        """Return the options, quoted for a shell, that reach this cluster. They include no password.
+        """Return the shell-quoted options with which another command can reach this cluster. They include no password.
 
         The context or the endpoints are always included, because another shell may default to another cluster.
         """
@@ -126,16 +136,20 @@ class Settings:
         return shlex.join([*cluster, *self.credentials.public_arguments()])
 
     def child_variables(self) -> dict[str, str]:
-        """Return the variables that give a child this command's context, or keep it from a selected one.
+        """Return the changes to a child process's environment that make it agree with this command about the context.
 
-        A variable with an empty value must be unset.
+        If this command uses a context, the child gets its name in `KV_CONTEXT`. If `--endpoints` or `--context default`
+        has bypassed the selected context, the child gets `KV_CONTEXT=default`, so that it bypasses that context too.
+        But if `KV_CONTEXT` is already set in that case, the child inherits it unchanged.
+
+        An empty value in the result means that the caller must unset the variable.
         """
         if name := self.credentials.context_name:
             return dict.fromkeys(CLUSTER_VARIABLES, "") | {"KV_CONTEXT": name}
         names_cluster = "endpoints" in self.credentials.on_command_line or self.credentials.context_option is not None
         if not names_cluster or "KV_CONTEXT" in os.environ:
             return {}
-        with suppress(ValueError):  # the selection is unusable, and would fail the child
+        with suppress(ValueError):  # also bypass a broken selected context, which would make the child fail
             if choose_context() is None:
                 return {}
         return {"KV_CONTEXT": DEFAULT_CONTEXT}
@@ -145,13 +159,16 @@ class Settings:
         if isinstance(error, PermissionDenied):
             return f"{error}; {denials.describe(self.credentials)}"
         if isinstance(error, Compacted):
-            return f"{error}; `kv-client history KEY {self.connection_options()}` lists the values that are left"
+            return (
+                f"{error}; `kv-client history KEY {self.connection_options()}` lists the values that are still retained"
+            )
         has_endpoints_option = "endpoints" in self.credentials.on_command_line
         if isinstance(error, TlsError) and has_endpoints_option and (variables := self.credentials.tls_variables()):
             return f"{error}; the certificates come from {', '.join(variables)}, which may be for another cluster"
         if isinstance(error, TlsError | PasswordOutdated):
             return str(error)
-        # Timeouts count too: a leader that has just lost its quorum accepts requests, and leaves them unanswered.
+        # Look for a cause only if the error suggests an outage. That includes timeouts, because a leader that has just
+        # lost its quorum accepts requests and leaves them unanswered.
         if not isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome):
             return str(error)
         if diagnosis.is_listening(error.endpoint):
@@ -172,7 +189,8 @@ class Settings:
         try:
             with self.credentials.connect(Client, url, timeout=timeout_s, exactly_once=False) as client:
                 return diagnosis.describe_missing_quorum(client.members(serializable=True))
-        except Unavailable as refusal:  # a node that has not caught up lists no members, but gives the reason
+        # A node that has not caught up refuses to list the members, but its refusal may explain the original error.
+        except Unavailable as refusal:
             says_more = isinstance(error, NoLeader) and not isinstance(refusal, NoLeader)
             return str(refusal).removeprefix(f"{endpoint}: ") if says_more else None
         except (KvError, click.UsageError, KeyboardInterrupt):  # the original error matters more
@@ -239,7 +257,10 @@ class ErrorHandlingGroup(SectionedGroup):
 
 
 def _may_have_written() -> bool:
-    """Return whether the running command may have changed data: it has connected, and is no read or dry run."""
+    """Return whether the running command may have changed data.
+
+    That is the case once it has created a client, unless it is a read-only command or a dry run.
+    """
     command = denials.connected_command()
     if command is None or command.params.get("dry_run"):
         return False
@@ -249,7 +270,8 @@ def _may_have_written() -> bool:
 def _explain_unknown_option(error: click.NoSuchOption) -> str:
     """Return the error's text, with a hint if the option was probably meant as `--endpoints` or as an argument."""
     text = error.format_message()
-    if error.option_name in _OTHER_NAMES_FOR_ENDPOINTS:  # click goes by spelling, and suggests --user for --server
+    # For these names, click's suggestion would mislead. It compares spellings, and so suggests --user for --server.
+    if error.option_name in _OTHER_NAMES_FOR_ENDPOINTS:
         text = f"No such option {error.option_name!r}. Did you mean '--endpoints'?"
     if error.ctx is not None and any(param.name == "command" for param in error.ctx.command.params):
         return f"{text} Write -- before a COMMAND that has options"
@@ -296,13 +318,17 @@ class WarningPrinter(logging.Handler):
 
 
 def refuse_other_user(ctx: click.Context, _parameter: click.Parameter, command: tuple[bytes, ...]) -> tuple[bytes, ...]:
-    """Refuse a COMMAND that would regain the rights that `--user` or `--cert` gives up (a click callback)."""
-    if not command or ctx.obj is None:  # the line is only being parsed, as for shell completion
+    """Refuse to run a COMMAND if `--user` or `--cert` overrides the credentials of a context (a click callback).
+
+    COMMAND would inherit the context but not these options. It would thus get the rights of the context's own user,
+    which the options were meant to replace.
+    """
+    if not command or ctx.obj is None:  # `ctx.obj` is None if the line is only parsed, as for shell completion
         return command
     credentials: CredentialOptions = ctx.obj.credentials
     if credentials.context_name and credentials.on_command_line & {"user", "cert"}:
-        problem = f"COMMAND would get the context {credentials.context_name} without this --user or --cert"
-        raise click.UsageError(f"{problem}; add a context for that user")
+        problem = f"COMMAND would inherit the context {credentials.context_name}, but not this --user or --cert"
+        raise click.UsageError(f"{problem}; add a context for that user, and run the command with that context")
     return command
 
 
@@ -338,7 +364,11 @@ def fail_on_errors(errors: Iterable[KvError | str | None]) -> None:
 
 
 def run_writes(settings: Settings, writes: Sequence[Callable[[], object]]) -> None:
-    """Make several writes in order. A failure after the first exits as an unknown outcome, since some were applied."""
+    """Make several writes in order.
+
+    If a write other than the first fails, exit with `ExitCode.UNKNOWN_OUTCOME`. `ExitCode.FAILED` would wrongly say
+    that nothing was written.
+    """
     for applied_count, write in enumerate(writes):
         try:
             write()
@@ -402,9 +432,13 @@ def parse_ttl(value: str | int) -> int:
 
 
 PREFIX_OPTION: Final = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys.")
-ALL_OPTION: Final = click.option("--all", "allows_all", is_flag=True, help="Allow an empty prefix, which is every key.")
+ALL_OPTION: Final = click.option(
+    "--all", "allows_all", is_flag=True, help="Allow an empty prefix, which matches every key."
+)
 KEEP_ORDER_OPTION: Final = click.option(
-    "--keep-endpoint-order", is_flag=True, help="Try the endpoints in the given order, to prefer a near node."
+    "--keep-endpoint-order",
+    is_flag=True,
+    help="Try the endpoints in the given order instead of a random order, for example to prefer a nearby node.",
 )
 COMMAND_ARGUMENT: Final = click.argument(
     "command", type=BYTES, nargs=-1, metavar="[-- COMMAND...]", callback=refuse_other_user
@@ -412,7 +446,8 @@ COMMAND_ARGUMENT: Final = click.argument(
 
 
 def _single_folder(_ctx: click.Context, _param: click.Parameter, folders: tuple[bytes, ...]) -> bytes | None:
-    if len(folders) > 1:  # click would use only the last, whereas `exec` merges them
+    # Click would silently use only the last folder, but a user may expect them to be merged, as `exec` does.
+    if len(folders) > 1:
         raise click.UsageError("--prefix can be given only once")
     return folders[0] if folders else None
 
@@ -423,12 +458,15 @@ FOLDER_AS_OPTION: Final = click.option(
     multiple=True,
     callback=_single_folder,
     metavar="FOLDER",
-    help="In place of the first argument, as in the other commands.",
+    help="Another way to give the folder, instead of as the first argument.",
 )
 
 
 def choose_folder(argument: bytes, option: bytes | None) -> bytes:
-    """Return the folder that the argument or `--prefix` names, or b"" for neither. Raise a usage error for both."""
+    """Return the folder that was given as the argument or with `--prefix`, or b"" if none was given.
+
+    Raise a usage error if it was given in both ways.
+    """
     if argument and option is not None:
         raise click.UsageError("name the folder either as an argument or with --prefix, not both")
     return argument or option or b""
@@ -459,7 +497,7 @@ def check_key(key: bytes, *, prefix: bool) -> None:
 
 
 def check_command(command: Sequence[bytes]) -> None:
-    """Raise a usage error if COMMAND names no program, so that a typo shows before the command is first needed."""
+    """Raise a usage error if COMMAND's program cannot be found. A typo thus shows at once, not at the first run."""
     if not command:
         return
     program = os.fsdecode(command[0])
@@ -473,7 +511,7 @@ def revision_option(help_text: str) -> Callable[[Callable[..., None]], Callable[
     def parse(text: object) -> Moment:
         return 0 if str(text) == "0" else parse_moment(str(text))
 
-    help_text += " An ISO 8601 time or a duration ago, such as 15m, works too."
+    help_text += " You can also give an ISO 8601 time, or a duration such as 15m for 15 minutes ago."
     return click.option("--rev", type=parse, default="0", metavar="MOMENT", help=help_text)
 
 

@@ -36,7 +36,7 @@ def note_keys(keys: Iterable[tuple[bytes, bool]]) -> None:
 
 
 def describe(credentials: CredentialOptions) -> str:
-    """Name the user, the command and its keys, and say where to look up the permissions."""
+    """Return a message that says which user was denied which command and keys, and how to look up the permissions."""
     ctx = connected_command() or click.get_current_context()
     keys = ctx.meta.get(_KEYS) or _keys_in_arguments(ctx)
     target = f" on {_describe_keys(keys)}" if keys else ""
@@ -69,7 +69,7 @@ def _keys_in_arguments(ctx: click.Context) -> list[tuple[bytes, bool]]:
             return [(key, bool(ctx.params.get("prefix")))]
         case {"prefix": bytes(prefix)} | {"folder": bytes(prefix)}:
             return [(prefix, True)]
-        case {"name": bytes(name)}:  # of a lock, election or group
+        case {"name": bytes(name)}:  # the name of a lock, election or group
             return [(name + b"/", True)]
         case _:
             return []

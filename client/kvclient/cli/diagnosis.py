@@ -12,13 +12,14 @@ from kvclient.model.results import Member
 
 TIMEOUT_S: Final = 1.0  # short, because a diagnosis delays the error message
 
-# Nodes that share a machine serve clients on ports 2379, 2389, 2399 and so on by default. This many are probed.
+# By default, nodes that share a machine serve clients on ports 2379, 2389, 2399 and so on. The diagnosis looks for up
+# to `_LOCAL_NODES` such nodes.
 _LOCAL_NODES: Final = 5
 _PORTS_PER_LOCAL_NODE: Final = 10
 
 
 def advise_on_default_endpoint() -> str | None:
-    """Return advice for when nothing listens at the default endpoint. It names any other local nodes that answer."""
+    """Return advice for when nothing listens at the default endpoint. It lists any other local nodes that answer."""
     host, first_port = split_endpoint(DEFAULT_ENDPOINT)
     advice = "this is the default address: start kv-server, or name your nodes with --endpoints or KV_ENDPOINTS"
     ports = (first_port + _PORTS_PER_LOCAL_NODE * index for index in range(1, _LOCAL_NODES))
@@ -30,7 +31,7 @@ def advise_on_default_endpoint() -> str | None:
 
 
 def describe_missing_quorum(members: Sequence[Member]) -> str | None:
-    """Name the voters that the responding node cannot reach, or return None if it reaches a quorum."""
+    """Return a message that lists the voters that the responding node cannot reach, or None if it reaches a quorum."""
     voters = [member for member in members if member.role in ("leader", "voter")]
     missing_voters = [member for member in voters if not member.release]  # only a connected member's release is known
     reachable_count = len(voters) - len(missing_voters)
@@ -59,7 +60,7 @@ def is_listening(endpoint: str) -> bool:
         else:
             has_connected.put(True)
 
-    start_thread(connect)  # the socket's timeout does not cover the name lookup
+    start_thread(connect)  # in a thread, because the socket's timeout does not cover the name lookup
     try:
         return has_connected.get(timeout=TIMEOUT_S)
     except Empty:

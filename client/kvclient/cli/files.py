@@ -17,8 +17,8 @@ from kvclient._data_files import refuse_node_file
 from kvclient.cli.common import ExitCode, fail
 from kvclient.cli.processes.runner import postpone_termination
 
-_SPOOL_MEMORY_BYTES: Final = 16 << 20  # a larger copy of a pipe goes to disk
-_LINKS_MAX: Final = 40  # as in Linux
+_SPOOL_MEMORY_BYTES: Final = 16 << 20  # piped input is copied to memory up to this size, and beyond it to disk
+_LINKS_MAX: Final = 40  # the most symbolic links to follow in one path, as in Linux
 _STANDARD_OUTPUT: Final = ("-", "/dev/stdout")
 # The extended attributes that decide who may use a file.
 _ACL_ATTRIBUTES: Final = ("system.posix_acl_access", "system.nfs4_acl")
@@ -69,10 +69,13 @@ def open_output(path: str) -> Iterator[IO[bytes]]:
         return
     try:
         refuse_node_file(path)
-        is_descriptor = path.startswith("/dev/fd/")  # the caller has opened it, perhaps as another user
+        # A path such as /dev/fd/3 refers to a file that the parent process has already opened, perhaps as another user.
+        # So the file's owner is not checked.
+        is_descriptor = path.startswith("/dev/fd/")
         target, status = (Path(path), None) if is_descriptor else _resolve_unplanted(path)
         is_descriptor = is_descriptor or target.is_relative_to("/proc")
-        # Any other name without a status could become a stranger's pipe before it is opened.
+        # Write directly only to a descriptor, or to a stream that existed when `_resolve_unplanted` checked it. If the
+        # path did not exist then, another user could have created a pipe there since.
         if _is_stream(path) and (status is not None or is_descriptor):
             with open(path, "wb") as stream:
                 yield stream
@@ -87,7 +90,8 @@ def open_output(path: str) -> Iterator[IO[bytes]]:
 def _replacing(path: Path) -> Iterator[IO[bytes]]:
     """Yield a temporary file, and then rename it to `path`.
 
-    It is copied into `path` instead if the directory is not writable, or if a rename would change who has access.
+    If the directory is not writable, or if a rename would change who has access, the temporary file's contents are
+    copied into `path` instead.
     """
     uses_rename = os.access(path.parent, os.W_OK) or not path.exists()
     descriptor, name = tempfile.mkstemp(dir=path.parent if uses_rename else None, prefix=".kv-export-")
@@ -96,7 +100,8 @@ def _replacing(path: Path) -> Iterator[IO[bytes]]:
         with open(descriptor, "wb") as output:
             yield output
             output.flush()
-            _, status = _resolve_unplanted(path)  # a stranger has had time to take the name
+            # Check again, because another user may have created a file with this name during the export.
+            _, status = _resolve_unplanted(path)
             if uses_rename and status is not None:
                 uses_rename = _copy_permissions(path, status, descriptor)
             os.fsync(descriptor)
@@ -104,7 +109,10 @@ def _replacing(path: Path) -> Iterator[IO[bytes]]:
             _move(temporary, path)
         else:
             if not os.access(path, os.W_OK):
-                reason = "you can neither write to it nor replace it with the same owner and group; use chown or chmod"
+                reason = (
+                    "you may not write to it, and cannot create a replacement with the same owner and group; "
+                    "use chown or chmod"
+                )
                 raise PermissionError(errno.EACCES, reason)
             _overwrite(temporary, path)
     finally:
@@ -116,7 +124,8 @@ if sys.platform == "linux":
     def _copy_permissions(path: Path, status: os.stat_result, descriptor: int) -> bool:
         """Try to give the open file `descriptor` the owner, group, ACL and mode of `path`. Return whether it worked.
 
-        If `path` can be read but not overwritten, an owner and a group that make no difference need not be kept.
+        There is one case in which the owner and group need not be copied: the current user can read `path` but not
+        write to it, and changing its owner and group would not affect anyone else's access.
         """
         try:
             os.fchown(descriptor, status.st_uid, status.st_gid)
@@ -130,17 +139,22 @@ if sys.platform == "linux":
                 if value == _read_attribute(descriptor, name):
                     continue
                 if value is None:
-                    os.removexattr(descriptor, name)  # it was inherited from the directory
+                    os.removexattr(descriptor, name)  # the new file inherited this attribute from its directory
                 else:
                     os.setxattr(descriptor, name, value)
-            if os.fstat(descriptor).st_mode != status.st_mode:  # an ACL sets the mode, and a new mode can alter the ACL
+            # Set the mode only if it still differs. Copying the ACL has also set the mode, and `fchmod` can alter the
+            # ACL.
+            if os.fstat(descriptor).st_mode != status.st_mode:
                 os.fchmod(descriptor, status.st_mode)
         except OSError:
             return False
         return True
 
     def _may_change_hands(path: Path) -> bool:
-        """Return whether all other users would keep their access if `path` were ours, as with `root:root 0644`."""
+        """Return whether all other users would keep their access if the current user became the owner of `path`.
+
+        That is true, for example, of a file with the owner `root:root` and the mode 0644.
+        """
         status = path.stat()
         treats_group_as_others = (status.st_mode & stat.S_IRWXG) >> 3 == status.st_mode & stat.S_IRWXO
         has_acl = any(_read_attribute(path, name) for name in _ACL_ATTRIBUTES)
@@ -162,11 +176,18 @@ else:
 
 
 def _resolve_unplanted(path: str | Path) -> tuple[Path, os.stat_result | None]:
-    """Follow the links in `path`, and return the file and its status, which is None if it does not exist.
+    """Follow the symbolic links in `path`, and check that no other user can have *planted* the file.
+
+    In a shared directory with the sticky bit, such as /tmp, anyone can create a file or a link in advance, in order to
+    read the export or to redirect it. Only root, the current user and the owner of the shared directory are trusted.
+
+    Returns:
+        The resolved path and the file's status. The status is None if the file does not exist.
 
     Raises:
-        PermissionError: If the file or a link is a stranger's, and is in a sticky directory such as /tmp or below a
-            stranger's directory there. Anyone could have created it in order to read or redirect the export.
+        PermissionError: If the file or a link on the way may have been planted. That means that it belongs to an
+            untrusted user, and is either in a shared directory or below an untrusted user's directory there. In these
+            places, a hard link that others can read is refused too.
     """
     if sys.platform == "win32":
         return Path(os.path.realpath(path)), os.stat(path) if os.path.exists(path) else None
@@ -187,8 +208,8 @@ def _resolve_unplanted(path: str | Path) -> tuple[Path, os.stat_result | None]:
         if _may_be_planted(entry, status, planted_directories):
             if not stat.S_ISDIR(status.st_mode) or not names:
                 reason = (
-                    f"{entry} is another user's or a hard link, and may have been planted in a shared directory; "
-                    "choose another name, or export as that user"
+                    f"{entry} belongs to another user or is a hard link, so it may have been planted in a shared "
+                    "directory to read the export; choose another name, or export as that user"
                 )
                 raise PermissionError(errno.EPERM, reason)
             planted_directories.append(entry)
@@ -212,7 +233,7 @@ if sys.platform != "win32":
             if not is_shared:
                 return False
             trusted_users.add(parent.st_uid)
-        # A hard link has the owner of the original, whoever made it.
+        # A hard link has the same owner as the original file, so the owner does not show who created the link.
         is_hard_link = status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode)
         is_readable = bool(status.st_mode & (stat.S_IRGRP | stat.S_IROTH))
         return status.st_uid not in trusted_users or (is_hard_link and is_readable)
@@ -231,7 +252,8 @@ def _overwrite(source: Path, path: Path) -> None:
     """Copy `source` into the existing file `path`.
 
     The bytes beyond the old size are appended first. If the disk is full, that step fails before any of the old
-    contents have been overwritten. An interruption waits, because it would leave a mixture of both files.
+    contents have been overwritten. Ctrl-C, SIGTERM and SIGHUP are postponed until the copy is complete, because an
+    interruption would leave a mixture of old and new contents.
     """
     old_size = path.stat().st_size
     with postpone_termination(), source.open("rb") as contents, path.open("r+b") as output:

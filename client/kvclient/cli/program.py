@@ -60,7 +60,7 @@ from kvclient.cli.parsing.dispatch import LazyCommands
     Errors are printed as one line on standard error.
 
     \b
-    The options above may stand anywhere before "--".
+    The options above may come before or after the command, but not after "--".
     Keys and values are raw bytes and need not be valid UTF-8.
     Put "--" before a key or value that starts with "-":  kv-client put -- -k -v
 
@@ -80,7 +80,7 @@ from kvclient.cli.parsing.dispatch import LazyCommands
     metavar="A,B,C",
     callback=checked_by(parse_endpoints),
     help="Comma-separated server addresses (host:port or https://host:port), tried in order. "
-    "Watches and group members use a random order by default. May be repeated.",
+    "By default, watch, group join and group list --watch try them in random order instead. May be repeated.",
 )
 @click.option(
     "--timeout",
@@ -97,8 +97,8 @@ from kvclient.cli.parsing.dispatch import LazyCommands
     "-o",
     "--output",
     type=OUTPUT_FORMATS,
-    help="Output format. In JSON, what is not UTF-8 goes in key_base64 or value_base64.  "
-    "[default: table for status, member list, context list and hashkv; otherwise plain]",
+    help="Output format. In JSON, a key or value that is not valid UTF-8 goes in the field key_base64 or "
+    "value_base64.  [default: table for status, member list, context list, usage, hashkv and callers; otherwise plain]",
 )
 @credential_options
 @click.version_option(__version__, prog_name="kv-client")

@@ -16,7 +16,7 @@ Duration: TypeAlias = float | timedelta
 """A number of seconds or a `timedelta`. A TTL must be positive, and is rounded up to whole seconds."""
 
 LeaseRef: TypeAlias = int | _HasLeaseId
-"""A lease id, or an object that has one: a `Lease`, a held `Lock`, or the result of `Client.grant_lease`."""
+"""A lease id, or an object with a `lease_id`: a `Lease`, a held `Lock`, or the result of `Client.grant_lease`."""
 
 
 @overload

@@ -38,11 +38,11 @@ def single_key(key: Text) -> KeyRange:
 
 
 def bounded_range(start: Text, end: Text | None, namespace: bytes = b"") -> KeyRange:
-    """Return the range [start, end) within `namespace`. It reaches to the end of the namespace if `end` is None.
+    """Return the range [start, end) within `namespace`. If `end` is None, it extends to the end of the namespace.
 
     Raises:
-        ValueError: If `end` is empty or a single zero byte. The range would be empty, but the server would interpret
-            it as one key or as unbounded.
+        ValueError: If `end` is empty or a single zero byte. Taken literally, such a range contains no keys. But the
+            server would read an empty `end` as "only the key `start`", and a zero byte as "no upper bound".
     """
     first_key = (namespace + to_bytes(start)) or _SMALLEST_KEY
     if end is None:
@@ -56,15 +56,15 @@ def bounded_range(start: Text, end: Text | None, namespace: bytes = b"") -> KeyR
 def prefix_range(prefix: Text) -> KeyRange:
     """Return the range of keys that start with `prefix`. An empty prefix selects all keys."""
     first_key = to_bytes(prefix)
-    stem = first_key.rstrip(b"\xff")  # the range end increments the last byte that is below 0xff
+    stem = first_key.rstrip(b"\xff")  # To get the range end, increment the last byte that is below 0xff.
     end = stem[:-1] + bytes([stem[-1] + 1]) if stem else NO_END
     return KeyRange(first_key or _SMALLEST_KEY, end)
 
 
 def key_or_prefix(key: Text, *, prefix: bool) -> KeyRange:
-    """Return the range of all keys that start with `key` if `prefix` is True, and otherwise of `key` alone."""
+    """Return the range of all keys that start with `key` if `prefix` is True, or else the range of just `key`."""
     if prefix not in (True, False):  # otherwise `delete("", prefix="user/")` would delete every key
-        raise TypeError(f"prefix must be True or False; write ({prefix!r}, prefix=True)")
+        raise TypeError(f"prefix must be True or False; pass the prefix as the key: ({prefix!r}, prefix=True)")
     return prefix_range(key) if prefix else single_key(key)
 
 

@@ -6,8 +6,8 @@ import warnings
 def require_in_effect(what: str, *, is_in_effect: bool, advice: str) -> bool:
     """Implement `__bool__` for a resource such as a lock: return True if it is in effect, or raise TypeError.
 
-    A resource is *in effect* if it has been started or acquired, and has not ended. `what` names the resource in the
-    error message, and `advice` tells the user what to write instead.
+    A resource is *in effect* if it has been started or acquired, and has not ended. `what` is the word for the resource
+    in the error message, and `advice` tells the user what to write instead.
 
     Neither truth value is safe for a resource that is not in effect. With True, `if client.lock(name):` would run
     without the lock. With False, `lease or None` would silently drop a lost lease.

@@ -1,8 +1,8 @@
 """Chooses the ranges to request when a scan reads a large range in pages.
 
 Every Range response says how many keys the requested range holds, whatever the request's limit. To count them, etcd
-visits each key, and so does kvstore at an old revision. If each request asked for all the remaining keys, a scan would
-therefore take quadratic time.
+visits each key. kvstore also visits each key when it reads at an old revision. If each request asked for all the
+remaining keys, a scan would therefore take quadratic time.
 
 `Pager` requests narrower ranges, called *windows*. It cannot know where the remaining keys lie, so it extrapolates from
 the keys that it has read, as an exponential search does. For example, if the first page runs from `a` to `b`, the next
@@ -17,7 +17,10 @@ from kvclient.model.keys import NO_END, KeyRange
 from kvclient.model.results import RangeResult
 
 _GROWTH: Final = 8
-"""A range of more pages than this is narrowed. The new range is this many times as wide as the part already read."""
+"""If a range holds more than this many pages of keys, the pager opens a narrower window.
+
+The same number sets the width of that window, as a multiple of the distance that has already been read.
+"""
 _POSITION_BYTES: Final = 1024  # how many leading bytes of a key count when distances are measured
 
 
@@ -42,7 +45,7 @@ class Pager:
 
     @property
     def next_range(self) -> KeyRange | None:
-        """The range to request next, with any limit, or None after the last page."""
+        """The range to request next, or None after the last page. The request may use any `limit`."""
         return KeyRange(self._start, self._windows[-1].end) if self._windows else None
 
     def advance(self, page: RangeResult[Any]) -> None:
@@ -63,7 +66,9 @@ class Pager:
         if self._start < end and is_narrower:
             self._windows.append(_Window(end))
         else:
-            window.first_key = last_key  # the remaining keys lie closer together than those before them
+            # Extrapolating gave no narrower window, so the remaining keys are closer together than the keys read so
+            # far. Measure the distance from here next time.
+            window.first_key = last_key
 
 
 def _extrapolate(first_key: bytes, last_key: bytes) -> bytes:

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Generic
 
 from kvclient.errors import KvError
 
-# The type of values. Only type checkers need its default, which `typing` supports from Python 3.13.
+# V is the type of values. `typing.TypeVar` accepts `default` only from Python 3.13, but only type checkers need the
+# default.
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
@@ -64,9 +65,9 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class RangeResult(Generic[V]):
-    """The result of a range read. It is a sequence of `kvs`, and is true if the range has any key.
+    """The result of a range read. It behaves as a sequence of its `kvs`.
 
-    `key in result` tells whether that key was returned.
+    As a condition, it is true if the range contains any key. `key in result` tells whether that key was returned.
 
     Attributes:
         kvs: The keys returned.
@@ -96,14 +97,14 @@ class RangeResult(Generic[V]):
         return any(kv.key == key for kv in self.kvs)
 
     def __bool__(self) -> bool:
-        return self.count > 0  # also with `count_only`, which leaves `kvs` empty
+        return self.count > 0  # not `len(self.kvs)`, because `count_only` leaves `kvs` empty
 
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
     """The result of a delete: the number of keys `deleted` and the store's `revision` afterwards.
 
-    It is true if any key was deleted.
+    As a condition, the result is true if any key was deleted.
     """
 
     deleted: int
@@ -157,7 +158,7 @@ OperationResult = PutResult | RangeResult[V] | DeleteResult | int  # an `Increme
 
 @dataclass(frozen=True, slots=True)
 class TxnResult(Generic[V]):
-    """The result of a transaction. It is true if the transaction `succeeded`.
+    """The result of a transaction. As a condition, it has the value of `succeeded`.
 
     Attributes:
         succeeded: Whether all comparisons were true.
@@ -183,11 +184,12 @@ class Member:
         peer_urls: Where other members reach the node.
         client_urls: Where clients reach the node; empty until it has started.
         is_learner: Whether the member is meant to replicate data without voting.
-        role: "leader", "voter", "learner", "joining" (votes once it has caught up) or "leaving". Only "voter" and
-            "learner" occur if the server is etcd, or in the result of adding a member.
+        role: "leader", "voter", "learner", "joining" (will vote once it has caught up) or "leaving". If the server is
+            etcd, or this object is the result of adding a member, the role is always "voter" or "learner".
         is_reachable: Whether the member answers the leader; None if unknown.
         lag_slots: How many log entries (slots) the member is behind the leader; None if unknown.
-        release: The release of kvstore that the member runs; empty if the node that answered is not connected to it.
+        release: The release of kvstore that the member runs; empty if the node that answered has no connection to this
+            member.
         cluster_version: The cluster version in use, which is the same for all members; 0 for etcd.
         supported_version: The highest cluster version that the member supports; 0 if unknown. If it is above
             `cluster_version`, an upgrade is pending: see `Cluster.finalize_upgrade`.
@@ -276,8 +278,8 @@ class CallerUsage:
     """How much of a node's time and memory one caller has used.
 
     Attributes:
-        kind: "user"; "host" while authentication is disabled; or "anonymous" for all clients of one port that have not
-            logged in, in which case `name` identifies the port.
+        kind: What the caller is: a "user", a "host" (while authentication is disabled), or "anonymous". An anonymous
+            caller stands for all clients on one port that have not logged in, and its `name` identifies that port.
         used_s: Total time that the node has spent on the caller.
         waited_s: Total time during which the caller waited for its turn.
         held_bytes: Memory that the node now holds for the caller.
@@ -297,7 +299,10 @@ class CallerUsage:
 
 @dataclass(frozen=True, slots=True)
 class EndpointCallers:
-    """One endpoint's callers, and its limit on the memory that they hold. If the request failed, `error` is set."""
+    """The callers of one endpoint, and the node's limit on the memory that it holds for them.
+
+    If the request failed, `error` is set.
+    """
 
     endpoint: str
     error: KvError | None = None

@@ -73,9 +73,11 @@ class Compare:
     def value(key: Text) -> _Field[Any]:
         """Compare the key's stored bytes. If the key does not exist, every comparison is false, even `!=`.
 
-        `<` and `>` take only text or bytes, with the format `BYTES` or `TEXT`. They compare bytes, not numbers:
-        `"9" > "50"` is true, even if the key is a counter written by `incr`. To compare numbers, do so in Python: in
-        the function passed to `update`, or on the result of `incr`. Or store them padded with zeros to a fixed width.
+        `<` and `>` are allowed only if the client's value format is `BYTES` or `TEXT`, and the operand is str or bytes.
+        They compare bytes, not numbers: `"9" > "50"` is true, even if the key is a counter written by `incr`.
+
+        To compare numbers, either store them padded with zeros to a fixed width, or compare them in Python. For
+        example, test the value inside the function that you pass to `update`, or test the result of `incr`.
         """
         return _Field(key, "VALUE")
 
@@ -126,7 +128,7 @@ class Put(Generic[V]):
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Reads `key`, or with `prefix` all keys that start with it. Produces a `RangeResult`."""
+    """Reads `key`, or with `prefix=True` all keys that start with `key`. Produces a `RangeResult`."""
 
     key: Text
     prefix: bool = False
@@ -139,7 +141,7 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Deletes `key`, or with `prefix` all keys that start with it. Produces a `DeleteResult`."""
+    """Deletes `key`, or with `prefix=True` all keys that start with `key`. Produces a `DeleteResult`."""
 
     key: Text
     prefix: bool = False
@@ -152,7 +154,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Increment:
-    """Adds `by` to the counter `key`, as `Client.incr` does, and produces its new value. etcd does not support it."""
+    """Adds `by` to the counter `key`, as `Client.incr` does. Produces the new value. etcd lacks this operation."""
 
     key: Text
     by: int = 1
@@ -223,9 +225,12 @@ class TransactionBuilder(Generic[V]):
 
 
 class ClientTransaction(TransactionBuilder[V]):
-    """The base of `Transaction` and `AsyncTransaction`. It warns if it is dropped with uncommitted operations."""
+    """The base of `Transaction` and `AsyncTransaction`.
 
-    _reminder: Reminder | None = None  # issues that warning; created with the first operation
+    It warns if it is garbage collected with operations that were never committed.
+    """
+
+    _reminder: Reminder | None = None  # warns if `commit` is never called; created with the first operation
 
     def _add(self, branch: list[Operation[V]], operations: tuple[Operation[V], ...]) -> None:
         super()._add(branch, operations)

@@ -14,8 +14,8 @@ __all__ = ["BYTES", "JSON", "TEXT", "Codec", "UndecodableValue"]
 class UndecodableValue(ValueError):
     """The stored `value` of `key` is not in the format of the client's codec.
 
-    A read of one key raises this at once. A result with many entries, such as a range, a history or a watch, includes
-    the entry, and raises this only when that entry's `value` is read.
+    A read of a single key raises this error immediately. A result with many entries, such as a range, a history or a
+    watch, still includes the undecodable entry. The error is then raised only when you access that entry's `value`.
     """
 
     def __init__(self, message: str, key: bytes = b"", value: bytes = b"") -> None:
@@ -60,8 +60,9 @@ class Codec(Generic[V]):
 
         Codec(encode=lambda number: b"%d" % number, decode=int)
 
-    Equal values should have equal encodings. `Compare.value` compares the stored bytes, whereas `compare_and_swap` also
-    matches a value that another program has encoded differently, such as JSON with spaces.
+    Equal values should have equal encodings, because `Compare.value` compares the stored bytes. `compare_and_swap` is
+    more tolerant: it also matches a value that another program has encoded differently, such as JSON with spaces.
+
     Never use pickle: whoever can write a key could then run code in every reader.
     """
 
@@ -101,21 +102,21 @@ def check_codec(values: Codec[V] | str | None) -> Codec[V]:
 
 
 def encode_value(codec: Codec[V], value: V | str) -> bytes:
-    """Encode a value. The type includes str because `BYTES` accepts that too."""
+    """Encode a value. The type of `value` includes str because the `BYTES` codec also accepts strings."""
     try:
         return to_bytes(codec.encode(cast("V", value)))
     except TypeError as error:
         if codec is not BYTES:
             raise
-        raise TypeError(f"{error}; for such values, create the client with values=kvclient.JSON") from None
+        raise TypeError(f"{error}; to store other types, create the client with values=kvclient.JSON") from None
 
 
 def decode_value(codec: Codec[V], key: bytes, raw: bytes, lease: int = 0) -> V:
     """Decode the value of `key`, which is attached to `lease`, or raise `UndecodableValue`.
 
-    The keys of locks and elections, `NAME/<lease id in hex>`, are an exception. They are shared with etcd's clients, so
-    their values need not be in the codec's format. If the codec rejects such a value, it is returned as text. Skipping
-    the key instead would make counts, limits and watches wrong.
+    The keys of locks and elections, `NAME/<lease id in hex>`, never raise. etcd's clients write such keys too, so their
+    values need not be in the codec's format. If the codec rejects such a value, it is returned as text. Leaving the key
+    out of the results instead would make counts, limits and watches wrong.
     """
     try:
         return codec.decode(raw)
@@ -134,7 +135,7 @@ def is_ordered_as_bytes(codec: Codec[Any]) -> bool:
 
 
 def has_one_encoding(codec: Codec[Any]) -> bool:
-    """Return whether different bytes are known to decode to different values."""
+    """Return whether each value is known to have only one encoding, so that different bytes mean different values."""
     return codec is BYTES or codec is TEXT
 
 
@@ -155,7 +156,10 @@ def decode_kv(codec: Codec[V], kv: KeyValue) -> KeyValue[V]:
 
 
 def decode_entry(codec: Codec[V], kv: KeyValue) -> KeyValue[V]:
-    """Decode one of many entries. A bad value raises only when it is read, so the other entries stay usable."""
+    """Decode an entry of a result that has many entries, without raising.
+
+    A bad value raises only when the entry's `value` is accessed, so the other entries stay usable.
+    """
     try:
         return decode_kv(codec, kv)
     except UndecodableValue as error:
@@ -186,4 +190,6 @@ def decode_txn(codec: Codec[V], txn: TxnResult) -> TxnResult[V]:
     return cast("TxnResult[V]", txn)
 
 
-_replace: Callable[..., Any] = replace  # untyped, because it changes the type of the values
+# An untyped alias of `replace`, because the calls above change the type of the values, which type checkers would
+# reject.
+_replace: Callable[..., Any] = replace

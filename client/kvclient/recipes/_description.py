@@ -1,6 +1,7 @@
-"""The description of a lock's contender, such as `web-1 pid 4242 requested at 2030-01-02T03:04:05Z`.
+"""The text with which a lock's holder or waiter describes itself.
 
-Only people read descriptions. No client's decision depends on one, and any client can write anything in its place.
+An example is `web-1 pid 4242 requested at 2030-01-02T03:04:05Z`. Descriptions are only for people to read. No client
+bases a decision on a description, and a client may write any text as its description.
 """
 
 import os
@@ -12,13 +13,17 @@ from typing import Final
 from kvclient.model.keys import to_bytes, to_printable
 
 _TEXT_BYTES_MAX: Final = 200
-_SHOWN_BYTES_MAX: Final = 256  # the text and the time
+_SHOWN_BYTES_MAX: Final = 256  # enough for the text and the time that `describe` appends
 
 
 def describe(text: bytes | EllipsisType) -> bytes:
-    """Return `text`, or by default the host and the process id, with the present time. Empty text stays empty."""
+    """Return a description: `text`, followed by the current time.
+
+    If `text` is `...`, the host name and the process id are used instead. If `text` is empty, the result is empty.
+    """
     if isinstance(text, EllipsisType):
-        text = to_bytes(f"{socket.gethostname()} pid {os.getpid()}")  # unlike `getfqdn`, this asks no name server
+        # Unlike `getfqdn`, `gethostname` does not query a name server.
+        text = to_bytes(f"{socket.gethostname()} pid {os.getpid()}")
     if not text:
         return b""
     return text[:_TEXT_BYTES_MAX] + to_bytes(f" requested at {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}")

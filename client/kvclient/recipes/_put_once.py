@@ -1,7 +1,8 @@
 """Writes the key of a leader or of a group member exactly once, without a session, on kvstore and on etcd.
 
-A unary request is sent again if its node is slow, and the first copy may then arrive after the caller's next write.
-Each put here is therefore conditional on the key's mod revision: once any write has changed the key, a copy is void.
+A unary request is sent again if its node is slow. The first copy may then arrive after the caller's next write, and
+would overwrite it. Each put here is therefore conditional on the key's mod revision. Once any write has changed the
+key, a late copy fails its comparison and has no effect.
 """
 
 from collections.abc import Callable
@@ -25,15 +26,17 @@ async def put_once(
     may_replace: Callable[[KeyValue | None], bool],
     deadline: float,
 ) -> int | None:
-    """Put a key on the lease of `keep_alive`. Return its new mod revision, or None if it may not be replaced.
+    """Put a key on the lease of `keep_alive`. Return its new mod revision, or None if `may_replace` refuses.
 
     Args:
         mod_revision: The mod revision that the key is expected to have, or 0 if it is expected to be absent.
-        may_replace: Decides whether to go on if the key is not as expected. It receives the key, or None if absent.
+        may_replace: Called if the key does not have that mod revision, to decide whether to write it anyway. It
+            receives the stored key, or None if the key is absent.
         deadline: A time on `clock`.
 
     Raises:
-        KvError: If a request fails; `ClusterChanged` if it reaches another cluster than the one that granted the lease.
+        ClusterChanged: If a request reaches a different cluster from the one that granted the lease.
+        KvError: If a request fails for another reason.
     """
     put = Put(key, value, keep_alive.lease_id)
     while True:
@@ -49,5 +52,5 @@ async def put_once(
         if not may_replace(found):
             return None
         if found is not None and found.lease == keep_alive.lease_id and found.value == value:
-            return found.mod_revision  # another copy of this request came first
+            return found.mod_revision  # another copy of this request has already written the key
         mod_revision = 0 if found is None else found.mod_revision

@@ -1,10 +1,12 @@
-"""Explains lookups that find nothing only because a slash is missing or one too many.
+"""Logs a hint when a lookup finds nothing only because of a missing or extra slash.
 
-The commands complete `shop` to the folder `shop/`, and `ls` prints the group `web` as `web/`. But a mirror's prefix
-and a group's name are taken literally, so the other spelling silently finds nothing.
+The commands of `kv-client` complete `shop` to the folder `shop/`, and `ls` prints the group `web` as `web/`. But the
+library takes a mirror's prefix and a group's name literally, so a user who copies such a spelling silently finds
+nothing.
 
-A hint is logged only if the other spelling would have found something, and once for each client and name. It
-rests on what the lookup has already read: a further request could be denied, or read much unrelated data.
+A hint is logged only if the lookup would have found something with the slash added or removed. Each client logs it only
+once for each mirror prefix or group. The check uses only data that the lookup has already read, because a further
+request could be denied, or could read much unrelated data.
 """
 
 import logging
@@ -17,7 +19,10 @@ logger = logging.getLogger(__name__)
 
 
 def explain_mirror_miss(name: object, names: Container[str], *, prefix: bytes, hinted: set[tuple[str, bytes]]) -> None:
-    """Log a hint if a mirror's `names` lack `name` because of the slash between it and `prefix`."""
+    """Log a hint if `name` is missing from a mirror's `names` only because of a slash.
+
+    For example, a mirror of `shop` has the key `shop/a` under the name `/a`, so a lookup of `a` finds nothing.
+    """
     if not prefix or not isinstance(name, str) or ("mirror", prefix) in hinted:
         return
     if prefix.endswith(b"/"):
@@ -34,7 +39,10 @@ def explain_mirror_miss(name: object, names: Container[str], *, prefix: bytes, h
 def explain_empty_group(
     name: bytes, listing: Iterable[KeyValue], *, prefix: bytes, hinted: set[tuple[str, bytes]]
 ) -> None:
-    """Log a hint if `listing`, the keys under an empty group's `prefix`, has members of the group `name` + "/"."""
+    """Log a hint if the group `name` is empty, but the same name with a trailing slash has members.
+
+    `listing` holds the keys under the empty group's `prefix`, which include the members of that other group.
+    """
     if ("group", prefix) in hinted:
         return
     if any(kv.lease and kv.key.rpartition(b"/")[0] == prefix for kv in listing):

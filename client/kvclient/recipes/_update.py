@@ -2,7 +2,8 @@
 
 `AsyncClient._update` runs the retry loop, and keeps its state in an `UpdateState`. An attempt *conflicts* if someone
 else has written the key since it was read. After repeated conflicts, the key is *contended*. The client's updates of
-that key then take *turns*, one at a time. Each also pauses for a random part of a backoff *window* before it reads.
+that key then take *turns*, so that only one runs at a time. Before an update reads a contended key, it also sleeps for
+a random time, whose upper limit is the backoff *window*.
 """
 
 import asyncio
@@ -43,8 +44,8 @@ ATTEMPTS_PER_READ: Final = 2
 
 # The backoff window.
 _WINDOW_MAX_S: Final = 1.0
-_WINDOW_GROWTH: Final = 1.5  # per conflict
-_WINDOW_DECAY: Final = 0.9  # per success
+_WINDOW_GROWTH: Final = 1.5  # the factor applied after each conflict
+_WINDOW_DECAY: Final = 0.9  # the factor applied after each success
 
 
 class UpdateState(Generic[V]):
@@ -109,7 +110,7 @@ class UpdateState(Generic[V]):
         if value is None:
             raise TypeError(
                 f"the function that updates {to_printable(self._key)} returned None, so nothing was written; return "
-                "the new value (methods such as list.append do not), or kvclient.DELETE to delete the key"
+                "the new value, or kvclient.DELETE to delete the key (note that list.append and the like return None)"
             )
         write: Put | Delete
         if isinstance(value, Deletion):
@@ -149,7 +150,8 @@ class UpdateState(Generic[V]):
         if succeeded:
             window_s = contention.window_s * _WINDOW_DECAY
         else:
-            # Contention slows the attempts down, so their duration is a good first guess at the window that is needed.
+            # Attempts take longer when contention is high, so the duration of this attempt is a good first guess at the
+            # window that is needed.
             window_s = max(contention.window_s, attempt_s) * _WINDOW_GROWTH
         contention.window_s = min(max(window_s, WINDOW_MIN_S), _WINDOW_MAX_S)
 
@@ -194,7 +196,8 @@ class UpdateState(Generic[V]):
     def remaining_s(self) -> float:
         """Return the time until the deadline, or raise `DeadlineExceeded` if it is too short for a request."""
         remaining_s = self._deadline - monotonic()
-        # A retry at the last moment would time out in flight, turning a certain failure into an unknown outcome.
+        # After a conflict, do not retry just before the deadline. The request would time out in flight, and the caller
+        # would get an unknown outcome instead of a certain failure.
         margin_s = min(1.0, self._timeout_s / 10) if self._conflicts else 0
         if remaining_s > margin_s:
             return remaining_s

@@ -51,10 +51,10 @@ logger = logging.getLogger(__name__)
 
 def _parse_member(prefix: bytes, values: Codec[V], kv: KeyValue) -> KeyValue[V] | None:
     """Decode a member's key. Return None for a key of a nested group, and raise ValueError for an invalid member."""
-    if b"/" in kv.key.removeprefix(prefix):  # it belongs to a longer name, such as the group NAME/web
+    if b"/" in kv.key.removeprefix(prefix):  # the key belongs to a nested group, such as NAME/web
         return None
     if not kv.lease:
-        raise ValueError(f"{to_printable(kv.key)} has no lease, so it is not a member; delete it if it stays")
+        raise ValueError(f"{to_printable(kv.key)} has no lease, so it is not a member; if this persists, delete it")
     return decode_kv(values, kv)
 
 
@@ -80,21 +80,23 @@ class AsyncGroup(Generic[V]):
         self._timeout_s = connections.context.timeout_s
         self._values = values
         self._parse = partial(_parse_member, self._range.key, values)
-        self._listed = Entries(self._range.key, self._parse)  # kept so that `members` reports a bad entry only once
-        # Maps each member that joined through this object to the thread or task that joined. The entry is removed when
-        # that caller's first `wait_for` succeeds, or when the member leaves.
+        # Kept between calls, so that `members` warns about each bad entry only once.
+        self._listed = Entries(self._range.key, self._parse)
+        # Maps each member that joined through this object to the thread or task that joined. `wait_for` uses it to
+        # start from the revision of its caller's join. The entry is removed when that caller's first `wait_for`
+        # succeeds, or when the member leaves.
         self._arrivals: dict[AsyncGroupMember, object] = {}
 
     def join(self, data: V | str = "", *, member_id: str | None = None) -> "AsyncGroupMember":
-        """Join the group. With asyncio, use `async with` or `await`.
+        """Join the group, and return the new member. With asyncio, use `async with` or `await`.
 
         The member leaves when it is released, its `with` block ends or its process dies.
 
         Args:
             data: What the other members see, in the client's `values` format.
-            member_id: An id without `/`; random by default. A member with the same id is replaced, so that a restarted
-                process need not wait for its old lease to expire. If the replaced member is still alive, it rejoins
-                once the id is free.
+            member_id: An id without `/`; random by default. If a member already has this id, the new member replaces
+                it, so that a restarted process need not wait for its old lease to expire. If the replaced member is
+                still alive, it rejoins once the id is free.
         """
         if member_id and "/" in member_id:
             raise ValueError(f"the member id {member_id!r} contains '/', which separates the names of nested groups")
@@ -114,22 +116,24 @@ class AsyncGroup(Generic[V]):
         return members
 
     def watch(self) -> AsyncObserver[dict[str, V]]:
-        """Return an iterator over the result of `members`, now and after each change."""
+        """Return an iterator that yields the same dict as `members`: first at once, and then after each change."""
         informer = Informer(self._connections, Entries(self._range.key, self._parse))
         return AsyncObserver(informer, _data_by_id)
 
     async def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.
 
-        After a thread or task has joined through this object, its first wait checks every revision since the join. A
-        barrier thus opens for all members that were present together, even if some leave before the others wait.
+        This can serve as a barrier. After a thread or task has joined through this object, its first `wait_for` checks
+        every revision since the join, not just the current state. So if `count` members were ever present together, the
+        call returns for each of them, even if some of them have left before the others call it.
 
         Args:
             timeout: How long to wait for more members. 0 does not wait, and None waits without limit. The cluster
                 always gets at least 1 s to answer.
 
         Raises:
-            DeadlineExceeded: If too few members have been seen after `timeout`, as in an outage.
+            DeadlineExceeded: If too few members have been seen after `timeout`, or the group could not be listed in
+                that time, as in an outage.
         """
         return await self._wait_for(count, to_wait_s(timeout), caller=asyncio.current_task())
 
@@ -161,7 +165,10 @@ class AsyncGroup(Generic[V]):
 
 
 async def _follow_until(informer: Informer[Any], count: int, *, since: int, timeout_s: float | None) -> None:
-    """Advance to the first revision that has `count` entries. Start at `since`, where 0 means the latest revision."""
+    """Advance `informer` to the first revision that has at least `count` entries, or until `timeout_s` passes.
+
+    Start at revision `since`, or at the latest revision if `since` is 0.
+    """
     try:
         await informer.load(since)
     except OutOfRange:  # a compaction or a restore has discarded that revision
@@ -177,7 +184,10 @@ async def _follow_until(informer: Informer[Any], count: int, *, since: int, time
 
 
 class AsyncGroupMember(AsyncLeaseHolder):
-    """The asyncio version of `GroupMember`. Unlike a lock, it never cancels its `async with` block."""
+    """The asyncio version of `GroupMember`.
+
+    If its lease is lost, the member rejoins in the background. Unlike a lock, it never cancels its `async with` block.
+    """
 
     _noun = "membership"
 
@@ -211,18 +221,23 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return self
 
     def loss_error(self) -> LeaseLost | None:
-        """Return None, because a member rejoins after any loss, unless its client has been closed."""
+        """Return None while the client is open, because a member rejoins after any loss.
+
+        Once the client has been closed, return the `LeaseLost` error that says why the membership was lost.
+        """
         if self._rejoiner is None or self._connections.is_running(self._rejoiner):
             return None
         return super().loss_error()
 
     def _held_until(self) -> float:
-        return math.inf if self.loss_error() is None else 0.0  # a member excludes nobody, so its work may go on
+        # Unlike a lock, a membership is not exclusive, so the member's work may continue while it rejoins.
+        return math.inf if self.loss_error() is None else 0.0
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until this member is released or its client is closed.
+        """Wait until this member is released or its client is closed, and return True.
 
-        Return False if `timeout` passes first; None means no limit.
+        Losing the lease does not end the wait, because the member then rejoins. Return False if `timeout` passes first.
+        With `timeout=None`, wait without a time limit.
         """
         self._connections.check_loop()
         if self._require_keep_alive().is_inherited or self._rejoiner is None or self._rejoiner.done():
@@ -241,7 +256,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         self._group._arrivals[self] = use.caller
 
     async def _create_key(self, keep_alive: KeepAlive) -> int:
-        """Write the member's key in place of any other, and return its mod revision."""
+        """Write the member's key, replacing any member with the same id, and return the key's mod revision."""
         try:
             revision = await put_once(
                 self._connections,
@@ -252,7 +267,9 @@ class AsyncGroupMember(AsyncLeaseHolder):
                 may_replace=lambda _older_member: True,
                 deadline=clock() + self._timeout_s,
             )
-        except PermissionDenied:  # a user who may only write cannot compare, and so needs a session
+        # A user with only write permission may not run the comparison in `put_once`. Use a plain put instead, and rely
+        # on the session to apply it only once.
+        except PermissionDenied:
             call = calls.put(self._key, self._data, keep_alive.lease_id)
             result = await self._connections.run(call, self._timeout_s, is_idempotent=True)
             return result.revision
@@ -261,7 +278,9 @@ class AsyncGroupMember(AsyncLeaseHolder):
 
     async def _rejoin_when_lost(self) -> None:
         name = to_printable(self._key)
-        with suppress(asyncio.CancelledError, ClientClosed):  # a stored exception would keep the client alive
+        # No exception may escape. The task would store it, and its traceback would keep the client from being
+        # garbage-collected.
+        with suppress(asyncio.CancelledError, ClientClosed):
             while True:
                 keep_alive = self._require_keep_alive()
                 await keep_alive.stopped.wait()
@@ -276,8 +295,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
         """Rejoin the group, retrying until that succeeds. Reuse the lease and the key if they still exist.
 
         Args:
-            own_leases: The ids of this member's leases, by which it tells its own key from another member's. Each new
-                lease is added to the set.
+            own_leases: The ids of the leases that this member has used. A stored key with one of these leases is this
+                member's own key. Each new lease is added to the set.
         """
         outage = Outage(f"rejoin the group as {to_printable(self._key)}")
         while True:
@@ -307,7 +326,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
 
     async def _restore_key(self, kv: KeyValue | None) -> bool:
         """Attach the key to the present lease. Return False if the key has changed since it was read as `kv`."""
-        if kv is not None and kv.lease == self.lease_id:  # a put would only disturb every watcher
+        # If the key is already on this lease, writing it again would only send a needless event to every watcher.
+        if kv is not None and kv.lease == self.lease_id:
             self._written_revision = kv.mod_revision
             return True
 
@@ -328,7 +348,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
             if kv is None:
                 return None
             was_edited_by_hand = not kv.lease
-            is_older = kv.mod_revision <= self._written_revision  # as after a restore from a backup
+            # The key can be older than this member's last put, for example after a restore from a backup.
+            is_older = kv.mod_revision <= self._written_revision
             if kv.lease in own_leases or was_edited_by_hand or is_older:
                 return kv
 

@@ -33,7 +33,10 @@ _SHORTEST_TIMEOUT_S: Final = 1.0
 
 
 def request_timeout_s(wait_s: float | None) -> float:
-    """Return the request timeout for a caller that waits for `wait_s`. Even a wait of 0 needs time for one request."""
+    """Return the request timeout for a caller that waits for `wait_s`.
+
+    The result is at least `_SHORTEST_TIMEOUT_S`, because even a caller that does not wait needs time for one request.
+    """
     return math.inf if wait_s is None else max(wait_s, _SHORTEST_TIMEOUT_S)
 
 
@@ -43,7 +46,7 @@ def to_name(key: Text) -> str:
 
 
 class Entries(Generic[V]):
-    """The keys under `prefix`, indexed by name: the key as text, without the prefix.
+    """The keys under `prefix`, indexed by name. A key's *name* is the key as text, without the prefix.
 
     `parse` converts each key. It returns None to skip the key, or raises ValueError to report the key as bad.
 
@@ -88,10 +91,11 @@ class Entries(Generic[V]):
 
 
 class Informer(Generic[V]):
-    """Keeps `entries` current while its owner calls `advance`.
+    """Keeps `entries` up to date with the store, for as long as its owner keeps calling `advance`.
 
     Attributes:
-        watch: Delivers the changes; `entries` reflects its `revision`. Closing it makes `advance` list the keys again.
+        watch: Delivers the changes. `entries` holds the keys as of `watch.revision`. Closing the watch makes `advance`
+            list the keys again.
         cluster_id: The cluster that listed the keys. The watch's revision is valid only in that cluster.
         listed_revision: The revision of the latest listing; 0 before the first.
         confirmed_at: A time on `clock`. `entries` has every write that completed before that time.
@@ -111,13 +115,16 @@ class Informer(Generic[V]):
         self.watch_after(0)
 
     def watch_after(self, revision: int) -> None:
-        """Replace the watch with a watch for the changes after `revision`. It starts when it is first read."""
+        """Replace `watch` with a new watch for the changes after `revision`. The new watch starts on its first read."""
         cursor = WatchCursor(prefix_range(self.entries.prefix), start_revision=revision + 1, prev_kv=False)
         self.watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self.timeout_s)
         cursor.cluster_id = self.cluster_id
 
     async def load(self, revision: int = 0, *, page_timeout_s: float = math.inf, serializable: bool = False) -> None:
-        """List the keys at `revision`, where 0 means the latest. All pages of the first listing share one timeout.
+        """List the keys at `revision`, or at the latest revision if it is 0, and replace `entries` with them.
+
+        The informer's first listing must finish within `timeout_s` as a whole. In later listings, each page gets that
+        timeout.
 
         A `serializable` listing needs no leader. It leaves `cluster_id`, `confirmed_at` and `error` as they are.
         """
@@ -140,7 +147,7 @@ class Informer(Generic[V]):
             cluster_id = self._connections.context.cluster.id
             kvs += scan.consume_page(page)
 
-        if self.watch is previous_watch:  # otherwise a concurrent call was faster
+        if self.watch is previous_watch:  # otherwise a concurrent call has already replaced the watch
             self.entries.replace(kvs)
             self.listed_revision = revision
             if not serializable:
@@ -155,7 +162,9 @@ class Informer(Generic[V]):
         self._outage.on_success()
 
     async def advance(self, *, coalesce: bool) -> bool:
-        """Apply the next revision, or list the keys if there is no open watch. Return False once closed.
+        """Apply the events of the next revision, or list the keys if there is no open watch.
+
+        Return False once the informer is closed, and True otherwise.
 
         Args:
             coalesce: Also apply all later revisions that have already arrived.
@@ -186,7 +195,10 @@ class Informer(Generic[V]):
             event = self.watch.next_nowait()
 
     async def recover_from(self, error: KvError) -> None:
-        """Close the watch and pause, so that the keys are listed again. Raise the errors that `advance` documents."""
+        """Close the watch and back off after `error`, so that `advance` lists the keys again.
+
+        Raise `error` instead of backing off if the first listing failed, access is denied or the client is closed.
+        """
         await self.watch.close()
         is_permanent = isinstance(error, ClientClosed | PermissionDenied | Unauthenticated)
         if is_permanent or not self.listed_revision:
@@ -195,7 +207,8 @@ class Informer(Generic[V]):
 
     async def back_off(self, error: KvError) -> None:
         """Record a failure, and wait before the next attempt."""
-        if not isinstance(error, Unavailable | DeadlineExceeded):  # those are reported once for the whole client
+        # Unavailability and timeouts are not logged here, because they are reported once for the whole client.
+        if not isinstance(error, Unavailable | DeadlineExceeded):
             self._outage.on_failure(error)
         self.error = copy(error)  # without the traceback
         await asyncio.sleep(restart_delay_s(self._connections.context.rng))
@@ -236,5 +249,5 @@ class AsyncObserver(AsyncIterator[T], Generic[T]):
         return _versions(kvs) != self._reported
 
     async def close(self) -> None:
-        """End the iteration, also for a thread or task that is waiting for a change."""
+        """Stop the iteration. A thread or task that is waiting for a change wakes up, and its loop ends."""
         await self._informer.close()

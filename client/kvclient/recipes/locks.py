@@ -5,15 +5,18 @@ attached to its lease. These keys, ordered by create revision, are the lock's *q
 queue when its lease expires.
 
 The first contender holds the lock, and its create revision is the fencing token. A waiter watches only the key just
-ahead of its own, so a release wakes one waiter. An election is a lock whose key carries a value.
+ahead of its own key, so a release wakes one waiter. An election is a lock whose key carries a value.
 
 Unrelated keys can lie under NAME/ too, such as the keys of the lock NAME/part. etcd's clients wait for such keys, but
 this client skips them.
 
-A contender describes itself in the value of its key. A reader or a permit cannot, because clients compare that value
-with `READER` and `PERMIT`. Its description is in a second key on the same lease: `<key>/reader/<lease id>`, or
-`<key>/one-of-<limit>/<lease id>`. By that ending, `decode_value` knows a lock's key, whose value need not be in the
-client's format. The web console's `leases.js` reads these keys too.
+A contender stores a *description* of itself, such as its host and process id, as the value of its key. Two kinds of
+contender cannot do that: the *reader* of a read-write lock, and the *permit* of a semaphore. Their values must be
+`READER` and `PERMIT`, by which other clients recognize them. They store the description in a second key on the same
+lease: `<key>/reader/<lease id>` or `<key>/one-of-<limit>/<lease id>`.
+
+These second keys end in the lease id too, because `decode_value` recognizes a lock's keys by that ending, and then
+accepts a value that is not in the client's format. The web console's `leases.js` also reads these keys.
 """
 
 import asyncio
@@ -64,7 +67,8 @@ PERMIT: Final = b"permit"  # the value of a permit's key
 
 _HOLDERS_NAMED_MAX: Final = 5
 _DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))/[0-9a-f]+", re.DOTALL)
-# A lease id in hex. Ids have up to 63 random bits, so a key that ends in a shorter number is probably ordinary data.
+# Matches a lease id in hex. Ids have up to 63 random bits, so a key that ends in fewer than 8 digits is probably
+# ordinary data.
 _LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")
 _LENIENT_TEXT = Codec[Any](encode=str.encode, decode=lambda raw: raw.decode(errors="backslashreplace"))
 
@@ -85,7 +89,7 @@ async def _is_contender(connections: ConnectionManager, queue: KeyRange, kv: Key
     """Decide whether a key is in the queue. Waiters and observers share this rule, and so agree on the holder.
 
     Someone may overwrite a contender's key, and so detach it from its lease. The contender may not have noticed yet, so
-    it keeps its place until the lease in the key's name ends.
+    it keeps its place until the lease whose id is in the key's name expires or is revoked.
     """
     if _is_intact(queue, kv):
         return True
@@ -106,16 +110,17 @@ async def _first_contender(connections: ConnectionManager, queue: KeyRange, kvs:
 
 
 def _enqueue_call(queue: KeyRange, puts: Sequence[rpc.PutRequest], ttl_s: int) -> Call[tuple[int, bool]]:
-    """Build an idempotent call that creates a contender's keys and their lease. The key in the queue comes first.
+    """Build an idempotent call that creates a contender's keys and their lease.
 
-    The call returns the key's create revision, and whether the queue is known to have been empty.
+    `puts[0]` must write the contender's key in the queue. The call returns that key's create revision, and whether the
+    queue is known to have been empty.
     """
 
     def parse(response: rpc.TxnResponse) -> tuple[int, bool]:
         first = response.responses[0]
         if not response.succeeded:  # an earlier attempt has created the key
             return first.response_range.kvs[0].create_revision, False
-        # Only the session stream carries the count.
+        # The response includes the count of the queue's keys only if the call went over the session stream.
         is_alone = first.HasField("response_count") and first.response_count.count == 0
         return response.header.revision, is_alone
 
@@ -131,7 +136,7 @@ def _enqueue_call(queue: KeyRange, puts: Sequence[rpc.PutRequest], ttl_s: int) -
 
 async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyValue | None:
     """Return the key of the first contender, or None if the queue is empty."""
-    for limit in (1, 0):  # read the oldest key, and then all keys only if that key is not a contender
+    for limit in (1, 0):  # Read only the oldest key first. If that key is not a contender, read all keys (limit 0).
         response = await connections.run_unary(_by_create_revision(queue, "ASCEND", limit=limit), None)
         holder = await _first_contender(connections, queue, response)
         if holder is not None or not response.more:
@@ -140,7 +145,10 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
 
 
 class Contender(NamedTuple):
-    """A key in a queue, and its description. `holds` is False for a permit that is not known to hold."""
+    """A key in a lock's queue, its description, and whether it holds the lock.
+
+    For a semaphore's permit whose limit is unknown, `holds` is False unless the permit is first in the queue.
+    """
 
     kv: KeyValue
     description: bytes
@@ -148,7 +156,10 @@ class Contender(NamedTuple):
 
 
 def find_queue(kv: KeyValue) -> KeyRange | None:
-    """Return the queue in which a key may be a contender or a description, judging without its value."""
+    """Return the queue to which a key may belong, as a contender or as a description, or None if there is none.
+
+    The key's value is not used, so the caller need not have read it.
+    """
     match = _DESCRIPTION_KEY.fullmatch(kv.key)
     is_description = match and match["contender"].endswith(b"/%x" % kv.lease)
     name, _, lease_id = (match["contender"] if match and is_description else kv.key).rpartition(b"/")
@@ -174,22 +185,30 @@ async def list_contenders(connections: ConnectionManager, queue: KeyRange, kvs: 
         is_shared = kv.value in (READER, PERMIT)
         if contenders and not (is_shared and kv.value == contenders[0].kv.value):
             is_blocked = True
-        # Each permit has its own limit. Without a description, only the first permit is known to hold.
+        # A permit holds if fewer contenders than its limit are ahead of it. Each permit records its own limit in the
+        # name of its description key. If that key is missing, assume a limit of 1.
         holds = not is_blocked and (kv.value != PERMIT or len(contenders) < limits.get(kv.key, 1))
         contenders.append(Contender(kv, descriptions.get(kv.key, b"") if is_shared else kv.value, holds))
     return contenders
 
 
 async def _format_holders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[KeyValue]) -> list[str]:
-    """Return the key and description of each contender that certainly holds, given the queue's keys, oldest first."""
+    """Return the key and description of each contender that is known to hold the lock.
+
+    `kvs` are the queue's keys, oldest first.
+    """
     contenders = await list_contenders(connections, queue, kvs)
     return [format_holder(each.kv.key, each.description) for each in contenders if each.holds]
 
 
 async def _explain_refusal(connections: ConnectionManager, queue: KeyRange, create_revision: int) -> str | None:
-    """Say who holds the lock, among the contenders ahead of `create_revision`. Return None if a request fails."""
+    """Return a phrase that says which contenders ahead of `create_revision` hold the lock.
+
+    Return None if a request fails.
+    """
     with suppress(KvError):
-        for limit in (4 * _HOLDERS_NAMED_MAX, 0):  # read all keys only if the oldest ones are unrelated
+        # Read only the oldest keys first. If they include no holder, read all keys (limit 0).
+        for limit in (4 * _HOLDERS_NAMED_MAX, 0):
             call = _by_create_revision(queue, "ASCEND", limit=limit, up_to=create_revision - 1)
             page = await connections.run_unary(call, None)
             names = await _format_holders(connections, queue, page.kvs)
@@ -242,7 +261,8 @@ class AsyncLock(AsyncLeaseHolder):
         self._name = name
         self._value = to_bytes(value)
         self._holder = holder if isinstance(holder, EllipsisType) else to_bytes(b"" if holder is None else holder)
-        self._role = b""  # for a reader or a permit, its part of the key that has the description
+        # For a reader or a permit, the middle segment of its description key: `reader` or `one-of-<limit>`.
+        self._role = b""
         self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many preceding contenders to pass to `_blockers`; 0 for all
         self._create_revision = 0  # the fencing token; 0 until the lock is first acquired
@@ -271,7 +291,9 @@ class AsyncLock(AsyncLeaseHolder):
         return self._create_revision
 
     async def locked(self) -> bool:
-        """Ask the cluster whether any client holds a lock of this name. `is_held` says whether this object does.
+        """Ask the cluster whether any client holds a lock of this name.
+
+        To find out whether this object holds the lock, use `is_held`.
 
         Raises:
             KvError: If the request fails.
@@ -282,15 +304,18 @@ class AsyncLock(AsyncLeaseHolder):
     async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take the lock, like `threading.Lock.acquire`. Threads or tasks may share one lock object.
 
+        `timeout` also limits the wait during an outage, but the call can overrun it for two reasons. Each request is
+        allowed at least about 2 s, so that it can fail over to another node. And a client that has not reached the
+        cluster yet is allowed up to 5 s to connect.
+
         Args:
             blocking: If False, give up at once if the lock is taken.
-            timeout: How long to wait, also in an outage, though each request gets about 2 s or more. None or -1
-                waits for other holders without limit, and 0 not at all; the requests then have the client's timeout.
-                A client that has yet to reach the cluster gets up to 5 s to do so. The default is the `timeout` that
-                the lock was created with.
+            timeout: How long to wait for the lock. The default is the `timeout` that the lock was created with. None or
+                -1 waits for other holders without limit, and 0 does not wait for them. With None, -1 or 0, the requests
+                are limited by the client's timeout.
 
         Returns:
-            True if the lock is now held, and False if it was still taken when last seen.
+            True if the lock is now held. False if someone else still held it when this client last checked.
 
         Raises:
             ValueError: If `timeout` is negative but not -1, or is combined with `blocking=False`.
@@ -336,7 +361,9 @@ class AsyncLock(AsyncLeaseHolder):
         return True
 
     async def _enqueue_and_wait(self, use: Use, wait_s: float | None, *, names_holders: bool) -> None:
-        """Join the queue and wait for the lock. Raise `NotAcquired` after `wait_s`, if asked with the holders' names.
+        """Join the queue and wait for the lock. Raise `NotAcquired` after `wait_s`.
+
+        If `names_holders` is true, the error's message says who holds the lock.
 
         Threads or tasks that share this object take turns: each holds `_mutex` until it releases the lock.
         """
@@ -351,13 +378,19 @@ class AsyncLock(AsyncLeaseHolder):
             raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, message) from None
 
         self._owner = use
-        deadline = clock() + self._timeout_s  # for all requests up to the first look at the queue
+        deadline = clock() + self._timeout_s  # covers all requests up to and including the first read of the queue
         requests_until = wait_until
-        if not self._connections.context.cluster.id:  # a new client must also look up a name, connect and log in
+        # A client that has not reached the cluster yet also needs time to resolve a host name, connect and log in.
+        if not self._connections.context.cluster.id:
             requests_until = max(wait_until, clock() + self._connections.context.first_contact_s)
 
         def answer_by(at_least_s: float) -> float:
-            """Bring `deadline` forward to the end of the wait. A wait of 0 concerns only other holders."""
+            """Return the deadline for the next request.
+
+            That is the end of the caller's wait, but at least `at_least_s` from now, and never later than `deadline`.
+            If `wait_s` is 0 or None, it is simply `deadline`: a wait of 0 means not waiting for other holders, and does
+            not shorten the requests.
+            """
             return min(deadline, max(requests_until, clock() + at_least_s)) if wait_s else deadline
 
         failover_s = self._connections.context.one_failover_s
@@ -373,10 +406,12 @@ class AsyncLock(AsyncLeaseHolder):
                     await keep_alive.run_while_held(waiting)
         except BaseException as error:
             leave_s = INTERRUPTED_WAIT_S
-            if isinstance(error, NotAcquired):  # the key is certainly queued, so its removal is worth a failover
+            # After `NotAcquired`, the key is certainly in the queue, so allow enough time to remove it even if a node
+            # fails.
+            if isinstance(error, NotAcquired):
                 deadline = clock() + self._timeout_s
                 leave_s = failover_s
-            if self._owner is use:  # after Ctrl-C, `_abandon` may have been faster
+            if self._owner is use:  # after Ctrl-C, `_abandon` may already have released the lease
                 leave_by = answer_by(leave_s)
                 leaving = self._leave_queue(error, wait_until=leave_by, revoke_by=deadline + failover_s)
                 if names_holders and isinstance(error, NotAcquired):
@@ -389,7 +424,10 @@ class AsyncLock(AsyncLeaseHolder):
 
     @contextmanager
     def _announcing_wait(self, create_revision: int) -> Iterator[None]:
-        """Tell the client's `on_lock_wait` who holds the lock, in the background, unless the block is brief."""
+        """While the block runs, look up who holds the lock and report it to the client's `on_lock_wait` hook.
+
+        Nothing is reported if the block ends within `lock_wait_quiet_s`.
+        """
         report = self._connections.context.on_lock_wait
         if report is None:
             yield
@@ -408,7 +446,10 @@ class AsyncLock(AsyncLeaseHolder):
             task.cancel()
 
     def _puts(self) -> list[rpc.PutRequest]:
-        """Return the puts that create this contender. The last has its description, if any, with the present time."""
+        """Return the puts that create this contender's keys.
+
+        If the contender has a description, the last put stores it, together with the current time.
+        """
         key = self._stored_key
         values = {key: self._value}
         if description := describe(self._holder):
@@ -417,18 +458,24 @@ class AsyncLock(AsyncLeaseHolder):
         return [rpc.PutRequest(key=key, value=value, lease=self.lease_id) for key, value in values.items()]
 
     async def _leave_queue(self, error: BaseException, *, wait_until: float, revoke_by: float) -> None:
-        """Revoke the lease after `error`. The caller waits up to `wait_until`, and `close` up to `revoke_by`."""
+        """Revoke the lease after `error`, which removes this contender from the queue.
+
+        If the acquisition ran out of time, this method waits for the revocation only until `wait_until`. The revocation
+        then continues in the background, and the client's `close` waits for it until `revoke_by` at the latest.
+        """
         keep_alive = self._require_keep_alive()
         await self._release_after_failure(error, deadline=wait_until)
         if isinstance(error, NotAcquired | UnknownOutcome | Unavailable | DeadlineExceeded):
-            # A script now closes its client, and a key that it left would block the lock for a whole TTL.
+            # A script is likely to close its client next. If that cancelled the revocation, the key would stay in the
+            # queue and block the lock for a whole TTL.
             keep_alive.revoke_before_close(min(revoke_by, clock() + DEFAULT_TIMEOUT_S))
 
     async def _name_holders_while(self, leaving: Awaitable[None], create_revision: int, *, deadline: float) -> KvError:
-        """Await `leaving`, look up the holders meanwhile, and return a `NotAcquired` that names them.
+        """Await `leaving`, look up the holders meanwhile, and return a `NotAcquired` that lists them.
 
-        A waiter watches only the contenders just ahead, so it does not know who holds. A lookup that is slower than
-        `leaving` gets only a moment more, and no time beyond `deadline`.
+        The lookup is needed because a waiter watches only the contenders just ahead of it, and so does not know who
+        holds the lock. If the lookup is still running when `leaving` finishes, it gets at most `CALLER_PATIENCE_S`
+        more, and no time beyond `deadline`.
         """
         lookup = start_task(_explain_refusal(self._connections, self._queue, create_revision))
         try:
@@ -458,7 +505,8 @@ class AsyncLock(AsyncLeaseHolder):
         The first read of the queue may take until `deadline`, so that even a caller who does not wait gets an answer.
         """
         is_first_look = True
-        # This contender comes first, and each contender has up to two keys. 0 reads all.
+        # Read this contender's keys and the keys of the `_lookahead` contenders ahead of it. Each contender has up to
+        # two keys. A limit of 0 reads all keys.
         limit = 2 * (self._lookahead + 1) if self._lookahead else 0
         while is_first_look or clock() < wait_until:
             call = _by_create_revision(self._queue, "DESCEND", limit=limit, up_to=create_revision)
@@ -471,7 +519,9 @@ class AsyncLock(AsyncLeaseHolder):
             except (Unavailable, DeadlineExceeded):
                 if is_first_look and clock() >= wait_until:
                     raise
-                await asyncio.sleep(0)  # a call can fail without suspending, and this loop would then starve all others
+                # A call can fail without yielding to the event loop, and this retry loop would then starve all other
+                # tasks.
+                await asyncio.sleep(0)
                 continue  # the queue position is safe while the lease is alive
 
             self._require_own_key_first(kvs)
@@ -497,7 +547,7 @@ class AsyncLock(AsyncLeaseHolder):
             raise self._error(LeaseLost, Code.NOT_FOUND, f"{to_printable(self._stored_key)} was deleted")
 
     async def _contenders(self, kvs: Sequence[KeyValue]) -> list[KeyValue]:
-        """Return the contenders among `kvs`. Warn about other keys, unless they belong to a nested name."""
+        """Return the contenders among `kvs`. Warn about other keys, except keys of a nested name such as NAME/part."""
         contenders = []
         strays = []
         for kv in kvs:
@@ -506,19 +556,24 @@ class AsyncLock(AsyncLeaseHolder):
             elif b"/" not in kv.key.removeprefix(self._queue.key):
                 strays.append(kv.key)
         if strays:
-            logger.warning("ignoring %s, which is not a contender; keep data elsewhere", to_printable(strays[0]))
+            logger.warning(
+                "ignoring %s, which is not a holder or waiter of the lock; do not store data under a lock's prefix",
+                to_printable(strays[0]),
+            )
         return contenders
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
-        """Return the contenders to wait for, at least one of which must leave. An empty result grants the lock.
+        """Return the contenders to wait for. If there are none, the lock is acquired.
 
-        `ahead` holds the preceding contenders, nearest first. Semaphores and read locks override this method.
+        At least one of the returned contenders must leave before the lock can be acquired. `ahead` holds the preceding
+        contenders, nearest first. Semaphores and read locks override this method.
         """
         return ahead
 
     async def _wait_for_change(self, blockers: Sequence[KeyValue], *, since: int, deadline: float) -> None:
         """Wait until one of `blockers` changes after revision `since`. May return early, so the caller must check."""
-        # An overwritten key outlives its lease, so no event reports the end of that lease.
+        # A key that was overwritten without its lease is not deleted when that lease expires. No event then reports the
+        # expiry, so poll for it.
         must_poll = not all(_is_intact(self._queue, kv) for kv in blockers)
         if must_poll:
             deadline = min(deadline, clock() + CLOCK_CHECK_S)
@@ -526,7 +581,8 @@ class AsyncLock(AsyncLeaseHolder):
         keys = [kv.key for kv in blockers]
         key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
         cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False)
-        # A dead stream is left after twice this time, so it delays a waiter about as long as a dead holder does.
+        # The watch probes a stream that has been silent for `silence_s`, and then waits as long again for the answer.
+        # With half the TTL, a dead stream delays a waiter about as long as a dead holder does.
         silence_s = max(self._ttl_s / 2, STALL_TIMEOUT_MAX_S)
         watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s, silence_max_s=silence_s)
         wait_s = None if deadline == math.inf else deadline - clock()
@@ -568,17 +624,22 @@ class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
                 await informer.recover_from(error)
                 continue
             except asyncio.CancelledError:
-                await informer.watch.close()  # the next call must not wait for another event before it looks
+                # Make the next call list the keys again. Otherwise it would wait for another event, and miss this
+                # change.
+                await informer.watch.close()
                 raise
 
             kvs = [] if leader is None else [leader]
-            must_poll = leader is not None and not _is_intact(self._queue, leader)  # its lease ends without an event
+            # If the leader's key was overwritten without its lease, no event reports when that lease expires.
+            must_poll = leader is not None and not _is_intact(self._queue, leader)
             if must_poll:
                 await informer.watch.close()
             if self._is_change(kvs):
                 if informer.watch.revision <= informer.listed_revision:
                     return kvs
-                await informer.watch.close()  # list again, so that a slow consumer is not sent to a former leader
+                # The change came from watch events, which may be old if the consumer is slow. List the keys again
+                # before reporting it, so that the consumer is not given a former leader.
+                await informer.watch.close()
             elif must_poll:
                 await asyncio.sleep(CLOCK_CHECK_S)
         raise StopAsyncIteration
@@ -634,7 +695,7 @@ class AsyncElection(Generic[V]):
         kv = strip_namespace(kv, self._namespace)
         try:
             return decode_kv(self._values, kv)
-        except UndecodableValue:  # someone has overwritten the key, which must not end every observer
+        except UndecodableValue:  # someone has overwritten the key; that must not make every observer fail
             return decode_kv(_LENIENT_TEXT, kv)
 
 
@@ -642,7 +703,8 @@ class AsyncElection(Generic[V]):
 class _Proclamations:
     """The calls of `proclaim` during one leadership, numbered from 1.
 
-    Concurrent requests would void each other, so the calls take turns. Each writes the newest value, to keep up.
+    Each write is conditional on the key's mod revision, so concurrent writes would make each other fail. The calls
+    therefore take turns. On its turn, a call writes the newest value of any call, so that no backlog builds up.
     """
 
     turn: Mutex = field(default_factory=Mutex)
@@ -679,7 +741,9 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         self._is_unclaimed = True
 
     async def _take(self, use: Use) -> None:
-        if self._owner is not None and self._owner.caller == use.caller:  # `with` follows its caller's own `acquire`
+        # If the same caller has already called `acquire` and now enters a `with` block, the block takes over that
+        # leadership.
+        if self._owner is not None and self._owner.caller == use.caller:
             self._is_unclaimed = True
         await super()._take(use)
 
@@ -698,8 +762,8 @@ class AsyncLeadership(AsyncLock, Generic[V]):
     async def proclaim(self, value: V | str) -> None:
         """Show observers a new value, without a new election.
 
-        Calls that overlap are merged: only the newest value is written, and they share its outcome. Such a call can
-        take up to twice the client's timeout.
+        If several calls overlap, they are merged: only the newest value is written, and the calls share the outcome of
+        that write. A call that overlaps an earlier call can take up to twice the client's timeout.
 
         Raises:
             LeaseLost: If this client is no longer the leader.

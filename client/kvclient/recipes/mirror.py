@@ -143,7 +143,11 @@ class MirrorUpdater(Generic[V]):
         await self._wait_until_caught_up()
 
     async def _load(self) -> None:
-        """List the keys for the first time. Even a serializable mirror prefers a linearizable listing."""
+        """List the keys for the first time.
+
+        A serializable mirror also tries a linearizable listing first, and falls back to a serializable listing only if
+        the cluster is unavailable or slow to answer.
+        """
         informer = self.informer
         if not self._serializable:
             await informer.load()
@@ -153,7 +157,8 @@ class MirrorUpdater(Generic[V]):
         except (Unavailable, DeadlineExceeded) as error:
             message = f"the mirror started without a quorum, and may be stale: {error.message}"
             informer.error = type(error)(code=error.code, message=message, endpoint=error.endpoint)
-            # The listing's cluster stays unknown, so the first check that succeeds has the keys listed again.
+            # A serializable listing does not record the cluster id. The first check that succeeds therefore treats the
+            # cluster as changed, and makes the informer list the keys again.
             await informer.load(serializable=True)
 
     def resume(self) -> None:
@@ -201,7 +206,7 @@ class MirrorUpdater(Generic[V]):
 
     async def _catch_up(self) -> None:
         """List the keys again. Readers wait for this, so give up soon if the cluster does not answer."""
-        with suppress(asyncio.CancelledError):  # for the same reason as in `_repeat`
+        with suppress(asyncio.CancelledError):  # a task's stored exception would keep the connections alive
             try:
                 await self.informer.load(page_timeout_s=request_timeout_s(0))
                 self._publish()
@@ -252,7 +257,9 @@ class MirrorUpdater(Generic[V]):
             if watch_revision >= revision:
                 informer.confirm(self._checked_at)
                 return
-            await watch._request_progress()  # noqa: SLF001  # repeated, because a follower may itself be behind
+            # Ask again in each iteration, because the watch's server may be a follower that has not reached `revision`
+            # yet.
+            await watch._request_progress()  # noqa: SLF001
             await asyncio.sleep(pause_s)
             if watch.revision > watch_revision:
                 advanced_at = clock()
@@ -261,19 +268,20 @@ class MirrorUpdater(Generic[V]):
     async def _read_revision(self) -> RevisionRead:
         """Return the store's revision, from a linearizable read made since the last check.
 
-        The client's locks and group members read their own keys regularly. A recent read of theirs is reused.
+        The client's locks and group members regularly read their own keys. If such a read is recent enough, its
+        revision is used, and no request is sent.
         """
         informer = self.informer
         key_check = self._connections.context.latest_key_check
         is_recent = key_check.requested_at > max(self._checked_at, informer.confirmed_at)
-        # A revision behind the watch may just be old, or may mean that the cluster was restored. A new read tells
-        # which.
+        # If that read's revision is behind the watch, either the read is simply older or the cluster was restored. Only
+        # a new read can tell which.
         is_overtaken = key_check.revision < informer.watch.revision
         if is_recent and not is_overtaken and informer.error is None:
             return key_check
 
         requested_at = clock()
-        # Any read returns the store's revision. This one is cheap, and needs only permission to read the prefix.
+        # Any read returns the store's revision. This read is cheap, and needs only permission to read the prefix.
         first_key = prefix_range(informer.entries.prefix).key
         call = calls.range_(single_key(first_key), count_only=True)
         result = await self._connections.run_unary(call, informer.timeout_s, patience_s=BACKGROUND_PATIENCE_S)
@@ -321,9 +329,9 @@ class MirrorBase(Mapping[str, V]):
 
     @property
     def error(self) -> KvError | UndecodableValue | None:
-        """The mirror's current problem, or None. The mirror keeps trying to update after any error.
+        """The mirror's current error, or None. The mirror keeps trying to update after any error.
 
-        An error that prevents updates takes precedence over the error of an undecodable value.
+        If the mirror both cannot be updated and has an undecodable value, this is the error that prevents the updates.
         """
         if self._updater.snapshot is None:
             return None
@@ -344,11 +352,11 @@ class MirrorBase(Mapping[str, V]):
         return len(self.snapshot())
 
     def items(self) -> ItemsView[str, V]:
-        """Return the keys and values at one revision."""
+        """Return the keys and values, all from the same revision."""
         return self.snapshot().items()
 
     def values(self) -> ValuesView[V]:
-        """Return the values at one revision."""
+        """Return the values, all from the same revision."""
         return self.snapshot().values()
 
     def _start(self) -> None:
@@ -359,8 +367,8 @@ class MirrorBase(Mapping[str, V]):
 class AsyncMirror(MirrorBase[V]):
     """The asyncio version of `Mirror`. Start it with `async with` or `await`; reads need no `await`.
 
-    In a forked child or on a new event loop, await it again. A read cannot wait, so until the mirror has caught up it
-    gives the old contents, and `error` says so.
+    In a forked child or on a new event loop, await the mirror again before you read it. Reads cannot wait, so they
+    return the old contents until the mirror has caught up. Meanwhile, `error` reports that it has not caught up.
     """
 
     def __await__(self) -> Generator[Any, None, Self]:

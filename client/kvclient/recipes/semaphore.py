@@ -31,7 +31,8 @@ class _Permit(AsyncLock):
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
         if len(ahead) == self._lookahead:
             return ahead
-        locks = [contender for contender in ahead if contender.value != PERMIT]  # a lock may have the same name
+        # A plain lock of the same name shares this queue, and a permit must wait for it.
+        locks = [contender for contender in ahead if contender.value != PERMIT]
         return locks[:1]
 
 
@@ -120,7 +121,7 @@ class AsyncSemaphore:
         await self._held.take(is_block=True).__aexit__(exc_type)
 
     async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
-        """Take a permit and return whether that succeeded. The arguments and errors are those of `Lock.acquire`."""
+        """Take a permit and return whether that succeeded. The arguments and errors are as for `Lock.acquire`."""
         permit = self._new_permit()
         is_acquired = await permit.acquire(blocking, timeout)
         if is_acquired:
@@ -138,7 +139,7 @@ class AsyncSemaphore:
 
     @property
     def fencing_token(self) -> int:
-        """The token of the caller's newest permit. Tokens increase in the order of arrival."""
+        """The fencing token of the caller's newest permit. Tokens increase in the order of the requests."""
         return self._held.find().fencing_token
 
 
@@ -152,9 +153,12 @@ class AsyncReadWriteLock:
         self.write()  # checks the arguments
 
     def read(self) -> AsyncLock:
-        """Create a lock that waits only for the writers that arrived before it."""
+        """Create a read lock, which waits only for the writers that arrived before it."""
         return _ReadLock(self._connections, self._name, **self._options)
 
     def write(self) -> AsyncLock:
-        """Create a lock that waits for all earlier readers and writers. A `Client.lock` of this name is a writer."""
+        """Create a write lock, which waits for all earlier readers and writers.
+
+        A lock that `Client.lock` creates with the same name also counts as a writer.
+        """
         return AsyncLock(self._connections, self._name, **self._options)

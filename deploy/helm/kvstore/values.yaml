@@ -1,6 +1,7 @@
 # See docs/guides/kubernetes.md.
 
-# Three nodes tolerate one failure, and five tolerate two. Remove members before you lower this.
+# Three nodes tolerate one failure, and five tolerate two.
+# Before you lower this, remove the members with the highest ids.
 replicas: 3
 
 image:
@@ -17,7 +18,7 @@ extraEnvFrom: []
 extraVolumes: []
 extraVolumeMounts: []
 
-# The Service for clients. List the names of a load balancer in tls.extraHosts.
+# The Service for clients. If clients use a load balancer, add its DNS names to tls.extraHosts.
 service:
   type: ClusterIP
   annotations: {}
@@ -25,26 +26,29 @@ service:
   nodePort: null # by default Kubernetes picks one
   extraSpec: {} # such as {loadBalancerSourceRanges: [192.0.2.0/24], externalTrafficPolicy: Local}
 
-# Only nodes may connect to the peer port. Takes effect if the cluster's network plugin enforces policies.
+# A NetworkPolicy that lets only nodes connect to the peer port. It takes effect only if the network plugin of your
+# Kubernetes cluster enforces policies.
 networkPolicy:
   enabled: true
-  # Who may connect to the other ports, such as [{podSelector: {matchLabels: {app: shop}}}]. Empty means anyone.
-  clientsFrom: [] # the release's own pods always may
+  # Who may connect to the client port and to the metrics port, such as [{podSelector: {matchLabels: {app: shop}}}].
+  # An empty list allows anyone.
+  clientsFrom: [] # the pods of this Helm release are always allowed
   metricsFrom: []
 
 # Each node's volume needs 5 times the quota plus 256 MiB. The quota is 8 GiB by default (--quota-backend-bytes).
 # These settings cannot be changed after installation.
 storage:
-  size: 44Gi # the file system keeps some for itself
+  size: 44Gi # more than the formula gives, because the file system uses some of the space
   className: "" # by default the cluster's default class
 
 tls:
   enabled: true # cannot be changed after installation
   requireClientCertificate: true # if false, enable authentication, or anyone can connect
-  users: [] # each gets a client certificate in the Secret RELEASE-client-USER, as root always does
+  users: [] # each user gets a client certificate in the Secret RELEASE-client-USER; root gets one even if not listed
   extraHosts: [] # further DNS names at which clients reach the nodes
-  days: 1825 # every `helm upgrade` renews the certificates; the CA lasts ten years
-  # To bring your own certificates, name two Secrets with the keys ca.crt, tls.crt and tls.key.
+  days: 1825 # how long certificates are valid; every `helm upgrade` renews them, and the CA lasts ten years
+  # To use your own certificates, give the names of two Secrets: one for the nodes, and one for the user root.
+  # Each Secret needs the keys ca.crt, tls.crt and tls.key.
   nodeSecret: ""
   rootSecret: ""
 
@@ -52,7 +56,8 @@ backup:
   enabled: true
   schedule: "17 */6 * * *"
   keep: 8
-  size: 180Gi # must hold one more backup than `keep`; that of a full, busy store can take 2.5 times the quota
+  # The volume must hold one more backup than `keep`. A backup of a full, busy store can take 2.5 times the quota.
+  size: 180Gi
   className: ""
   existingClaim: "" # use this PersistentVolumeClaim instead of creating one
   shell: false # run the pod RELEASE-backup-shell, for `kubectl cp` to and from /backups
@@ -61,8 +66,11 @@ backup:
 archive:
   url: "" # such as s3://bucket/prefix; empty disables the archiver
   secret: "" # a Secret with environment variables, such as AWS_ACCESS_KEY_ID or KV_USER
-  keepHours: null # how far back a restore must be possible; null keeps what the archive has recorded, and a new one gets 48
-  drillHours: 0 # time between trial restores, which need a node's memory and disk space; 0 disables them
+  # The retention: how far back a restore must be possible. With null, an existing archive keeps the retention that it
+  # has recorded, and a new archive gets 48 hours.
+  keepHours: null
+  # The time between trial restores, or 0 to disable them. Each needs as much memory and disk space as a node.
+  drillHours: 0
 
 # A file on the backup volume from which to create the cluster. Needs replicas: 1 and an empty data volume.
 restoreFrom: ""

@@ -3,9 +3,9 @@
 `AuthInterceptor` writes the records. They contain only the request fields in `_FIELDS`, so they never contain
 passwords, tokens or values.
 
-Administrative calls are always recorded. Every other kind of event is rate-limited: each user has a *budget* of bytes,
-and callers who have not logged in share one budget. So nobody can suppress another user's records, or quickly push old
-records out of the rotated files.
+Administrative calls are always recorded. Every other kind of event is rate-limited, so that nobody can quickly push old
+records out of the rotated files. For each kind of event, each user has a separate *budget* of bytes, so that nobody can
+suppress another user's records. Callers who have not logged in share one budget for each kind.
 """
 
 import itertools
@@ -29,7 +29,8 @@ from kvstore.system.safe_paths import open_unplanted
 
 Event = Literal["login", "login_failed", "denied", "admin"]
 
-# (bytes in a burst, bytes per second). At these rates, anonymous callers need a week to fill all rotated files.
+# The budget for each kind of event, as (bytes in a burst, bytes per second). At these rates, anonymous callers need a
+# week to fill all rotated files.
 _BUDGETS: Final = {"login": (1 << 20, 1000), "login_failed": (64 << 10, 50), "denied": (64 << 10, 50)}
 
 _FILE_BYTES_MAX: Final = 16 << 20
@@ -37,7 +38,7 @@ _OLD_FILES_MAX: Final = 4
 _STDERR_FD: Final = 2
 _WARNING_INTERVAL_S: Final = 60.0
 
-# A record truncates longer strings and lists.
+# Strings and lists that exceed these lengths are truncated in a record.
 _TEXT_LENGTH_MAX: Final = 256
 _LIST_ITEMS_MAX: Final = 4
 _FIELDS: Final = frozenset(
@@ -58,7 +59,10 @@ class _Budget:
 
 
 class _RotatingFile:
-    """A file that the writer's thread rotates by size. Unlike a `logging` handler, it cannot block the exit."""
+    """A log file that is rotated by size. The thread of a `BackgroundWriter` writes and rotates it.
+
+    A `logging` handler is not used, because a handler that hangs could keep the process from exiting.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path.absolute()
@@ -82,13 +86,15 @@ class _RotatingFile:
                 os.close(fd)
 
     def _open(self) -> int:
-        """Return the descriptor of the file that has the path now, which changes when logrotate renames the file."""
+        """Return a descriptor for the file at the path. If logrotate has renamed the open file, open a new file."""
         if self._fd is not None and not self._was_replaced(self._fd):
             return self._fd
         try:
             fd = open_unplanted(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         except OSError as error:
-            if self._fd is None or os.fstat(self._fd).st_nlink == 0:  # records in a deleted file must count as lost
+            # Fall back to the old file only if it is open and has not been deleted. Records that are written to a
+            # deleted file are lost, so they must be reported as lost.
+            if self._fd is None or os.fstat(self._fd).st_nlink == 0:
                 raise
             if time.monotonic() >= self._next_warning_at:
                 self._next_warning_at = time.monotonic() + _WARNING_INTERVAL_S
@@ -104,7 +110,7 @@ class _RotatingFile:
             return not os.path.samestat(os.fstat(fd), self._path.stat())
         except FileNotFoundError:
             return True
-        except PermissionError:  # the open file is the only one that can still be written
+        except PermissionError:  # A new file at the path could not be opened either, so keep using the open file.
             return False
 
     def _rotate(self) -> None:
@@ -157,12 +163,12 @@ class AuditLog:
             self._writer.write(f"{text}\n".encode())
 
     def _refilled_budget(self, event: Event, user: str) -> _Budget:
-        """Return the budget that pays for an event, after adding the bytes that it has earned since its last use."""
+        """Return the budget that an event is charged to, after refilling it for the time since its last use."""
         if event == "admin":
             return _Budget(math.inf, 0.0)
         burst, bytes_per_s = _BUDGETS[event]
         now = time.monotonic()
-        # A failed login can name any user, so it must not use up that user's budget.
+        # Anyone can attempt to log in under any user's name, so failed logins use the shared budget, not that user's.
         payer = "" if event == "login_failed" else user
         budget = self._budgets.setdefault((event, payer), _Budget(burst, now))
         earned_bytes = (now - budget.updated_at) * bytes_per_s
@@ -171,7 +177,7 @@ class AuditLog:
         return budget
 
     def close(self) -> None:
-        """Write the waiting records, unless that takes more than a moment, and close the file."""
+        """Write the queued records, waiting up to a second for that, and close the file."""
         if self._writer is not None:
             self._writer.close()
 

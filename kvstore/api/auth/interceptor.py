@@ -1,18 +1,22 @@
 """The check in front of every handler: identifies the caller, enforces the method's `Policy` and writes the audit log.
 
 `kvstore.api.registry` wraps each method with `AuthInterceptor.protect`. The wrapper sets `Context.principal`, the
-number that stands for the caller (see `kvstore.state.auth.access_control`). It also sets `Context.policy`, which
-`ConsensusWaits.wait_for_read_index` enforces again on up-to-date state. Permissions for keys are not checked here. They
-are checked before a handler looks at any data, and again against the state that the handler reads or changes.
+number that stands for the caller (see `kvstore.state.auth.access_control`). It also sets `Context.policy`, so that
+`ConsensusWaits.wait_for_read_index` can enforce the policy again once the local state is up to date.
 
-After a start, the local state can lack any change, even `auth enable`, and can be older than a state that the node has
-already served. So calls wait here until the node has caught up once, as in etcd (*Fail closed*). Only public methods,
-`Status`, the node's own probes and a peer's `MemberList` do not.
+Permissions for keys are not checked here. The handlers check them before they look at any data. They are checked again
+against the state that the request reads or changes.
 
-The wrapper also enforces the gRPC metadata with which a client requires a leader or a particular cluster id.
+When a node has just started, its state may lack any recent change, even `auth enable`. The state may even be older than
+the state that the node served before it restarted. So, as in etcd, calls wait here until the node has caught up with
+the leader once (the rule *Fail closed* in docs/internals/protocol.md). The only calls that do not wait are public
+methods, `Status`, the node's own probes, and a `MemberList` call from a peer.
 
-The frontend calls `identify` and `authenticate` earlier, before it parses a request, so that the right caller is
-charged for the parsing.
+A client can set gRPC metadata to require a leader or a particular cluster id. The wrapper enforces these requirements
+too.
+
+The frontend calls `identify` and `authenticate` before it parses a request, and so before the wrapper runs. That way,
+the right caller is charged for the parsing.
 """
 
 from collections.abc import AsyncIterator, Sequence
@@ -48,8 +52,8 @@ from kvstore.state.auth.access_control import (
     PermissionDenied,
 )
 
-# Programs poll with these requests every second. Recording each poll would push all other records out of the audit log,
-# so a poll that repeats its connection's previous poll is not recorded.
+# Programs poll with these requests every second. Recording each poll would push all other records out of the audit log.
+# So a poll is not recorded if it has the same method, principal and outcome as the previous poll on its connection.
 _POLLS: Final = (LogReadRequest, CallerListRequest)
 
 
@@ -76,7 +80,10 @@ class AuthInterceptor(Service):
         )
 
     def identify(self, context: Context) -> bool:
-        """Charge the connection to its caller. Return False if the local state does not know that caller."""
+        """Identify the caller from the local state, and charge the connection's time and memory to that caller.
+
+        Return False if the local state does not know the caller.
+        """
         if self._backend.store.auth.is_enabled:
             try:
                 self._identify(Policy.USER, find_token(context), context)
@@ -86,20 +93,28 @@ class AuthInterceptor(Service):
         return True
 
     async def authenticate(self, method: Method, context: Context) -> None:
-        """Charge the connection to its caller, or raise `ApiError` if a required login is missing."""
+        """Identify the caller, and charge the connection's time and memory to that caller.
+
+        Raises:
+            ApiError: If the method requires a login, and the call has no valid login.
+        """
         if method.policy is Policy.PUBLIC:
             return
-        # If authentication is on and this node merely lags behind, the wrapped handler's check still applies.
+        # The local state may be stale, so authentication may in fact be on. It is still safe to let the call pass here,
+        # because the wrapped handler checks the call again.
         if not self._backend.store.auth.is_enabled:
             context.account.log_in("")
             return
         context.audit = partial(self._record, method)
-        login_policy = Policy.USER if method.policy is Policy.ROOT else method.policy  # the handler checks for root
+        # Only the login is checked here. The wrapped handler checks for the root role.
+        login_policy = Policy.USER if method.policy is Policy.ROOT else method.policy
         try:
             await self._enforce_policy(method, login_policy, context)
         except ApiError as error:
             if error.message in ACCESS_DENIED_MESSAGES:
-                if context.account.caller.kind == "host":  # it connected before authentication was enabled
+                # A connection that was opened while authentication was off is still charged to its host. Authentication
+                # is on now and the login has failed, so treat the connection as anonymous.
+                if context.account.caller.kind == "host":
                     context.account.log_out()
                 self._record(method, context, error.message)
             raise
@@ -113,7 +128,7 @@ class AuthInterceptor(Service):
             context.account.log_in(context.user)
 
     async def _call_unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
-        """Check and run a unary call. Audit every denial, login and call that needs root."""
+        """Check and run a unary call. Write an audit record if it is denied, is a login, or needs the root role."""
         assert method.handler is not None
         policy = method.policy
         # Any user may list alarms, but only root may change them.
@@ -137,13 +152,14 @@ class AuthInterceptor(Service):
         return response
 
     async def _call_group(self, method: Method, requests: Sequence[Request[Message]], context: Context) -> None:
-        """Check a group of unary calls once, as they have the same credentials, and run the group's handler."""
+        """Check a group of unary calls and run the group's handler. One check is enough, as they share credentials."""
         assert method.group_handler is not None
         assert method.policy is Policy.USER
         context.audit = partial(self._record, method)
         context.policy = method.policy
         try:
-            # If there is a principal, the calls have logged in already, and the pipeline will authorize each call.
+            # A principal means that the calls have already logged in. Once the node has caught up, they need no second
+            # check here, because the pipeline will authorize each call.
             if not context.principal or not self._backend.has_caught_up:
                 await self._enforce_policy(method, method.policy, context)
             await self._waits.check_leader_and_cluster_id(context)
@@ -154,7 +170,11 @@ class AuthInterceptor(Service):
             await method.group_handler(requests, context)
 
     async def _call_stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
-        """Check and run a stream. The login is checked again for each request, and root's role for each response."""
+        """Check and run a stream.
+
+        The login is checked again for each request. If the method needs the root role, the role is checked again before
+        each response.
+        """
         assert method.stream_handler is not None
         needs_root = method.policy is Policy.ROOT
         context.audit = partial(self._record, method)
@@ -169,7 +189,9 @@ class AuthInterceptor(Service):
                     if needs_root:
                         context.check_policy(self._backend.store.auth)
                     yield response
-                    del response  # an idle stream must not keep memory that is no longer charged
+                    # The response is no longer charged to the account, so do not keep it in memory while the stream is
+                    # idle.
+                    del response
         except ApiError as error:
             context.audit_denial(error.message)
             raise
@@ -190,13 +212,14 @@ class AuthInterceptor(Service):
             del request
 
     def _renew_stream_token(self, token: str, request: Message) -> None:
-        """Keep a stream's token alive, or raise `ApiError` if it has expired and `request` needs it."""
+        """Renew a stream's token. If the token has expired, raise `ApiError`, unless `request` needs no valid token."""
         principal = self._tokens.validate_and_renew(token)
         if principal is not None:
             return
         if type(request) is not rpc.WatchRequest:
             raise InvalidToken
-        # A watch stream outlives its token until the client tries to create another watch.
+        # A watch stream stays open after its token has expired. It fails only when the client tries to create another
+        # watch.
         if request.HasField("create_request"):
             # With this code, etcd's Go client logs in again and resumes its watches instead of giving up.
             raise ApiError(Code.UNAVAILABLE, InvalidToken.message)
@@ -218,8 +241,10 @@ class AuthInterceptor(Service):
         except AccessDenied:
             pass
         else:
-            # While auth is off, `_identify` treats an unknown token as anonymous. A token includes the log position at
-            # which it was issued, which shows whether auth may have been enabled by an entry that this node lacks.
+            # While authentication is off in the local state, `_identify` treats an unknown token as anonymous. But this
+            # node may be lagging, and may lack the log entry that enabled authentication. A token includes the log
+            # position at which it was issued. If this node has not reached that position, it catches up and identifies
+            # the caller again.
             has_unknown_token = token and not context.principal
             if not has_unknown_token or not self._tokens.is_newer_than_local_state(token):
                 return
@@ -233,18 +258,22 @@ class AuthInterceptor(Service):
             return
 
         await self._waits.check_leader_and_cluster_id(context)
-        # Replaying a log can take longer than a lease lasts. If there is a leader, another node can renew it.
+        # Catching up with the log can take longer than a lease's TTL. If there is a leader, a renewal therefore waits
+        # only briefly, so that the client can renew the lease through another node.
         is_renewal = method.request_class is rpc.LeaseKeepAliveRequest
         if context.fails_fast or (is_renewal and self._backend.status().leader is not None):
             context = replace(context, timeout_s=min(context.timeout_s, NO_LEADER_DELAY_S))
         try:
             await self._waits.catch_up(context)
         except (NoLeader, NotProposed):
-            # After `NoLeader`, etcd's Go client would give up its watches for good.
+            # Return a different error, because `NoLeader` would make etcd's Go client give up its watches permanently.
             raise self._not_caught_up_error(method) from None
 
     def _not_caught_up_error(self, method: Method) -> NotReady:
-        """Return the error for a call that has waited in vain. It names the missing voters, as `MemberList` would."""
+        """Return the error for a call that timed out while it waited for the node to catch up.
+
+        If there is no leader, the error lists the voters that this node cannot reach.
+        """
         status = self._backend.status()
         reason = "this node has not caught up with a leader since it started"
         missing = tuple(voter for voter in self._backend.configuration().voters if voter not in status.connected)
@@ -293,7 +322,8 @@ class AuthInterceptor(Service):
             if not auth.is_enabled:
                 return
             event = "login" if outcome == "ok" else "login_failed"
-            # An unknown name is not recorded, because it may be a password that was typed in the wrong place.
+            # If no user has this name, the name is not recorded. It may be a password that was typed in the wrong
+            # place.
             user = request.name if request.name in auth.users else ""
             request = None
 

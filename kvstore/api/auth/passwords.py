@@ -3,14 +3,17 @@
 One thread computes one hash at a time, and after a wrong password it sleeps for the CPU time that the hash took. A
 flood of guesses therefore takes at most half a core and the memory of one hash.
 
-Client hosts take turns at the thread. Within a host, the connection with the fewest failed and waiting logins goes
+Client hosts take turns using the thread. Within a host, the connection with the fewest failed and waiting logins goes
 first. Ties go to the user name with the fewest waiting logins. A legitimate login thus waits for a few hashes, not for
 the whole flood.
 
-A correct password is remembered, and needs no hash the next time. A login with a remembered password still waits for
-its turn. Otherwise an attacker would know that any guess without an immediate answer is wrong. But such a login passes
-its turn on immediately, so many clients that reconnect together do not delay each other.
-For the same reason, a cancelled login keeps its turn until the thread has finished with it.
+A correct password is remembered, and needs no hash the next time. If such a login were answered immediately, an
+attacker could test guesses quickly: any guess without an immediate answer would be wrong. Two rules prevent that
+attack:
+
+- A login with a remembered password still waits for its turn. It then passes the turn on immediately, so many clients
+  that reconnect together do not delay each other.
+- A login that is cancelled keeps its turn until the thread has finished checking its password.
 """
 
 import asyncio
@@ -43,7 +46,7 @@ def hash_password(password: str) -> str:
 
 
 class _Login(NamedTuple):
-    """A place in the queue for the hashing thread. `turn` completes when the login reaches the front."""
+    """A place in the queue for the hashing thread. The future `turn` is resolved when the login's turn comes."""
 
     account: Account
     user: str
@@ -56,11 +59,13 @@ class PasswordChecker:
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="passwords")
-        self._waiting: dict[str, dict[_Login, None]] = {}  # an ordered set for each host; the first host is served next
+        # The waiting logins of each host, as an ordered set. The first host in the dictionary is served next.
+        self._waiting: dict[str, dict[_Login, None]] = {}
         self._running: _Login | None = None  # the login that may use the thread now
         self._work: asyncio.Future[Any] | None = None  # the thread's latest job
         self._failures: WeakKeyDictionary[Account, int] = WeakKeyDictionary()  # wrong passwords, by connection
-        # etcd's clients log in again for every stream, so correct passwords are remembered, as keyed digests.
+        # etcd's clients log in again for every stream, so correct passwords are remembered. Only an HMAC of each
+        # password is kept, computed with this key.
         self._digest_key = secrets.token_bytes()
         self._verified: set[tuple[str | None, bytes]] = set()  # (stored hash, digest of the password that matched)
 
@@ -73,8 +78,8 @@ class PasswordChecker:
         The queue needs no limit of its own, because each waiting call counts against the memory limit for callers.
 
         Yields:
-            Whether the caller may use the thread. If `needs_thread` returns False when the turn comes, this is False,
-            and the turn has already passed to the next login.
+            Whether the body of the `async with` block may use the thread. The value is False if `needs_thread` returned
+            False when the turn came. In that case, the turn has already passed to the next login.
         """
         turn = asyncio.get_running_loop().create_future()
         login = _Login(account, user, needs_thread, turn)
@@ -133,7 +138,7 @@ class PasswordChecker:
         return sorted(logins, key=rank)
 
     def is_remembered(self, password_hash: str | None, password: str) -> bool:
-        """Return whether `verify` has found the password correct. A login must still wait for its turn."""
+        """Return whether `verify` has accepted this password before. Even then, a login must wait for its turn."""
         return (password_hash, self._digest(password)) in self._verified
 
     def _digest(self, password: str) -> bytes:
@@ -159,7 +164,7 @@ class PasswordChecker:
         return is_correct
 
     async def _run_in_thread(self, function: Callable[[], _T]) -> _T:
-        """Run `function` in the hashing thread, to its end even if the caller is cancelled."""
+        """Run `function` in the hashing thread. It runs to completion even if the calling task is cancelled."""
         work = asyncio.wrap_future(self._thread.submit(function))
         self._work = work
         return await asyncio.shield(work)

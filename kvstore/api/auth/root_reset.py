@@ -33,7 +33,8 @@ def schedule_root_password_reset(data_dir: Path, password: str) -> None:
     """
     temporary_path = data_dir / f"{_FILE_NAME}.tmp"
     temporary_path.unlink(missing_ok=True)
-    # Mode "x" refuses an existing path. So under sudo, this never follows a symlink planted by the node's OS user.
+    # Mode "x" fails if the path exists. So when this runs under sudo, it never follows a symlink that the node's OS
+    # user has placed there.
     with temporary_path.open("x") as file:
         file.write(hash_password(password))
         if os.geteuid() == 0:  # the node usually runs as another OS user, which must be able to read the file
@@ -42,7 +43,7 @@ def schedule_root_password_reset(data_dir: Path, password: str) -> None:
 
 
 async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: AuditLog) -> None:
-    """Replicate the password that `schedule_root_password_reset` left, if any, retrying until there is a quorum."""
+    """Replicate the password hash that `schedule_root_password_reset` saved, if any. Retry until there is a quorum."""
     path = data_dir / _FILE_NAME
     try:
         password_hash = path.read_text()

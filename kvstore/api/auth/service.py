@@ -61,7 +61,8 @@ class AuthService(Service):
 
         The password is first checked against the local state, which may be stale. A match there is enough: if the
         password has changed, the state machine refuses to store the token. Only after a mismatch does the node wait for
-        a read index and check again. So correct logins do not hold up the queue for a round trip each.
+        a read index and check again. So a correct login does not block the queue for the hashing thread during a round
+        trip to the leader.
         """
         auth = self._backend.store.auth
         known_user = auth.users.get(request.name) if auth.is_enabled else None
@@ -69,7 +70,8 @@ class AuthService(Service):
         def needs_thread() -> bool:
             return known_user is None or not self._passwords.is_remembered(known_user.password_hash, request.password)
 
-        # Wait for the password thread first, so that a flood of logins causes no flood of ReadIndex requests.
+        # Queue for the hashing thread before asking for a read index. Otherwise a flood of logins would cause a flood
+        # of read index requests.
         async with self._passwords.wait_in_queue(context.account, request.name, needs_thread=needs_thread) as has_turn:
             if known_user is not None and not has_turn:  # the password is remembered as correct
                 return known_user
@@ -107,15 +109,18 @@ class AuthService(Service):
     async def _hash_password(
         self, request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest, context: Context
     ) -> None:
-        """Replace the password by its hash. As in etcd, a change to an empty password blocks the user's logins."""
+        """Replace the password in `request` with its hash.
+
+        As in etcd, changing a password to the empty string means that the user can no longer log in with a password.
+        """
         if request.hashedPassword:
             raise ApiError(Code.INVALID_ARGUMENT, "kvstore: hashedPassword is not supported; send the password")
         password = request.password
         request.password = ""
         is_unusable = request.options.no_password if isinstance(request, rpc.AuthUserAddRequest) else not password
         if not is_unusable:
-            # Hashing is queued per user name. Use an empty name, so that the change does not wait behind attempts to
-            # guess this user's password.
+            # The queue for the hashing thread gives lower priority to user names with many waiting logins. Use an empty
+            # name, so that the change does not wait behind attempts to guess this user's password.
             async with self._passwords.wait_in_queue(context.account, ""):
                 request.hashedPassword = await self._passwords.hash(password)
 

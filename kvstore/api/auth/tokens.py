@@ -3,8 +3,9 @@
 Like etcd's simple tokens, they expire only when unused. A new token is valid for twice the TTL. When it is used with
 less than one TTL left, the node replicates a later expiry time.
 
-A token has the form `<secret>.<applied_end>`, such as `9f86...2f01.1042`, where the number is the issuing node's
-`applied_end`. A node that does not know the token can therefore tell whether its own state may merely be behind.
+A token has the form `<secret>.<applied_end>`, such as `9f86...2f01.1042`. The number is how far the issuing node had
+applied the log. A node that does not know a token compares this number with its own `applied_end`. If the token's
+number is higher, the token may be valid, and the node may only be lagging.
 
 `AuthService` issues a token at each login, and `AuthInterceptor` validates the tokens that calls present.
 """
@@ -31,7 +32,7 @@ _TOKEN_FORMAT: Final = re.compile(r"[0-9a-f]{32}\.([0-9]{1,20})")
 
 
 class TokenProvider:
-    """Issues and validates tokens. A token expires between `ttl_s` and twice that long after its last use."""
+    """Issues and validates tokens. After its last use, a token stays valid for between `ttl_s` and `2 * ttl_s`."""
 
     def __init__(self, backend: Backend, writes: WritePath, *, ttl_s: int) -> None:
         self._backend = backend
@@ -60,12 +61,12 @@ class TokenProvider:
         return stored_token.principal
 
     def is_newer_than_local_state(self, token: str) -> bool:
-        """Return whether the token claims to be newer than this node's state."""
+        """Return whether the log position in the token is beyond what this node has applied."""
         match = _TOKEN_FORMAT.fullmatch(token)
         return match is not None and int(match[1]) > self._backend.store.applied_end
 
     async def _renew(self, digest: str, principal: int) -> None:
-        with suppress(ApiError):  # the next use tries again
+        with suppress(ApiError):  # if the renewal fails, the token's next use starts another
             await self._store(digest, Context(principal=principal))
         del self._renewals[digest]
 

@@ -1,6 +1,6 @@
 """The steps that gRPC and JSON calls share: admission, parsing, error mapping and metrics.
 
-`GrpcConnection` and `HttpConnection` take these steps through the one `Dispatcher` of their `Frontend`.
+A `Frontend` has one `Dispatcher`, which performs these steps for every `GrpcConnection` and `HttpConnection`.
 
 To *admit* a call is to authenticate it, and then to wait until its connection may use more memory. Only then is the
 request decompressed and parsed, because a small request can take far more memory once parsed.
@@ -38,8 +38,9 @@ REQUEST_COPIES: Final = 3
 
 _TINY_BYTES: Final = 64  # a request up to this size is parsed without counting its items or estimating its memory
 
-# The most list items, such as compares and operations, that are parsed in one request. It is above the limit on
-# operations, so that a request slightly over that limit gets validation's detailed error.
+# A request with more list items than this, such as compares and operations, is refused before it is parsed. The value
+# is above the limit on operations, so that a request that is only slightly over that limit is parsed and gets a
+# detailed error from validation.
 _ITEMS_MAX: Final = TXN_TOTAL_OPERATIONS_MAX * 5 // 4
 _ITEM_BYTES_MIN: Final = 5  # the smallest encoding of a compare or an operation that has a key
 
@@ -69,7 +70,8 @@ class Dispatcher:
         self._on_corruption = on_corruption
 
         self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
-        self.fallback: Callable[[str], Method] | None = None  # while the API is suspended, makes a method that refuses
+        # Set while the node refuses API calls. Given a path, it returns a method that refuses the call.
+        self.fallback: Callable[[str], Method] | None = None
         self.authenticator: Authenticator | None = None
         self.open_groups: dict[object, Any] = {}  # the `CallGroup` objects that further unary calls may still join
 
@@ -101,18 +103,22 @@ class Dispatcher:
         return True
 
     def starts_early(self, headers: RequestHeaders) -> bool:
-        """Return whether a call can fail before its first message, and so must start even if no message arrives."""
+        """Return whether to start a call's handler even if the client sends no message.
+
+        This is needed for a call that can fail before its first message, because the node has lost its leader.
+        """
         method = self.methods.get(headers.path)
         if method is None or not method.ends_without_leader:
             return False
         return Context(metadata=headers.metadata).requires_leader
 
     async def admit(self, method: Method, context: Context) -> None:
-        """Raise `ApiError` unless the call is authenticated, and wait until its connection has room for it."""
+        """Authenticate the call or raise `ApiError`. Then wait until the connection may use more memory."""
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
-        # A method with a group handler waits later, in the pipeline. Blocking its writes here could deadlock: the
-        # window updates that would release the unsent responses may be queued behind the client's next writes.
+        # A method with a group handler does not wait here, but later, in the pipeline. Blocking its writes here could
+        # cause a deadlock: the unsent responses may need HTTP/2 window updates from the client, and those updates may
+        # be queued behind the client's next writes.
         if context.account.unsent_bytes and method.group_handler is None:
             await context.account.wait_until(context.account.can_build_response)
 
@@ -120,10 +126,11 @@ class Dispatcher:
         """Decompress and parse a request of an admitted call, or raise `ApiError`.
 
         Returns:
-            The request, its encoded size in bytes, and an estimate of the additional bytes that its objects take.
+            The request, its encoded size in bytes, and an estimate of the additional memory that the parsed objects
+            take, in bytes.
         """
-        # Nothing counts the memory of a closed connection, yet its streams run until their cancellation reaches them.
-        # So they must not parse any more requests.
+        # The streams of a closed connection keep running until their cancellation takes effect. Their memory is no
+        # longer counted, so they must not parse any more requests.
         if account.is_closed and not account.is_exempt:
             raise ApiError(Code.UNAVAILABLE, "kvstore: the connection is closed")
 
@@ -139,13 +146,14 @@ class Dispatcher:
         try:
             if size <= _TINY_BYTES or is_flat(method.request_class.DESCRIPTOR):
                 return method.request_class.FromString(data), size, 0
-            # A message of the session stream holds many requests, so its limit grows with its size.
+            # A message of the session stream holds many requests, so a larger message may have more items.
             items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.is_multiplexed else _ITEMS_MAX
             if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
                 raise TooManyOperations
 
-            # Two encoded bytes can become an object of 150 bytes. Protobuf does not report its allocations, and
-            # counting the objects would take far longer than parsing them. The parsing time gives an upper bound.
+            # Estimate the memory of the parsed request, in which two encoded bytes can become an object of 150 bytes.
+            # Protobuf does not report its allocations, and counting the objects would take far longer than parsing
+            # them. But the parser can allocate only so much per second, so the parsing time gives an upper bound.
             started_at = time.thread_time()
             request = method.request_class.FromString(data)
             parse_s = time.thread_time() - started_at
@@ -171,7 +179,10 @@ class Dispatcher:
             self.requests_in_flight -= 1
 
     def stream_handler(self, method: Method) -> StreamHandler:
-        """Return a streaming handler for any method. A unary method runs once the client has half-closed."""
+        """Return a streaming handler for any method.
+
+        For a unary method, the handler waits until the client has closed its sending side, and then runs the call.
+        """
         if method.stream_handler is not None:
             return method.stream_handler
 
@@ -211,7 +222,7 @@ def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Acco
     if type(data) is Compressed:
         try:
             data = data.inflate(encoding, bytes_max=ANONYMOUS_MESSAGE_BYTES_MAX)
-        except CallRejected:  # the request is too large for this trial, or invalid
+        except CallRejected:  # the request decompresses to more than that limit, or is invalid
             return True
     expansion = REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else _PARSED_PER_BYTE_MAX
     parsed_bytes = expansion * len(data)
@@ -238,7 +249,8 @@ def is_flat(descriptor: Any) -> bool:
 def identify_caller(transport: asyncio.BaseTransport) -> Caller:
     """Return a client's address, its certificate's common name, and whether the certificate also allows server use."""
     host, port = host_and_port(transport.get_extra_info("peername"))
-    common_name = transport.get_extra_info("common_name") or ""  # set only if the port treats it as a user name
+    # The common name is set only if this port accepts it as a user name.
+    common_name = transport.get_extra_info("common_name") or ""
     has_server_certificate = bool(transport.get_extra_info("has_server_certificate"))
     return Caller(f"{host}:{port}", common_name, has_server_certificate)
 

@@ -2,9 +2,11 @@
 
 The listener creates a `GrpcConnection` for each client that speaks HTTP/2.
 
-A unary call that arrives complete joins a group (`kvstore.api.frontend.unary`). All other calls are handled as
-streams, with backpressure in both directions: unconsumed requests keep the client's flow-control window closed, and
-unread responses block the handler. A client *half-closes* a stream to say that it will send no more requests.
+A unary call whose whole request has arrived joins a group (`kvstore.api.frontend.unary`). All other calls are handled
+as streams, with backpressure in both directions. Requests that the handler has not consumed keep the client's
+flow-control window closed. Responses that the client has not read block the handler.
+
+A client *half-closes* a stream to say that it will send no more requests.
 """
 
 import asyncio
@@ -49,18 +51,22 @@ STALL_CHECK_S: Final = 30.0
 A connection is closed if two checks in a row find the same incomplete preface, frame, header block or message.
 """
 ANONYMOUS_CHECK_S: Final = 10.0
-"""The interval between stall checks before login. Every open call then counts as incomplete, except a public stream."""
+"""The interval between stall checks on a connection that has not logged in.
+
+On such a connection, every open call counts as incomplete, except a call of a streaming method.
+"""
 
 _MESSAGE_OVERHEAD_BYTES: Final = 64  # approximate memory of a queued message, without its data
-# If `Dispatcher.starts_early` holds, a stream without a message starts after this delay. The delay lets a first
-# message that is on its way arrive; `_start_stream` says why that matters.
+# If `Dispatcher.starts_early` is true for a stream, its handler starts after this delay even if no message has arrived.
+# The delay gives a first message that is already on its way time to arrive. `_start_stream` explains why a handler
+# should not start before that message.
 _SILENT_STREAM_START_S: Final = 1.0
 _STREAM_BYTES: Final = 6 << 10  # approximate memory of a stream's generators and buffers
 
 _GO_RETRYABLE_MESSAGE: Final = "there is no connection available"
-"""The exact text after which etcd's Go client repeats a write on its next endpoint (`isSafeRetryMutableRPC`).
+"""The exact error text that makes etcd's Go client retry a write on its next endpoint (`isSafeRetryMutableRPC`).
 
-No status code or metadata makes that client retry. This text hides the real reason, so only Go clients are sent it.
+No status code or metadata makes that client retry. The text hides the real reason, so it is sent only to Go clients.
 """
 
 
@@ -84,12 +90,13 @@ class _StreamCall(StreamWriter):
         self._messages: deque[bytes] = deque()
         self._dispatcher = dispatcher
         self._account = account
-        # The connection counts the received bytes. This reservation adds the queued messages' overhead and the parsed
-        # request.
+        # The connection charges the account for the received bytes. This reservation also charges it for the overhead
+        # of the queued messages and for the parsed request.
         self._requests = Reservation(account)
         self.parsed_bytes = 0  # the estimated memory of the latest parsed request
         self._half_closed = False
-        self._is_cut_short = False  # whether the server has ended requests that the client would have gone on sending
+        # Whether `drain` has stopped the requests of a watch or keep-alive stream that the client had not half-closed.
+        self._is_cut_short = False
         self._is_closed = False
         self._waiter: asyncio.Future[None] | None = None  # the handler waits on this for the next message
 
@@ -104,7 +111,11 @@ class _StreamCall(StreamWriter):
         self._wake()
 
     def drain(self) -> None:
-        """End the requests. A watch or keep-alive stream then fails, because etcd's clients do not reopen after OK."""
+        """Accept no more requests, as if the client had half-closed the stream.
+
+        A watch or keep-alive stream then fails with an error, because etcd's clients do not reopen a stream that ends
+        with the status OK.
+        """
         if not self._half_closed and self.method is not None:
             self._is_cut_short = self.method.request_class in (WatchRequest, LeaseKeepAliveRequest)
         self.half_close()
@@ -119,7 +130,11 @@ class _StreamCall(StreamWriter):
             self._requests.set(self.parsed_bytes + _MESSAGE_OVERHEAD_BYTES * len(self._messages))
 
     def _release_request(self) -> None:
-        """Stop charging for the latest request, if the handler is known to drop it before asking for the next."""
+        """Stop charging for the memory of the latest request, if the handler is known to have dropped the request.
+
+        Only the session stream's handler (`Method.is_multiplexed`) is known to drop each request before it asks for the
+        next request.
+        """
         if self.method is not None and self.method.is_multiplexed:
             self.parsed_bytes = 0
             self._count_requests()
@@ -168,7 +183,9 @@ class _StreamCall(StreamWriter):
                     del encoded
                 else:
                     await self.send(response)
-                del response  # an idle stream must not keep memory that is no longer charged
+                # The response is no longer charged to the account, so do not keep it in memory while the stream is
+                # idle.
+                del response
                 if self._account.is_slice_over():
                     await asyncio.sleep(0)
         if self._is_cut_short:
@@ -196,7 +213,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self.handlers: dict[int, asyncio.Task[None] | CallGroup] = {}
         self._cancelled: set[asyncio.Task[None]] = set()  # cancelled handlers that have not ended yet
         self._last_request_at = 0.0
-        self._identified_stream_id = 0  # the latest call whose headers were tried for a login, or 0
+        # The stream id of the latest call whose headers were used to try to log the connection in, or 0.
+        self._identified_stream_id = 0
         self._stall_timer: asyncio.TimerHandle | None = None
 
     def idle_since(self) -> float | None:
@@ -210,7 +228,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._cancel(*self.handlers)
 
     def drain(self) -> None:
-        """Ask the client to reconnect, and end the request side of every stream, as if the client had done so."""
+        """Ask the client to reconnect, and treat every stream as if the client had half-closed it."""
         self._connection.drain()
         if self._connection.has_output:
             self.flush()
@@ -248,7 +266,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     # The HTTP/2 parser caches headers, so repeated headers are normally the same object.
                     if group is None or group.is_full or group.headers is not headers:
                         group = self._open_group(headers, message, is_alone=len(events) == 1)
-                        if self.handlers:  # the group's task may move to a shared account, which counts no memory
+                        # Charge this connection for the memory of the group's task. The task may move to a shared
+                        # account, which is not charged for memory.
+                        if self.handlers:
                             held_bytes += TASK_BYTES
                     if group is None:
                         self._on_call_started(stream_id, headers)
@@ -278,10 +298,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._expect_uploads()
 
     def _expect_uploads(self) -> None:
-        """Reserve memory for the rest of the incomplete requests. If they can never all fit, refuse the newest.
+        """Reserve memory for the rest of the incomplete requests.
 
-        Waiting for memory would not help: the client interleaves its requests, so the server cannot read the rest of
-        one request without also reading parts of the others.
+        If they could never all fit into memory, refuse the newest requests. Waiting for memory would not help: the
+        client interleaves its requests, so the server cannot read the rest of one request without also reading parts of
+        the other requests.
         """
         uploads = self._calls.missing_bytes
         size = sum(uploads.values())
@@ -295,7 +316,10 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._scheduled.expect(size)
 
     def _identify_by_newest_call(self) -> None:
-        """Try to log in with the newest call's headers, because its first message may be large or come much later."""
+        """Try to log the connection in with the headers of its newest call.
+
+        This does not wait for the call's first message, which may be large or may arrive much later.
+        """
         stream_id = self._calls.last_stream_id
         if stream_id == self._identified_stream_id:
             return
@@ -319,7 +343,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _check_stalled(self, incomplete_at_last_check: set[Hashable]) -> None:
         """Close the connection if something has stayed incomplete since the last check. Otherwise check again later."""
-        if self.account.is_anonymous:  # try again: the node may have been starting, or not have known the token yet
+        # Try to log in again. At the last attempt, the node may have been starting, or may not have known the token
+        # yet.
+        if self.account.is_anonymous:
             self._identified_stream_id = 0
             self._identify_by_newest_call()
 
@@ -346,7 +372,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         return Context(headers.timeout_s, headers.metadata, stopping, account.can_build_response, self.caller, account)
 
     def _cancel(self, *stream_ids: int) -> None:
-        """Cancel the handlers of calls. A group's task is cancelled only when none of its calls is awaited any more."""
+        """Cancel the handlers of calls. A group's task is cancelled only when no client waits for it any more."""
         for stream_id in stream_ids:
             task = self.handlers.pop(stream_id, None)
             if isinstance(task, CallGroup):
@@ -362,8 +388,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _open_group(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> CallGroup | None:
         """Return the group for a complete call to join, or None if the call's method is unknown or streaming.
 
-        Applications tend to have many connections with one small call each. Such calls share a group across all
-        connections of their caller. `is_alone` is True if the call was the only event in the bytes just received.
+        Applications tend to have many connections with one small call each. So a small call that arrives alone may
+        share a group with calls on the caller's other connections. `is_alone` is True if the call was the only event in
+        the bytes just received.
         """
         dispatcher = self._dispatcher
         account = self.account
@@ -372,7 +399,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if method is None or method.handler is None:
             return None
 
-        is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX  # and not compressed
+        # A compressed message has a subclass of `bytes` as its type, so it never counts as small.
+        is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
         has_room = not account.scheduler.memory.is_under_pressure or account.can_build_large_response()
         may_span_connections = method.group_handler is not None and is_alone and is_small and has_room
         owner = account.caller if may_span_connections else self
@@ -404,7 +432,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         else:
             self._calls.respond(call.stream_id, response)
             if type(response) is list or len(response) > SMALL_COMMAND_BYTES:
-                self.flush()  # so that the account is up to date for the next response
+                self.flush()  # Flushing updates the account's memory before the next response is built.
         return True
 
     # Streaming calls
@@ -435,9 +463,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             stream.close()
 
     def _flush_streams(self) -> None:
-        """Flush the first output of an event loop iteration at once, and any later output in one deferred flush."""
+        """Flush the first output of an event loop iteration immediately. Leave later output to one deferred flush."""
         if not self._flush_scheduled and self._connection.has_output:
-            self.flush()  # do not defer this: a disk write may be about to block the event loop
+            self.flush()  # Flush now instead of later, because a database commit may be about to block the event loop.
             self.flush_soon()
         else:
             self.count_buffers()
@@ -457,8 +485,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _start_stream(self, stream_id: int, stream: _StreamCall) -> None:
         """Start the handler once a message or half-close arrives.
 
-        If the server ended the call any earlier, a grpcio client would lose the call's status. A call that the client
-        has already reset gets no task, because the limit on open streams would not bound such tasks (CVE-2023-44487).
+        The handler does not start as soon as the headers arrive, because it might then end the call before the first
+        message, and a grpcio client would lose the call's status.
+
+        A call that the client has already reset gets no task. It no longer counts towards the limit on open streams, so
+        a client could otherwise create any number of tasks (CVE-2023-44487).
         """
         if stream.method is None:
             self._close_stream(stream_id)
@@ -470,7 +501,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
         context = self.context(stream.headers)
         if method.stream_handler is not None:  # otherwise it is a unary call that arrived in pieces
-            context.can_build_response = lambda: True  # unread responses block a stream's handler
+            # A stream's handler already blocks while the client has unread responses, so it need not check the buffers
+            # before it builds a response.
+            context.can_build_response = lambda: True
             context.parsed_bytes = lambda: stream.parsed_bytes
 
         with self._dispatcher.metrics.measure(method.path, context) as measurement:
@@ -496,7 +529,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if stream is not None and isinstance(api_error, NotReady):
             cannot_apply = type(api_error) is CannotApply
             if cannot_apply:
-                self._connection.drain()  # a load balancer can choose another node only for a new connection
+                # Ask the client to reconnect, because a load balancer can choose another node only for a new
+                # connection.
+                self._connection.drain()
             is_go = "grpc-go/" in dict(stream.headers.metadata).get("user-agent", "")
             if is_go and (cannot_apply or (api_error.is_starting and api_error.rpc_can_write)):
                 message = _GO_RETRYABLE_MESSAGE

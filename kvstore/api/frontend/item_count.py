@@ -1,11 +1,12 @@
-"""Counts the items of an encoded request, so that `Dispatcher.parse` can refuse too many before it parses them.
+"""Counts the items of an encoded request, so that `Dispatcher.parse` can refuse a request with too many items.
 
 An *item* is a message in a list, such as one compare or operation of a transaction.
 
-Protobuf's parser cannot be paused, and turns an item of two bytes into an object of 150 bytes. This module uses the
-parser only to *split* one level of a request into byte strings, which is several times cheaper. Splitting works because
-a nested message is encoded like a `bytes` field. For example, a transaction with three compares (field 1) splits into
-three byte strings in `f1`. The next level is split only if the count is still within the limit.
+The count must be known before the request is parsed, because protobuf's parser cannot be paused, and turns an item of
+two bytes into an object of 150 bytes. This module uses the parser only to *split* one level of a request into byte
+strings, which is several times cheaper. Splitting works because a nested message is encoded like a `bytes` field. For
+example, the compares of a transaction are its field 1. So a transaction with three compares splits into a message whose
+field `f1` has three byte strings. The next level is split only if the count is still within the limit.
 """
 
 from typing import Any, Final

@@ -33,12 +33,13 @@ from kvstore.net.tls import TlsCredentials, warn_if_tls_on_plaintext_port
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 
-# The time for a connection's first bytes. It is long, because a client that opens thousands of connections at once is
-# slow to use them.
+# How long a new connection may take to send its first bytes. The time is long, because a client that opens thousands of
+# connections at once is slow to use them.
 SNIFF_TIMEOUT_S: Final = 60.0
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
 
-# `shed_clients` sends one client away per interval. A busy node needs about this long for a handshake and a login.
+# `shed_clients` asks one client per interval to move to another node. A busy node needs about this long for a new
+# client's handshake and login.
 _SHED_INTERVAL_S: Final = 0.0125
 _SHED_POLL_S: Final = 0.05
 _DRAIN_POLL_S: Final = 0.01
@@ -52,9 +53,9 @@ class ServingState(NamedTuple):
     """How a `Frontend` treats its clients. Probes, metrics and the console's files are served in every state.
 
     Attributes:
-        refusal: Unless None, new API calls are rejected with `NotReady` and this explanation.
+        refusal: If not None, new API calls are rejected with `NotReady`, with this text as the reason.
         is_starting: The node refuses calls only because it is still starting.
-        ends_calls: On entering this state, the calls and streams in progress are ended too.
+        ends_calls: When the frontend enters this state, it also aborts the calls and streams in progress.
         is_healthy: The gRPC health status is SERVING.
         refuses_grpc: gRPC connections are closed and refused. Answering with errors is not enough: etcd's clients
             spread their calls over all endpoints that they can connect to, and do not retry a write elsewhere.
@@ -330,15 +331,15 @@ class Frontend:
             dispatcher.fallback = lambda path: _Refusal(reason, is_starting, path).as_method()
 
     async def shed_clients(self, *, within_s: float, is_futile: Callable[[], bool]) -> None:
-        """Refuse new connections, and send the clients to other nodes one by one, while serving the rest.
+        """Refuse new connections, and ask the clients one by one to move to other nodes, while serving the rest.
 
-        If thousands of clients left at once, they would queue at the other nodes, unable to renew their leases. The
-        holder of a short lease goes right after a renewal, when it has the most time to move. The newest clients go
-        last: in a rolling restart, they have just moved here and may not have renewed their leases.
+        If thousands of clients left at once, they would queue at the other nodes, unable to renew their leases. A
+        client with a short lease is moved right after a renewal, when it has the most time to move. The newest clients
+        are moved last: in a rolling restart, they have just moved here and may not have renewed their leases.
 
-        Return early once `is_futile` says that no other node will serve the clients. Going on would make the clients
-        that have already left lose their leases: they could not renew anywhere, while this node keeps the lease clock
-        running.
+        Return early if `is_futile` returns true, which means that no other node will serve the clients. The clients
+        that have already left cannot renew their leases anywhere then. They would lose their leases if this node kept
+        running, because it keeps the lease clock advancing.
         """
         self._health.close()
         await self._listener.stop_accepting()
@@ -360,8 +361,9 @@ class Frontend:
     async def stop(self, *, grace_s: float) -> None:
         """Reject new requests, half-close streams, and wait up to `grace_s` for running calls to finish.
 
-        A request that is unread when its connection closes leaves the client unsure whether it was applied. The server
-        therefore keeps reading until no more requests arrive, and rejects each with an error that is safe to retry.
+        If a connection closes before the server has read a request, the client cannot know whether the request was
+        applied. The server therefore keeps reading until no more requests arrive, and rejects each request with an
+        error that says that a retry is safe.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_s
@@ -389,7 +391,8 @@ class Frontend:
     def end_calls(self) -> None:
         """End all calls at once, by dropping the current connections."""
         for client in self._close_connections():
-            client.abort()  # `close` alone lets an HTTP/1.1 response finish, which a watch never does
+            # `close` alone would wait for an HTTP/1.1 response to finish, and the response of a watch never finishes.
+            client.abort()
 
     def _close_connections(self) -> list[_Connection]:
         for transport in list(self._connections.sniffing):

@@ -1,17 +1,20 @@
-"""Serves unary gRPC calls in groups. `GrpcConnection` adds each call to a group if its request has arrived complete.
+"""Serves unary gRPC calls in groups. `GrpcConnection` adds a call to a group if the whole request has arrived.
 
-A task, a deadline and a wake-up per call would cost more than a small request, so calls share them. A *group* consists
-of the calls with equal headers that arrive before the group's task starts; often that is a single call. The task
-decodes the requests, runs the handler and encodes the answers.
+For a small request, creating a task, setting a deadline and waking the task would cost more than the request itself. So
+calls share this work. A *group* consists of the calls with equal headers that arrive before the group's task starts;
+often that is a single call. The task decodes the requests, runs the handler and encodes the answers.
 
-A call that would hold up the others moves to a group of its own, in `CallGroup.separate`:
+A call that would delay the other calls of its group moves to a group of its own, in `CallGroup.separate`. This can
+happen at two stages:
 
-- While decoding: if its method has no group handler, if the group's requests grow too large, or if it must wait for
-  memory in a group of several connections.
-- In `kvstore.api.pipeline`: before a slow step, such as a scan, a dry run or the full check of permissions.
+- While the group is decoded. A call moves if its method has no group handler, or if the group's requests have grown too
+  large. It also moves if it must wait for memory, and the group has calls of several connections.
+- In `kvstore.api.pipeline`. A call moves before a slow step, such as a scan, a dry run or the full check of
+  permissions.
 
-This cannot be decided on arrival. A request may be parsed only after admission, and whether a step is slow depends on
-the values, permissions and free memory at that step. Until then, the call shares the group's login and read index.
+Whether a call must move cannot be decided when it arrives. A request may be parsed only after the call has been
+authenticated. And whether a step is slow depends on the stored values, the permissions and the free memory at the time
+of that step. Until it moves, a call shares the group's login check and read index.
 
 A cancelled call may still be executed, unless its whole group is cancelled.
 """
@@ -35,7 +38,10 @@ from kvstore.net.http2 import RequestHeaders
 GROUP_CALLS_MAX: Final = 256
 GROUP_BYTES_MAX: Final = 1 << 20
 CALL_BYTES: Final = 1024
-"""The memory charged for a call besides its encoded request. For a small request, this covers the decoded copies."""
+"""The memory that is charged for a call in addition to its encoded request.
+
+For a small request, this amount also covers the decoded copies of the request.
+"""
 
 
 class _Connection(Protocol):
@@ -89,7 +95,7 @@ class Call(Request[Message]):
 
     @property
     def holds_up_others(self) -> bool:
-        """Whether the call's group started with other calls."""
+        """Whether the call's group had more than one call when its task started."""
         return not self.group.has_single_call
 
     def continue_alone(self, steps: RemainingSteps) -> None:
@@ -101,7 +107,7 @@ class CallGroup:
     """Calls of one method, and the task that serves them.
 
     Args:
-        key: Until the task starts, `dispatcher.open_groups` has the group under this key.
+        key: The group's key in `dispatcher.open_groups`, where further calls find the group until its task starts.
     """
 
     def __init__(
@@ -114,7 +120,8 @@ class CallGroup:
         self._is_shared = False  # whether it has calls of several connections
         self._is_admitted = False  # whether its calls were authenticated before the task started
         self._has_started = False
-        self._remaining_steps: RemainingSteps | None = None  # for a call that left its group midway
+        # Set if this group was made for a call that left another group partway through the pipeline.
+        self._remaining_steps: RemainingSteps | None = None
 
         self._dispatcher = dispatcher
         self._method = method
@@ -123,7 +130,7 @@ class CallGroup:
         self._calls: dict[Call, None] = {}  # an ordered set of the unanswered calls
         self._awaited_count = 0  # the number of unanswered calls that have not been cancelled
         self._received_bytes = 0
-        self._succeeded_count = 0  # since the last flush
+        self._succeeded_count = 0  # the calls that have succeeded since the last flush
         self._unflushed: dict[_Connection, None] = {}  # an ordered set of the connections with responses to write
         self._measurement: Measurement | None = None
         self._task: asyncio.Task[None] | None = connection.account.spawn(self._run())
@@ -138,10 +145,10 @@ class CallGroup:
         call.connection.handlers[call.stream_id] = self
 
     def open_to(self, connection: _Connection) -> bool:
-        """Prepare for a call of `connection`, and return whether it may join.
+        """Return whether a call of `connection` may join the group, and if so prepare the group for it.
 
-        A group with calls of several connections runs in their caller's shared account, so that no connection is
-        charged for the time of another.
+        If a group has calls of several connections, its task is charged to an account that all connections of the
+        caller share. That way, no connection is charged for the time of another connection.
         """
         context = self.context
         caller = connection.account.caller
@@ -152,7 +159,9 @@ class CallGroup:
 
         is_identified = self._dispatcher.identify(context)
         if not is_identified or context.account.caller is not caller:
-            return False  # the headers do not log in as that caller
+            # The credentials in the group's headers are unknown, or belong to a different caller than `connection`
+            # does.
+            return False
 
         assert self._task is not None
         shared = context.account.scheduler.shared_account(caller)
@@ -166,16 +175,18 @@ class CallGroup:
         return True
 
     def cancel_one(self) -> "asyncio.Task[None] | None":
-        """Note that a call was cancelled. If no client is waiting any more, end the group's task and return it."""
+        """Note that a call was cancelled. If no client still waits, stop the group's task and return the task."""
         self._awaited_count -= 1
         if self._awaited_count or self._task is None:
             return None
-        if self._has_started:  # a task that has not started will end by itself, unless another call joins
+        # A task that has not started needs no cancellation. It will exit by itself, unless another call joins the
+        # group.
+        if self._has_started:
             self._task.cancel()
         return self._task
 
     async def _run(self) -> None:
-        """Admit, decode and serve the group's calls. Every call has been released when this ends."""
+        """Admit, decode and serve the group's calls. When this method exits, `finish` has run for all its calls."""
         dispatcher = self._dispatcher
         method = self._method
         context = self.context
@@ -185,7 +196,7 @@ class CallGroup:
         self._has_started = True
         self.has_single_call = len(arrived) == 1
 
-        if self._measurement is None:  # a call that has left another group brings its own
+        if self._measurement is None:  # A call that moved here from another group already has a measurement.
             self._measurement = dispatcher.metrics.measure(method.path, context, len(arrived))
         measurement = self._measurement
 
@@ -207,17 +218,18 @@ class CallGroup:
         except Exception as error:
             self._fail(dispatcher.to_api_error(error, method.path))
         finally:
-            # Reference cycles through these would keep the task's frames and the request alive.
+            # Clear these fields, because reference cycles through them would keep the task's frames and the request
+            # alive.
             self._task = None
             self._remaining_steps = None
             for call in list(self._calls):
                 self.finish(call, None)
-            self._flush()  # do not defer this: a disk write may be about to block the event loop
+            self._flush()  # Flush now instead of later, because a database commit may be about to block the event loop.
             if measurement.pending:
                 measurement.end(measurement.pending, Code.CANCELLED)
 
     async def _decode(self, arrived: deque[Call]) -> list[Call]:
-        """Take and decode calls from `arrived` while there is memory. Return the calls that stay in the group."""
+        """Take and decode calls from `arrived` while there is free memory. Return the calls that stay in the group."""
         method = self._method
         account = self.context.account
         # Most requests are *plain*: small, uncompressed and with only scalar fields. Parsing them needs no checks of
@@ -315,7 +327,8 @@ class CallGroup:
             assert self._measurement is not None
             self._measurement.end(1, response.code)
         elif response is not None:
-            if not self._unflushed and self._calls:  # this response must not wait for the remaining calls
+            # Schedule a flush, so that this response does not wait until the remaining calls are answered.
+            if not self._unflushed and self._calls:
                 self._dispatcher.loop.call_soon(self._flush)
             self._unflushed[call.connection] = None
             self._succeeded_count += 1
@@ -323,7 +336,9 @@ class CallGroup:
     def _fail(self, error: ApiError) -> None:
         """Answer all unanswered calls with `error`."""
         for index, call in enumerate(list(self._calls)):
-            if index:  # the code that raised a denial has already written the first call's record
+            # Skip the first call: if the error is a denial, the code that raised it has already written one audit
+            # record.
+            if index:
                 call.audit(error.message)
             self.finish(call, error)
 

@@ -1,18 +1,19 @@
 """The steps that every write and every read takes, whichever transport it came from.
 
-    write: bound and validate -> authorize -> measure -> wait for room -> execute
-    read:  bound and validate -> wait for a read index -> authorize -> wait for room -> execute
+    write: bound and validate -> authorize -> measure -> wait for capacity -> execute
+    read:  bound and validate -> wait for a read index -> authorize -> wait for capacity -> execute
 
-`write_path` and `read_path` take these steps, and `validation` has the first, which they share. "One way in" in
-docs/internals/architecture.md describes them.
+The modules `write_path` and `read_path` implement these steps. They share the first step, which is in `validation`. The
+section "One way in" of docs/internals/architecture.md describes each step.
 
-Every transport decodes its requests and passes them here as a list. Each step answers the requests that it refuses
-and passes on the rest, as one of the types in `kvstore.api.request`. If a step raises `ApiError`, the node itself has
-a problem, and the error applies to all requests that are still unanswered.
+Every transport decodes its requests and passes them here as a list. Each step answers the requests that it refuses and
+passes on the rest, as one of the types in `kvstore.api.request`. If a step raises `ApiError`, the node itself has a
+problem, and the error applies to all requests that are still unanswered.
 
-The requests of a list share one task. If they are unrelated calls, a request that needs a slow step would *hold up
-others*, so it continues *alone*, in a task of its own.
+The requests of a list share one asyncio task. If they are unrelated calls, a request that needs a slow step would delay
+the other requests (`Request.holds_up_others`). That request therefore moves to a task of its own
+(`Request.continue_alone`).
 
-A step empties the queue that it is given. Otherwise the queue would keep an answered request in memory, although no
-connection is charged for that memory any more.
+A step removes each request from the queue that it is given. Otherwise the queue would keep an answered request in
+memory, although no connection is charged for that memory any more.
 """

@@ -1,6 +1,7 @@
-"""The steps of a read: validate -> wait for a read index -> authorize -> wait for room -> execute.
+"""The steps of a read: validate -> wait for a read index -> authorize -> wait for capacity -> execute.
 
-Reads do not enter the log. *Room* is memory for the response. `kvstore.api.pipeline` has the rules for all steps.
+Reads do not enter the log. For a read, *capacity* means free memory for the response. The docstring of
+`kvstore.api.pipeline` has the rules that all steps follow.
 """
 
 import asyncio
@@ -58,7 +59,7 @@ class ReadPath:
 
     async def read_valid(self, valid: deque[ValidRead], context: Context, gets: Gets | None = None) -> None:
         """Take reads through all the steps after validation."""
-        # Catch up with the leader, unless a read is serializable and the local state permits it.
+        # Wait for a read index. A serializable read skips this wait, provided that the local state permits the read.
         waiting = await self._execute_serializable_reads(valid, context)
         if not waiting and gets is None:
             return
@@ -70,7 +71,7 @@ class ReadPath:
         except asyncio.CancelledError:
             self._abandon_reads(waiting, gets, context)
             raise
-        # Authorize, wait for room and execute. Permissions come from the same state that is read.
+        # Authorize, wait for capacity and execute. A read is authorized against the same state that it reads.
         if gets is not None:
             await self._execute_gets(gets, context)
         while waiting:
@@ -84,7 +85,7 @@ class ReadPath:
         return request.take_response()
 
     async def read_alone(self, read: ValidRead, context: Context) -> None:
-        """Answer a read, in a task of its own if it would hold up others."""
+        """Answer one read. If it shares a task with unrelated requests, move it to a task of its own."""
         steps = partial(self.read_valid, deque([read]))
         if read.request.holds_up_others:
             read.request.continue_alone(steps)
@@ -92,9 +93,10 @@ class ReadPath:
             await steps(context)
 
     async def _execute_serializable_reads(self, reads: deque[ValidRead], context: Context) -> deque[ValidRead]:
-        """Answer the reads that need no read index, and return the others.
+        """Answer the reads that need no read index, and return the remaining reads.
 
-        A read that the local state denies needs a read index, because its permission may be new.
+        Even a serializable read needs a read index if the local state denies it, because the permission may have been
+        granted in a slot that this node has not applied yet.
         """
         waiting: deque[ValidRead] = deque()
         while reads:
@@ -111,13 +113,17 @@ class ReadPath:
     def _abandon_reads(
         self, reads: Sequence[ValidRead], gets: Gets | None, context: Context, error: ApiError | None = None
     ) -> None:
-        """End reads that got no read index. Audit each forbidden read, and answer every read with `error` if given."""
+        """Give up on reads whose wait for a read index failed or was cancelled.
+
+        Write an audit record for each read that the local state denies. If `error` is given, answer every read with it.
+        """
         if gets is not None:
             reads = [*map(self._validator.check_read, gets.pop_all()), *reads]
         is_answer_audited = isinstance(error, AccessDenied)
         for read in reads:
             if not is_answer_audited and not self._may_read(read, context):
-                read.request.audit(PermissionDenied.message)  # otherwise a client could avoid the record by hanging up
+                # Without this, a client could avoid the audit record by disconnecting.
+                read.request.audit(PermissionDenied.message)
             if error is not None:
                 read.request.refuse(error)
 
@@ -138,7 +144,7 @@ class ReadPath:
                 if is_single_key and not account.scheduler.memory.is_under_pressure:
                     response = finish(start())
                 else:
-                    response = await self._pacer.run(start, account)  # which may abandon the read and start it again
+                    response = await self._pacer.run(start, account)  # the pacer may restart the read
                 if response is not None:
                     break
                 if context.wait_for_buffer:
@@ -150,7 +156,7 @@ class ReadPath:
             read.request.answer(response)
 
     def _execute_read_in_steps(self, read: ValidRead, context: Context) -> Resumable[Message | list[bytes] | None]:
-        """Return the response, perhaps in encoded parts, or None if there is no room for it."""
+        """Return the response, or a list of its encoded parts. Return None if there is no free memory for it yet."""
         store = self._backend.store
         store.auth.check(context.principal, read.query)
         if not context.can_build_response():
@@ -165,7 +171,7 @@ class ReadPath:
         return [*parts, response.SerializeToString()] if parts else response
 
     async def _execute_gets(self, gets: Gets, context: Context) -> None:
-        """Answer gets, a few small values or one large value at a time."""
+        """Answer gets in steps. Each step reads either several small values or one large value."""
         store = self._backend.store
         account = context.account
         while gets.keys:

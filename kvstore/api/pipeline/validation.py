@@ -35,13 +35,13 @@ _ValidT = TypeVar("_ValidT")
 async def validate(
     requests: Sequence[RequestT], check: Callable[[RequestT], _ValidT], context: Context
 ) -> deque[_ValidT]:
-    """Answer the requests that `check` rejects, and return its results for the others."""
+    """Call `check` on each request. Answer the rejected requests, and return what `check` returned for the rest."""
     valid: deque[_ValidT] = deque()
     for request in requests:
         try:
             valid.append(check(request))
         except RequestRejected as error:
-            if type(request.message) is PutBatch:  # some of its puts may be valid
+            if type(request.message) is PutBatch:  # Some puts of the batch may be valid, so check each put separately.
                 valid += await validate(request.split(), check, context)
             else:
                 request.refuse(error)
@@ -58,7 +58,7 @@ class Validator:
         self._version = 0  # the cluster version, as `_check_txn` last read it
 
     def check_write(self, request: RequestT) -> ValidWrite[RequestT]:
-        """Check a command for the log, and find out which keys it reads."""
+        """Check a write, and determine which keys it reads."""
         message = request.message
         if type(message) is rpc.TxnRequest:
             footprint = self._check_txn(message, may_be_retry=request.may_be_retry)
@@ -90,7 +90,8 @@ class Validator:
         return ValidWrite(request, footprint, footprint.read_keys)
 
     def _check_txn(self, message: rpc.TxnRequest, *, may_be_retry: bool = False) -> Footprint:
-        # A retry gets the loosest limit, because its first attempt may have gone through another node.
+        # A retry is checked against the highest limit that any node can have, because its first attempt may have been
+        # accepted by a node with a higher `--max-txn-ops`.
         limit = TXN_TOTAL_OPERATIONS_MAX if may_be_retry else self._backend.limits.txn_operations_max
         txn = check_txn(message, self._backend.store.limits, operations_max=limit)
         if self._version < LATEST_CLUSTER_VERSION:  # the version never decreases, so stop asking once it is the latest

@@ -1,11 +1,14 @@
-"""The steps of a write: validate -> authorize -> measure -> wait for room -> execute.
+"""The steps of a write: validate -> authorize -> measure -> wait for capacity -> execute.
 
-To *measure* a write is to estimate its cost in the *units* of `kvstore.callers.write_window`. This may take a
-*dry run*, which evaluates the write against the local state without changing anything. *Room* is a place in the write
-window, and memory for the response. `kvstore.api.pipeline` has the rules for all steps.
+To *measure* a write is to estimate its size in *write units* (see `kvstore.callers.write_window`). This may take a *dry
+run*, which evaluates the write against the local state without changing anything. A plain put reads nothing, so it
+needs no dry run.
 
-A plain put reads nothing, so it needs no dry run. It leaves for the replica in `_submit` if it came by a session
-stream, and otherwise in `_replicate`.
+For a write, *capacity* means a place in the write window, which limits the writes in flight, and free memory for the
+response.
+
+A write from a session stream is handed to the replica in `_submit`, and any other write in `_replicate`. The docstring
+of `kvstore.api.pipeline` has the rules that all steps follow.
 """
 
 import asyncio
@@ -47,22 +50,24 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable, with_cost
 from kvstore.state.transactions.put_batch import split_result
 
 PART_UNITS: Final = 128
-"""A long list of writes enters the write window in parts of about this size."""
-_SMALL_READ_UNITS: Final = 8  # the write window does not count a write's reads up to this size
+"""A long list of writes enters the write window in parts of about this many write units."""
+# If the values that a write reads add up to at most this many write units, the write window does not count them.
+_SMALL_READ_UNITS: Final = 8
 _WORK_PER_WRITE: Final = 6  # a scan of this many work units takes about as long to apply as a put
 _KEYS_PER_WORK_UNIT: Final = 2  # a scan counts as at least one work unit for this many keys
 
 _Denials = dict[ValidWrite[RequestT], type[AccessDenied] | None]
-"""For each write, the error with which the local state denies it, or None."""
+"""For each write, the type of error if the local state denies the write, or None if the write is permitted."""
 
 
 @dataclass(slots=True)
 class ClientSession:
-    """A retry session in which the client numbers its writes itself.
+    """A session that a client has opened, and in which the client assigns the sequence numbers of its writes.
 
     Attributes:
-        leader_monitor: Tells when to refuse writes, so that the client retries them on another node.
-        acknowledged_below: The client has received the results of all lower sequence numbers.
+        leader_monitor: Detects that the node has lost its leader. Writes are then refused, so that the client retries
+            them on another node.
+        acknowledged_below: The client has received the results of all writes with a sequence number below this one.
     """
 
     id: int
@@ -75,7 +80,8 @@ class WritePath:
 
     Args:
         waits: Limits the waits for the leader and for results. By default, the server's usual timeout applies.
-        pacer: Bounds the memory of dry runs. Pass that of a `ReadPath` to count them together with its reads.
+        pacer: Bounds the memory of dry runs. Pass the pacer of a `ReadPath` to make the dry runs and that path's reads
+            share one memory allowance.
     """
 
     def __init__(self, backend: Backend, waits: ConsensusWaits | None = None, pacer: ReadPacer | None = None) -> None:
@@ -92,8 +98,9 @@ class WritePath:
         """Check and propose writes, and answer each with its result or its refusal.
 
         Args:
-            session: The session of `requests`, if they are `SessionWrite`s. The call then returns as soon as the
-                replica has them, and their results go to the callback of `Backend.attach_session`.
+            session: The session of `requests`, if they are `SessionWrite`s. In that case, the call returns as soon as
+                the writes are queued in the replica. Their results go to the callback that was passed to
+                `Backend.attach_session`.
 
         Raises:
             ApiError: If the node cannot serve the requests that are still unanswered.
@@ -105,21 +112,26 @@ class WritePath:
         self, valid: deque[ValidWrite[RequestT]], context: Context, session: ClientSession | None = None
     ) -> None:
         """Take writes through all the steps after validation."""
-        # Authorize: permissions for the keys and leases. The node catches up with the leader before it denies.
+        # Authorize: check the permissions for the keys and leases. Before the node denies a write, it catches up with
+        # the leader.
         permitted = await self._authorize_writes(valid, context)
         while permitted:
-            # Measure: how much the writes would read and return. Expensive writes go on a few at a time.
+            # Measure: estimate how much the writes would read and return. If the writes are expensive, only a few of
+            # them are taken in each pass of this loop.
             measured = await self._measure(permitted, context)
             if not measured:
                 continue
-            # Wait for room and execute. Every replica checks permissions and limits again, and also the quota.
+            # Wait for capacity and execute. Every replica checks permissions and limits again, and also the quota.
             if session is None:
                 await self._replicate(measured, context)
             else:
                 await self._submit(cast("list[MeasuredWrite[SessionWrite]]", measured), session, context)
 
     def _write_alone(self, write: ValidWrite[RequestT]) -> None:
-        """Move a write that holds up others to its own task. A session's writes never move, to keep their order."""
+        """Move a write to a task of its own, so that it does not delay the other requests of its group.
+
+        The writes of a session stream are never moved, because they must stay in order.
+        """
         write.request.continue_alone(partial(self.write_valid, deque([write])))
 
     # Authorize
@@ -141,14 +153,17 @@ class WritePath:
         except BaseException:
             for write, denial in (denials | confirmed).items():
                 if denial:
-                    write.request.audit(denial().message)  # otherwise a client could avoid the record by hanging up
+                    # Without this, a client could avoid the audit record by disconnecting.
+                    write.request.audit(denial().message)
             raise
 
         permitted: deque[ValidWrite[RequestT]] = deque()
         for write, denial in confirmed.items():
             if denial is None:
                 permitted.append(write)
-            elif write.request.may_be_retry:  # its first attempt may have been permitted, which only the log can tell
+            # The first attempt may have been applied while the user still had the permission. Only the state machine
+            # knows, so propose a query for that attempt's result instead of the command.
+            elif write.request.may_be_retry:
                 write.request.withhold_command()
                 permitted.append(ValidWrite(write.request, write.command, read_keys=()))
             else:
@@ -158,11 +173,13 @@ class WritePath:
     async def _find_denials(
         self, writes: deque[ValidWrite[RequestT]], context: Context, denials: _Denials[RequestT]
     ) -> None:
-        """Check each write in order, and enter it in `denials`, which the caller still has after a cancellation.
+        """Check each write in order, and record the outcome in `denials`.
+
+        The outcomes go into an argument, so that the calling method still has them if this method is cancelled.
 
         `auth.permits` is a quick check. A write that does not pass it gets the full check, which may be slow. Before
-        the full check, a put batch is split into its puts. A write that would hold up others moves to its own task
-        instead, and is left out.
+        the full check, a put batch is split into its puts. If the full check would delay unrelated requests, the write
+        moves to a task of its own instead, and is not recorded in `denials`.
         """
         store = self._backend.store
         while writes:
@@ -186,10 +203,12 @@ class WritePath:
     # Measure
 
     async def _measure(self, writes: deque[ValidWrite[RequestT]], context: Context) -> list[MeasuredWrite[RequestT]]:
-        """Remove and measure writes until their reads add up to `PART_UNITS`, and return the measured writes.
+        """Take writes from the front of `writes`, measure them, and return them.
 
-        A write that reads nothing or little, such as a put, passes at once. If validation could not tell which keys it
-        reads (`read_keys` is None), it needs a dry run.
+        Stop once the reads of the measured writes add up to `PART_UNITS` write units.
+
+        A write that reads little or nothing, such as a put, is accepted immediately. A write needs a dry run if
+        validation could not determine which keys the write reads (`read_keys` is None).
 
         The result omits writes that are refused as too expensive, and writes that move to a task of their own.
         """
@@ -215,9 +234,10 @@ class WritePath:
         return measured
 
     async def _dry_run(self, write: ValidWrite[RequestT], context: Context) -> int:
-        """Return the units of a write's operations, scans and reads, or raise `LimitExceeded`.
+        """Return the write units for a write's operations, scans and reads, or raise `LimitExceeded`.
 
-        The state machine enforces the same limits, but only while executing the write, which holds up later writes.
+        The state machine enforces the same limits. But there, finding out that a write is too expensive delays all
+        later writes, so it is better to refuse the write here.
         """
         if context.account.is_slice_over():
             await asyncio.sleep(0)
@@ -232,7 +252,8 @@ class WritePath:
             try:
                 return await self._pacer.run(start, context.account)
             except RequestRejected:
-                # The local state may be stale. Catching up costs a round trip, so only a rejection is checked again.
+                # The dry run may have been rejected only because the local state is stale, so catch up and try again.
+                # Catching up costs a round trip, which is why it is not done before the first dry run.
                 await self.waits.catch_up(context)
                 if store.applied_end == applied_end_before:
                     raise
@@ -246,23 +267,28 @@ class WritePath:
     def _dry_run_in_steps(self, command: Message | Footprint, context: Context) -> Resumable[int]:
         assert isinstance(command, (Footprint, rpc.DeleteRangeRequest)), "no other write can read a range of keys"
         store = self._backend.store
-        # Access may have been revoked while the write waited, and a dry run's duration reveals how its compares went.
+        # Check the permissions again, because they may have been revoked while the write waited. Even a dry run leaks
+        # data: its duration reveals whether the transaction's compares succeeded.
         store.auth.check(context.principal, command)
         steps = store.dry_run_in_steps(command.txn if isinstance(command, Footprint) else command)
         work, (operations, keys, read_bytes) = yield from with_cost(steps)
         scan_work = max(work, keys // _KEYS_PER_WORK_UNIT)
         return write_units(operations + scan_work // _WORK_PER_WRITE, read_bytes)
 
-    # Wait for room and execute
+    # Wait for capacity and execute
 
     async def _submit(
         self, writes: Sequence[MeasuredWrite[SessionWrite]], session: ClientSession, context: Context
     ) -> None:
-        """Wait for room, without a deadline, and propose writes in their client's session. Do not wait for results."""
+        """Wait for capacity, without a deadline, and propose writes in their client's session.
+
+        Return without waiting for the results.
+        """
         # If the node cannot apply, `enter_window` raises the more specific `CannotApply`.
         if session.leader_monitor.is_leaderless and not self._backend.cannot_apply:
             raise NoLeader
-        # The writes share one place in the window. The stream gives it up when the last of them has its result.
+        # The writes share one place in the write window. The session stream releases that place when the last write has
+        # its result.
         writes[-1].request.ticket = await self.enter_window(context.account, writes)
         if session.leader_monitor.is_leaderless:
             raise NoLeader
@@ -276,7 +302,7 @@ class WritePath:
         await self._backend.submit_writes(session.id, entries)
 
     async def _replicate(self, writes: Sequence[MeasuredWrite[RequestT]], context: Context) -> None:
-        """Wait for room, propose writes in the node's own retry session, and answer them once they are applied."""
+        """Wait for capacity, propose writes in the node's own session, and answer them once they are applied."""
         with self.waits.deadlines.limit(context):
             try:
                 ticket = await self.enter_window(context.account, writes)
@@ -306,12 +332,12 @@ class WritePath:
                     request.answer(response)
 
     async def enter_window(self, account: Account, writes: Sequence[MeasuredWrite[RequestT]]) -> Ticket:
-        """Wait for a place in the write window and for the memory of the responses, and reserve both.
+        """Wait for a place in the write window and for free memory for the responses, and reserve both.
 
-        Once a write is in the log, its response will be built whether or not there is room for it.
+        The memory must be reserved now. Once a write is in the log, its response will be built even if memory is short.
 
         Raises:
-            CannotApply: If this node could not answer the writes.
+            CannotApply: If this node cannot apply the log, and so could not answer the writes.
         """
         if self._backend.cannot_apply:
             raise CannotApply(self._backend.cannot_apply)
@@ -332,7 +358,7 @@ class WritePath:
             return ticket
 
         while True:
-            # Wait for a place.
+            # Wait for a place in the write window.
             if ticket is None:
                 ticket = await window.wait(account, units)
 
@@ -346,13 +372,18 @@ class WritePath:
                 ticket.reserve(min(response_bytes, RESPONSE_BYTES_MAX))
                 return ticket
 
-            # Wait for memory. Keeping the place meanwhile would make the caller's other connections wait too.
+            # Wait for memory. Give up the place in the window first, or the caller's other connections would have to
+            # wait too.
             window.leave(ticket, is_applied=False)
             await account.wait_until(has_memory)
             ticket = window.try_enter(account, units)
 
     def _response_bytes(self, writes: Sequence[MeasuredWrite[RequestT]], read_units: int) -> int:
-        """Estimate the size of the responses: what the writes read when measured, or would read now if that is more."""
+        """Estimate the total size of the responses to `writes`.
+
+        The estimate is how much the writes read when they were measured, or how much they would read now, whichever is
+        larger.
+        """
         value_bytes = sum(self._value_bytes(write.read_keys) for write in writes if write.read_keys)
         return max(read_units * BYTES_PER_WORK_UNIT, value_bytes)
 
@@ -365,7 +396,8 @@ class WritePath:
         message = write.request.message
         entry = write.request.to_entry()
         entry.principal = context.principal  # overwrites any identity that the client claims
-        if type(message) is rpc.TxnRequest:  # all replicas enforce this node's `--max-txn-ops`
+        # The entry carries this node's `--max-txn-ops`, so that all replicas enforce the same limit on it.
+        if type(message) is rpc.TxnRequest:
             limit = self._backend.limits.txn_operations_max
             entry.txn_operations_max = 0 if limit == TXN_OPERATIONS_MAX else limit
         elif type(message) is rpc.LeaseGrantRequest and not message.ID:
@@ -374,5 +406,5 @@ class WritePath:
 
 
 def random_lease_id() -> int:
-    """Return an id for a lease whose client has chosen none."""
+    """Return a random id for a lease whose client did not choose an id."""
     return secrets.randbits(63) or 1

@@ -1,10 +1,10 @@
 """Decodes the reads of a session stream for the read path, and encodes their answers.
 
-A message from the client has two kinds of reads. `reads` are ranges and read-only transactions. `gets` are reads of
-single keys, in a cheaper encoding as parallel lists. The client gives every read or get a `read_id`, by which it
-recognizes the response.
+A message from the client has two fields for reads. The field `reads` holds ranges and read-only transactions. The field
+`gets` holds reads of single keys, encoded more cheaply as parallel lists. The client gives every read or get a
+`read_id`, by which it recognizes the response.
 
-`kvstore.api.session.stream` passes each such message to `SessionReads.start`.
+`kvstore.api.session.stream` passes each message that contains reads or gets to `SessionReads.start`.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from kvstore.state.mvcc.history_table import PairColumns
 from kvstore.state.results import Rejection
 
 _REQUEST_BYTES_MAX: Final = 32 << 20
-"""A stream receives no more requests while its messages with unfinished reads exceed this total size."""
+"""A stream stops receiving while the client's messages whose reads are unfinished exceed this total size."""
 _READ_BYTES: Final = 512  # approximate memory of a parsed read
 _GET_BYTES: Final = 128  # approximate memory of a parsed get
 _GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys and values
@@ -46,7 +46,7 @@ class SessionReads:
         self._tasks: dict[asyncio.Task[None], int] = {}  # maps each task to its message's size in bytes
         self._request_bytes = 0  # the sum of those sizes
         self.failure: BaseException | None = None
-        """The error that must end the stream, because some requests will never be answered."""
+        """If set, some requests will never be answered, and the stream must fail with this error."""
 
     def start(self, batch: ClientBatch) -> None:
         """Start serving the reads and gets of `batch`."""
@@ -98,7 +98,8 @@ class SessionReads:
     ) -> Iterator[tuple[list[Request[Message]], Gets | None]]:
         """Yield the batch's reads and gets as arguments for `ReadPath.read`.
 
-        A batch with large transactions comes in several parts, so that their footprints are not all in memory at once.
+        A batch with large transactions is yielded in several parts. Validation builds a large summary (the footprint)
+        of each transaction, and these summaries should not all be in memory at once.
         """
         requests: list[Request[Message]] = []
         gets = None
@@ -106,7 +107,7 @@ class SessionReads:
         if keys:
             gets = _Gets(self, batch.gets.read_ids[:], keys, measurements[RangeRequest])
             measurements[RangeRequest].add(len(keys))
-            if not all(keys):  # an empty key becomes a range, which validation refuses
+            if not all(keys):  # Convert each get of an empty key to a range request, so that validation refuses it.
                 requests = [gets.pop(index) for index in reversed(range(len(keys))) if not keys[index]]
             if not gets.keys:
                 gets = None
@@ -123,14 +124,14 @@ class SessionReads:
                 message = read.txn
                 txn_bytes += message.ByteSize()
             else:
-                message = read.range  # an empty read is a range without a key
+                message = read.range  # if neither field is set, this is a range with an empty key
             measurement = measurements[type(message)]
             measurement.add(1)
             requests.append(_Read(self, read.read_id, message, measurement))
         yield requests, gets
 
     def complete(self, measurement: Measurement, count: int = 1, code: Code = Code.OK) -> None:
-        """Record that `count` reads have ended with `code`, and have their buffered responses sent."""
+        """Record that `count` reads have finished with the status `code`, and wake the task that sends responses."""
         measurement.end(count, code)
         self.in_flight -= count
         self.buffer.wake_sender()

@@ -19,9 +19,12 @@ from kvstore.state.transactions.put_batch import split_result
 from kvstore.system.varint import field_prefix
 
 UNSENT_READ_BYTES_MAX: Final = 8 << 20
-"""With this many bytes of unsent responses to reads, further reads wait."""
+"""While the unsent responses to a stream's reads exceed this size, further reads wait."""
 UNSENT_WRITE_BYTES_MAX: Final = 128 << 20
-"""With this many bytes of unsent responses to writes, a stream takes no more writes and drops large responses."""
+"""While the unsent responses to a stream's writes exceed this size, the stream accepts no more writes.
+
+It also replaces each further large response with an error.
+"""
 
 # For each type of response, the name of the field of `WriteResponse` that holds it.
 _RESPONSE_FIELDS: Final = {field.message_type: field.name for field in WriteResponse.DESCRIPTOR.fields}
@@ -34,14 +37,15 @@ class ResponseBuffer:
     def __init__(self, account: Account) -> None:
         self._reservation = Reservation(account)
         self.batch = ServerBatch()
-        self._encoded_ranges: list[bytes] = []  # large range responses, encoded as further fields of `batch`
+        # Large range responses, already encoded. They are appended to the encoding of `batch` when it is sent.
+        self._encoded_ranges: list[bytes] = []
         self.read_response_bytes = 0
         self.write_response_bytes = 0
         self._wakeup = asyncio.Event()  # wakes the sender
         self._drained = asyncio.Event()  # wakes the producers that wait for capacity
 
     def wake_sender(self) -> None:
-        """Wake the task that sends the responses, and count them against the account."""
+        """Charge the account for the memory of the buffered responses, and wake the task that sends them."""
         response_bytes = self.read_response_bytes + self.write_response_bytes
         copies_bytes = 2 * min(response_bytes, UNSENT_READ_BYTES_MAX)  # sending copies the responses
         self._reservation.set(response_bytes + copies_bytes)
@@ -76,7 +80,7 @@ class ResponseBuffer:
         self.read_response_bytes += _RESPONSE_OVERHEAD_BYTES
 
     def take(self) -> tuple[ServerBatch, list[bytes]]:
-        """Empty the buffer. Return the batch, and encoded fields to append to its encoding."""
+        """Empty the buffer. Return the batch, and the encoded range responses to append to the batch's encoding."""
         contents = self.batch, self._encoded_ranges
         self.batch = ServerBatch()
         self._encoded_ranges = []
@@ -104,11 +108,12 @@ class ResponseBuffer:
             await self._drained.wait()
 
     def add_write_result(self, sequence: int, result: Result, requests: int) -> None:
-        """Add the result of a log entry that holds `requests` writes, numbered from `sequence`.
+        """Add the result of a log entry. `requests` is the number of writes in the entry, numbered from `sequence`.
 
-        A successful put without `prev_kv` is reported only by its revision.
+        For a successful put without `prev_kv`, only the revision is sent instead of a full response.
         """
-        if type(result) is PutBatchResult and type(result.revisions) is range:  # all succeeded, one after another
+        # All puts succeeded, and have consecutive revisions.
+        if type(result) is PutBatchResult and type(result.revisions) is range:
             self._add_puts(sequence, result.revisions.start, len(result.revisions))
             return
         for number, response in enumerate(split_result(result, requests), start=sequence):

@@ -1,9 +1,11 @@
 """Opens and resumes sessions, in which the state machine deduplicates the retried writes of one kvclient.
 
-Session ids are easy to guess and repeat after a restore from a backup, so resuming a session also needs a random token
-and the cluster id. The token ends in the id of the user who opened the session, and works only for that user. Logs and
-backups do not reveal the token, because only its hash is replicated. The sessions that a node opens for the writes of
-plain etcd clients have no token and cannot be resumed.
+Session ids are easy to guess, and they repeat after a restore from a backup. To resume a session, a client therefore
+also needs a random token and the cluster id. The last bytes of the token are the id of the user who opened the session,
+and the token works only for that user. Logs and backups do not reveal the token, because only its hash is replicated.
+
+A node also opens sessions itself, for the writes of plain etcd clients. These sessions have no token and cannot be
+resumed.
 """
 
 import asyncio
@@ -27,7 +29,7 @@ from kvstore.api.pipeline.write_path import ClientSession, WritePath
 from kvstore.api.session.stream import SessionStream
 from kvstore.api.waits import NO_LEADER_DELAY_S, ConsensusWaits, NoLeaderMonitor
 
-_TOKEN_BYTES: Final = 16  # the random part of a token, which the user's id follows
+_TOKEN_BYTES: Final = 16  # the length of a token's random part, which is followed by the user's id
 
 
 class SessionService(Service):
@@ -48,7 +50,11 @@ class SessionService(Service):
         self._metrics = metrics
         self._streams: dict[int, SessionStream] = {}  # the newest stream of each session on this node
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
-        """Transient sessions that have ended. Opening a new session deletes one of them, so closing needs no write."""
+        """Transient sessions (the sessions of `kv-client`) whose clients have finished.
+
+        Closing a session needs no write to the log. Instead, each log entry that opens a new session also deletes one
+        of these finished sessions.
+        """
         self._report_due_at = 0.0  # the earliest loop time of the next `_report_progress`
         backend.progress_listeners.add(self._report_progress)
 
@@ -112,7 +118,9 @@ class SessionService(Service):
             yield stream.first_response(token)
             async for responses in stream.responses():
                 yield responses
-                del responses  # an idle stream must not keep memory that is no longer charged
+                # The responses are no longer charged to the account, so do not keep them in memory while the stream is
+                # idle.
+                del responses
             if first_batch.open.is_transient:
                 self._finished.append(session)
         finally:
@@ -125,7 +133,7 @@ class SessionService(Service):
             await stream.wait_closed()
 
     def _report_progress(self) -> None:
-        """Tell clients with pending writes that the node is advancing, so that they do not send the writes again."""
+        """Tell clients with pending writes that the node is making progress, so that they do not resend the writes."""
         if not self._streams:
             return
         now = asyncio.get_running_loop().time()
@@ -138,9 +146,10 @@ class SessionService(Service):
         """Raise ApiError unless the request proves that its client owns the session."""
         if self._owns_session(request, context):
             return
-        # A rejection makes the client abandon the session, so it must not come from a node that has yet to apply the
-        # command that opened the session, or that still belongs to the old cluster after a restore. Waiting for a read
-        # index ensures that this node is up to date and that its cluster has a quorum.
+        # A rejection makes the client abandon its session, so the rejection must be correct. But this node may not yet
+        # have applied the command that opened the session. Or the cluster may have been restored from a backup, while
+        # this node still belongs to the old cluster. Waiting for a read index ensures that this node is up to date and
+        # that its cluster has a quorum.
         await self._waits.wait_for_read_index(Context())
         if request.cluster_id:
             self._waits.check_cluster_id(request.cluster_id)
@@ -160,7 +169,7 @@ class SessionService(Service):
 
     def _owns_session(self, request: Open, context: Context) -> bool:
         """Return whether the user, the cluster id and the token all match the session, in the local state."""
-        # A session from before authentication was enabled has no user, and belongs to whoever has its token.
+        # A session that was opened before authentication was enabled has no user, and belongs to whoever has its token.
         owner_id = request.token[_TOKEN_BYTES:]
         if self._backend.store.auth.is_enabled and owner_id not in (b"", self._user_id(context)):
             return False
@@ -170,7 +179,10 @@ class SessionService(Service):
         )
 
     async def _open_session(self, token: bytes, context: Context, *, is_transient: bool) -> int:
-        """Open a session and return its id. Without a leader, raise `NoLeader` so that the client tries elsewhere."""
+        """Open a session and return its id.
+
+        If there is no leader, raise `NoLeader`, so that the client tries another node.
+        """
         with self.leader_monitor.fail_if_leaderless():
             replaces = self._finished.pop() if self._finished else 0
             opening = self._backend.open_session(_hash_token(token), is_transient=is_transient, replaces=replaces)

@@ -2,15 +2,15 @@
 
 `SessionService` creates a `SessionStream` once the session is open. A put takes these steps:
 
-1. The reader task, `_receive`, decodes it and passes it to `WritePath.write`, which checks and proposes it.
-2. Once it is applied, the backend calls `on_results`, which adds its result to a `ResponseBuffer`.
+1. The reader task, `_receive`, decodes the put and passes it to `WritePath.write`, which checks and proposes it.
+2. Once the put is applied, the backend calls `on_results`, which adds the result to a `ResponseBuffer`.
 3. `responses` yields the contents of that buffer to the client.
 
 The client sends each write as a log entry with a sequence number. A put batch takes one number for each put. A write is
-*pending* from when it is decoded until its result is in the buffer. Reads are left to `SessionReads`.
+*pending* from when it is decoded until its result is in the buffer. `SessionReads` handles the reads.
 
-A client that exceeds the in-flight limits loses its stream. While the replica is overloaded, the stream stops reading
-and HTTP/2 flow control blocks the client.
+If a client exceeds the limits on requests in flight, its stream fails. While the replica is overloaded, the stream
+stops reading and HTTP/2 flow control blocks the client.
 """
 
 import asyncio
@@ -46,7 +46,8 @@ PUT_BATCH_MAX: Final = 512
 """The most puts in one entry. An entry cannot span Paxos slots, and must leave space in its slot for other entries."""
 
 _WRITE_BYTES: Final = 1024  # approximate memory of a pending entry without its keys and values
-_COMMANDS: Final = ("put", "put_batch", "delete_range", "txn", "increment", "lease_revoke")  # allowed in a session
+# The commands allowed in a session.
+_COMMANDS: Final = ("put", "put_batch", "delete_range", "txn", "increment", "lease_revoke")
 _SEQUENCE_LIMIT: Final = 2**63
 
 
@@ -72,7 +73,8 @@ class SessionStream:
         self.buffer = ResponseBuffer(context.account)
         self.reads = SessionReads(read_path, self.buffer, context, metrics)
 
-        self._first_new_sequence = 0  # from the client's latest message: a write with a lower number may be a retry
+        # The client sets this in each message. A write with a lower sequence number may be a retry.
+        self._first_new_sequence = 0
         self._writes_in_flight = 0
         self._write_bytes_in_flight = 0
         self._pending: dict[int, _Write] = {}  # by sequence number
@@ -84,12 +86,13 @@ class SessionStream:
         self._window = context.account.scheduler.writes
         self._reservation = Reservation(context.account)
         self._reader = context.account.spawn(self._receive(batches))
-        self._reader.add_done_callback(lambda _: self.buffer.wake_sender())  # so that the responses end or fail too
+        # When the reader task finishes or fails, wake `responses`, so that it can finish or fail too.
+        self._reader.add_done_callback(lambda _: self.buffer.wake_sender())
 
     # Receive requests
 
     async def _receive(self, batches: AsyncIterator[ClientBatch]) -> None:
-        """Process messages until the client half-closes."""
+        """Process messages until the client closes its sending side of the stream."""
         async for batch in batches:
             if batch.HasField("open"):
                 raise ApiError(Code.INVALID_ARGUMENT, "kvstore: the session stream is already open")
@@ -101,10 +104,14 @@ class SessionStream:
             if batch.reads or batch.HasField("gets"):  # `gets` is a compact encoding of single-key reads
                 self._start_reads(batch)
                 await self.reads.wait_for_capacity()
-            del batch  # an idle stream must not keep memory that is no longer charged
+            # The message is no longer charged to the account, so do not keep it in memory while the stream is idle.
+            del batch
 
     async def _decode_writes(self, batch: ClientBatch) -> None:
-        """Make the batch's writes pending, and pass them to the write path in parts of about `PART_UNITS`."""
+        """Track the batch's writes as pending, and pass them to the write path.
+
+        The writes are passed in parts of about `PART_UNITS` write units each.
+        """
         self._first_new_sequence = batch.first_new_sequence or _SEQUENCE_LIMIT
         self._session.acknowledged_below = batch.acknowledged_below
         measurements = SessionMeasurements(self._metrics, self._write_context)
@@ -115,7 +122,7 @@ class SessionStream:
             command = entry.WhichOneof("command") or ""
             self._check_protocol(entry, command)
             if entry.sequence in self._pending:
-                continue  # a duplicate, which the response to the pending write will answer too
+                continue  # This is a duplicate of a pending write. One response will answer both.
             message = getattr(entry, command)
             write = _Write(self, entry, message, measurements[type(message)])
             self._check_in_flight_limits(write.count, write.size_bytes)
@@ -131,13 +138,14 @@ class SessionStream:
         await self._write(writes)
 
     async def _write(self, writes: "list[_Write]") -> None:
-        """Have writes checked and proposed. The stream reads on while they are replicated."""
+        """Pass writes to the write path, which checks and proposes them. Return without waiting for their results."""
         self._count_writes()
         if self.context.is_user_provisional:
             self.context.update_user(self._backend.store.auth)
         try:
             await self._write_path.write(writes, self.context, self._session)
-        except (NoLeader, CannotApply) as error:  # the stream stays open for serializable reads
+        # Reject only the writes. The stream stays open, because it can still serve serializable reads.
+        except (NoLeader, CannotApply) as error:
             unsubmitted = [sequence for sequence, write in self._pending.items() if not write.is_submitted]
             self.reject(unsubmitted, error)
 
@@ -190,7 +198,9 @@ class SessionStream:
             if write is None:
                 continue
             if is_from_log and not write.is_submitted:
-                continue  # a late result for an earlier stream must not end a retry that is still being checked
+                # This is a late result of an attempt on an earlier stream. It must not answer the retry on this stream,
+                # which is still being checked.
+                continue
             self._untrack(write)
             write.record(result)
             if write.ticket is not None:
@@ -205,7 +215,7 @@ class SessionStream:
         self.on_results([(sequence, rejection) for sequence in sequences], is_from_log=False)
 
     def first_response(self, token: bytes) -> ServerBatch:
-        """Return the response that tells the client its session, the token for resuming it and the limits."""
+        """Return the first response, which has the session's id, the token for resuming the session, and the limits."""
         batch, _ = self.buffer.take()
         batch.opened.session = self._session.id
         batch.opened.token = token
@@ -216,19 +226,20 @@ class SessionStream:
         return batch
 
     async def responses(self) -> AsyncIterator[ServerBatch | list[bytes]]:
-        """Yield messages until the client has half-closed and nothing is in flight."""
+        """Yield messages until the client has closed its sending side and all requests have been answered."""
         while True:
             await self.buffer.wait_for_wakeup()
             if self.reads.failure is not None:
                 raise self.reads.failure
             if self._reader.done():
-                self._reader.result()  # re-raises its error, if any
+                self._reader.result()  # re-raises the reader task's error, if any
 
             # This must be checked before yielding, because more results can arrive meanwhile.
             is_last = self._reader.done() and not self._pending and not self.reads.in_flight
             batch, encoded_ranges = self.buffer.take()
             self._add_header_and_leader(batch)
-            # Results of simple puts and gets have compact fields of their own. All others are in `writes` and `reads`.
+            # Results of simple puts and gets have compact fields of their own. All other results are in `writes` and
+            # `reads`.
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.read_ids
             has_progress = self._has_progress
             self._has_progress = False
@@ -239,10 +250,12 @@ class SessionStream:
                 yield batch
             if is_last:
                 return
-            del batch, encoded_ranges, has_responses  # an idle stream must not keep memory that is no longer charged
+            # The responses are no longer charged to the account, so do not keep them in memory while the stream is
+            # idle.
+            del batch, encoded_ranges, has_responses
 
     def _add_header_and_leader(self, batch: ServerBatch) -> None:
-        """Fill in the header. Also name the leader, unless the client has already been sent that leader's URLs."""
+        """Fill in the header. Also include the leader, unless the client has already been sent that leader's URLs."""
         if not self._has_sent_leader_urls:
             batch.leader.CopyFrom(self._backend.leader())
             self._has_sent_leader_urls = bool(batch.leader.client_urls)
@@ -298,7 +311,7 @@ class SessionStream:
         self.reject(withdrawn, NoLeader())
 
     def on_cannot_apply(self) -> None:
-        """End the stream, so that the client resumes its session on another node.
+        """Fail the stream, because this node cannot apply the log. The client then resumes its session elsewhere.
 
         If the client opens a new stream to this node instead, that stream serves only serializable reads.
         """
@@ -317,7 +330,8 @@ class SessionStream:
         for write in self._pending.values():
             if write.ticket is not None:
                 self._backend.after_abandoned_writes(partial(self._window.leave, write.ticket, is_applied=False))
-            if write.is_command_withheld:  # hanging up must not keep a forbidden retry out of the audit log
+            # This retry was denied. Record the denial now, or a client could avoid the audit record by disconnecting.
+            if write.is_command_withheld:
                 write.audit(PermissionDenied.message)
             write.measurement.end(write.count, Code.CANCELLED)
         self._pending.clear()
@@ -333,7 +347,7 @@ class SessionStream:
 
 @final
 class _Write(SessionWrite):
-    """An entry of the stream that has no result yet."""
+    """A write of the stream that has no result yet. It is one log entry, which can be a batch of puts."""
 
     is_command_withheld = False  # see `Request.withhold_command`
 

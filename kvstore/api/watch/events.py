@@ -1,10 +1,12 @@
 """Building blocks of `kvstore.api.watch.hub`, which matches changes to watches: limits, filters, encoding and a cache.
 
-Each event is encoded as a `WatchResponse` that contains nothing else. Protobuf parsers merge concatenated messages,
-so a response is built by joining an encoded header and any number of encoded events.
+Each event is encoded as a `WatchResponse` that contains nothing else. Protobuf parsers merge concatenated messages, so
+a response is built by joining an encoded header and any number of encoded events.
 
-The hub works in *steps* of bounded length, between which the node serves other requests. A `Change` is one row of the
-MVCC history; its `version` is 0 for a deletion, and its `record` is its `KeyValue`, already encoded as `Event.kv`.
+The hub works in *steps* of bounded length, between which the node serves other requests.
+
+A `Change` is one row of the MVCC history. Its `version` is 0 for a deletion. Its `record` is the `KeyValue`, already
+encoded as the field `Event.kv`.
 """
 
 from bisect import bisect_left
@@ -28,25 +30,29 @@ class WatchLimits:
     """Limits on a node's watches. They are not replicated and may differ between nodes."""
 
     control_responses_max: int = 1024
-    """Unsent control responses (created, canceled, progress) at which a stream stops reading requests."""
+    """A stream stops reading requests while this many control responses (created, canceled, progress) are unsent."""
 
     overlapping_ranges_max: int = 64
-    """If a new watch's range overlaps this many other ranges that its caller watches, the hub does not match for it.
+    """If a new watch's range overlaps this many other ranges that its caller watches, the new watch is *polled*.
 
-    Such a watch is *polled*: it reads each new revision from the history itself, and its caller is charged for that.
+    The hub does not match changes for a polled watch. Instead, the watch reads each new revision from the history
+    itself, and its caller is charged for that work.
     """
 
     response_bytes_max: int = 512 << 10
-    """Soft limit on the size of a response. The response ends with the revision that reaches this size."""
+    """Soft limit on the size of a response. Once a response reaches this size, no further revision is added to it."""
     fragment_bytes_max: int = 2 << 20
     """Fragment size for watches that enable fragmentation. A fragment always holds at least one event."""
 
     inbox_bytes_max: int = 32 << 20
     """Memory for applied changes that have not been matched to watches yet."""
     feed_bytes_max: int = 32 << 20
-    """Memory for matched events that are kept for slow watches."""
+    """Memory for matched events that are kept until slow watches have read them."""
     revision_bytes_max: int = 64 << 20
-    """A watch is canceled at a revision whose matching events exceed this size, because a revision is sent whole."""
+    """A watch is canceled if its events in one revision exceed this size.
+
+    The limit is needed because all of a revision's events are collected before any of them is sent.
+    """
 
     page_rows_max: int = 1000
     """Soft limit on the rows of a *page*: the history that is read at once for watches that are catching up."""
@@ -126,7 +132,7 @@ class HistoryCache:
         self._pages: deque[Page] = deque(maxlen=limits.cached_pages_max)
 
     def page(self, revision: int, row: int) -> Page:
-        """Return a page that starts at the given position, which must have been applied.
+        """Return a page that starts at the given revision and row. The node must have applied that revision.
 
         Raises:
             Compacted: If the position is compacted and not cached.

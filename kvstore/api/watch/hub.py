@@ -1,43 +1,45 @@
 """The watch hub: matches applied changes to a node's watches in bounded steps, without clocks or I/O.
 
-`WatchService` owns the hub and calls its `step`. A change normally travels like this:
+`WatchService` owns the hub and calls `WatchHub.step`. A change normally travels like this:
 
     store -> inbox -> the feed of each matching selection -> a response for each watch of that feed
 
-A *selection* is a watch's key range, event filters and `prev_kv` option. Its *feed* buffers the recent matching events.
-A watch is *synced* once it has received all events of its feed.
+A *change* is one row of the MVCC history, and has version 0 if it is a deletion. A *selection* is a watch's key range,
+event filters and `prev_kv` option. Each selection has a *feed*, which buffers the recent events that match the
+selection. A watch is *synced* once it has received all events of its feed.
 
-**Synced watches.** `WatchHub.queue_new_changes` puts applied changes in an *inbox*, and `WatchHub.step` appends them
-to feeds. A change is one row of the MVCC history, and has version 0 if it is a deletion. All watches with the same
-selection share one feed, so the cost of matching does not depend on how many watches share it. A watch receives its
-pending events in one response, so an overloaded hub sends larger responses instead of falling behind. A large revision
-is matched over several steps, and becomes visible only when it is complete.
+**Synced watches.** `WatchHub.queue_new_changes` puts applied changes in an *inbox*, and `WatchHub.step` appends them to
+feeds. All watches with the same selection share one feed, so the cost of matching does not depend on the number of
+these watches. A watch receives its pending events in one response, so an overloaded hub sends larger responses instead
+of falling behind. A large revision is matched over several steps, and watches see its events only once all of them are
+matched.
 
-**Unsynced watches.** Feeds keep only recent events. A watch that starts before those events or reads too slowly catches
-up from the store's history, one page at a time. It delays no other watch, and only one response is buffered for its
-client. A quiet watch resumes at an old revision after a reconnect, so it skips the history if the key index shows that
-none of its keys has changed since.
+**Unsynced watches.** Feeds keep only recent events. If a watch starts before those events, or its client reads too
+slowly, the watch catches up from the store's history, one page at a time. It delays no other watch, and only one
+response is buffered for its client. A watch whose keys rarely change resumes at an old revision after a reconnect. To
+make that cheap, a watch skips the history if the key index shows that none of its keys has changed since that revision.
 
-**Polled watches.** Matching a change costs time and memory for every watched range that contains its key. This work is
-shared, so it cannot be delayed to slow down one caller. Once a caller watches many overlapping ranges, its further
-watches therefore get a feed that stays empty. Every revision wakes these watches. They then read the history like
-unsynced watches, and their caller is charged for the time.
+**Polled watches.** Matching a change costs time and memory for every watched range that contains its key. The hub
+matches for all callers at once, so it cannot delay the matching to slow down one caller. Once a caller watches many
+overlapping ranges, its further watches are therefore *polled*: they get a feed that stays empty. Every revision wakes
+the polled watches. They then read the history like unsynced watches, and their caller is charged for the time.
 
 **Budget.** A step may build a limited number of responses, its *budget*. Other delivery work is charged to the budget
 as an equivalent number of responses.
 
-**Ordering.** Control responses (created, canceled) overtake undelivered events, so no event precedes the creation of
-its watch or follows its cancellation.
+**Ordering.** Control responses (created, canceled) are sent ahead of undelivered events. So a client never gets an
+event before its watch is confirmed, or after its watch is canceled.
 
-**Header revision.** A client that reconnects resumes after the revision in the last header. Event and progress
-responses therefore carry the revision up to which the watch has received everything, not the store's revision, which
-may be ahead.
+**Header revision.** A client that reconnects may resume after the revision in the last header. The header of an event
+or progress response therefore has the revision up to which the watch has received everything. The store's revision may
+be higher.
 
 **Compaction.** After a reconnect, a watch that has had no recent events would resume at an old revision. If that
 revision has been compacted, the watch would be canceled although it missed nothing. Each compaction therefore sends a
-progress notification to the watches that were created with `progress_notify`. Other watches get no notification,
-because their clients may expect events in every response. A watch of a single key also continues from a compacted
-revision if the key provably did not change meanwhile.
+progress notification to the watches that were created with `progress_notify`, which gives their clients a newer
+revision to resume at. Other watches get no notification, because their clients may expect events in every response. In
+addition, a watch of a single key may resume at a compacted revision if the store can prove that the key did not change
+between that revision and the compaction.
 """
 
 from bisect import bisect_left, bisect_right
@@ -64,7 +66,9 @@ from kvstore.state.transactions.intervals import Interval, interval
 
 _WATCH_BYTES: Final = 1536  # approximate memory of a watch and its feed, without their keys
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
-_COMPACTED_TRIM_DIVISOR: Final = 32  # divides the feeds' memory limit while they hold compacted events
+# The feeds are normally trimmed whenever new events have filled half of their memory limit. While the feeds hold
+# compacted events, the limit is divided by this number instead of by 2.
+_COMPACTED_TRIM_DIVISOR: Final = 32
 
 _COPY_ROWS_MAX: Final = 8192  # one call of `queue_new_changes` stops once it has copied this many changes
 _STEP_BYTES_MAX: Final = 1 << 20  # after encoding this much, `read_history` stops even inside a revision
@@ -75,13 +79,15 @@ _PAGE_COST: Final = 16  # fetching a history page counts as this many responses,
 _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one response
 
 _NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
-_FILTERS_MAX = 64  # only two filters exist, but a request could repeat them a million times, which is slow to search
+# The most filters in a request. Only two filters exist, but a request could repeat them a million times, and such a
+# list is slow to search.
+_FILTERS_MAX = 64
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
 
 class Feed:
-    """The encoded events that match one selection, complete from `start_revision` on."""
+    """The encoded events that match one selection. The feed has all such events from `start_revision` on."""
 
     __slots__ = (
         "_encoded",
@@ -108,10 +114,13 @@ class Feed:
         self._encoded: list[bytes] = []
         self.newest_bytes = 0  # size of the newest revision's events
         self.newest_revision = 0  # the revision of the last event that was added
-        self.oversized_revision = 0  # the last revision that was dropped for its size
+        self.oversized_revision = 0  # the last revision whose events were dropped because they were too large
 
     def add(self, revision: int, encoded: bytes, revision_bytes_max: int) -> None:
-        """Append an event, or drop all events if its revision grows too large. Revisions must not decrease."""
+        """Append an event. `revision` must not be lower than in the previous call.
+
+        If the events of this revision exceed `revision_bytes_max`, drop all of the feed's events instead.
+        """
         if not self._revisions or self._revisions[-1] != revision:
             self.newest_bytes = 0
             self.newest_revision = revision
@@ -124,7 +133,9 @@ class Feed:
         self._encoded.append(encoded)
 
     def read(self, revision: int, *, until: int, bytes_max: int) -> tuple[list[bytes], int | None]:
-        """Read events from `revision` through `until`, stopping after the revision that reaches `bytes_max`.
+        """Read the events from `revision` through `until`.
+
+        Stop early, at the end of a revision, once the events add up to `bytes_max`.
 
         Returns:
             The encoded events, and the revision to continue from, or None if no events remain.
@@ -142,7 +153,7 @@ class Feed:
         return self._encoded[start:end], None
 
     def wake(self, *, revision: int) -> list["Watch"]:
-        """Remove and return the synced watches, advancing them to `revision`, the first that they have not seen."""
+        """Remove and return the synced watches. They continue at `revision`, the first revision with new events."""
         woken = list(self.synced_watches)
         self.synced_watches.clear()
         for watch in woken:
@@ -174,8 +185,11 @@ class Watch:
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
     progress_due: bool = False  # a periodic progress notification is to be sent, unless an event comes first
-    notified_revision: int = 0  # the revision of the last progress notification; at first, the start revision minus 1
-    compaction_notice_due: bool = False  # like `progress_due`, but events of older revisions do not cancel it
+    # The revision of the last progress notification. Before the first notification, it is the start revision minus 1.
+    notified_revision: int = 0
+    # A progress notification is to be sent because of a compaction. Unlike with `progress_due`, sending events of older
+    # revisions does not cancel the notification.
+    compaction_notice_due: bool = False
 
     @property
     def held_bytes(self) -> int:
@@ -185,9 +199,11 @@ class Watch:
 
 
 class WatchStream:
-    """The watches of one Watch RPC. `deliver` receives encoded responses, once per call of `allow_next_delivery`.
+    """The watches of one Watch RPC.
 
-    An empty delivery means that the next response may be large, and that the stream must first wait for memory.
+    The stream passes encoded responses to the callback `deliver`, once after each call of `allow_next_delivery`. It
+    passes an empty list if the next response may be large and memory is short. The receiver must then wait for free
+    memory before it allows the next delivery.
     """
 
     def __init__(self, hub: "WatchHub", deliver: Callable[[list[bytes]], None], account: Account) -> None:
@@ -201,7 +217,9 @@ class WatchStream:
         self._scheduled_watches: deque[Watch] = deque()  # watches that may have something to send
         self._is_ready = False  # the client can accept a delivery
         self._is_queued = False  # this stream is in the hub's queue of streams to serve
-        self._unsynced: Watch | None = None  # the watch that last held up a progress response
+        # The unsynced watch that last kept a requested progress response from being sent. It is checked first the next
+        # time.
+        self._unsynced: Watch | None = None
 
     @property
     def watch_count(self) -> int:
@@ -303,7 +321,9 @@ class WatchStream:
         """Close like `close`, one watch at a time."""
         self._is_ready = False
         self._deliver = lambda _responses: None
-        self._scheduled_watches.clear()  # they refer to the stream, and may hold part of a revision
+        # Drop the scheduled watches, because they refer back to this stream, and may hold the events of a partly read
+        # revision.
+        self._scheduled_watches.clear()
         self._hub.remove_stream(self)
         for watch in list(self._watches.values()):
             if not watch.is_closed:
@@ -373,7 +393,10 @@ class WatchStream:
         return True
 
     def _next_responses(self, watch: Watch) -> list[bytes]:
-        """Advance a watch and return its next response, if any. The list has several items only for fragments."""
+        """Advance a watch, and return its next response in a list, which is empty if there is nothing to send.
+
+        The list has several items only if the response is split into fragments.
+        """
         feed = watch.feed
         start = watch.next_revision
         if feed.is_polled:
@@ -394,8 +417,8 @@ class WatchStream:
             watch.is_idle = False
             watch.progress_due = False
             if watch.compaction_notice_due and self._is_synced(watch):
-                # A client resumes after the last event, whatever the header says. So the notification that follows a
-                # compaction needs a response of its own.
+                # After a response with events, a client resumes after the last event, whatever the header says. So the
+                # progress notification that follows a compaction needs a response of its own.
                 self._scheduled_watches.append(watch)
         else:
             is_progress_due = self._take_due_progress(watch)
@@ -435,7 +458,11 @@ class WatchStream:
         return encoded
 
     def _skip_compacted_or_cancel(self, watch: Watch, compacted: Compacted) -> list[bytes]:
-        """Move a watch past a compaction if it missed nothing. Otherwise remove it, and return its cancellation."""
+        """Handle a watch whose next revision has been compacted.
+
+        If the watch missed no event, move it past the compaction. Otherwise remove the watch, and return the response
+        that cancels it.
+        """
         is_between_revisions = not watch.partial_revision.next_row
         if is_between_revisions and self._hub.missed_nothing(watch.feed.selection.keys, watch.next_revision):
             watch.next_revision = self._hub.store.compacted_revision
@@ -446,7 +473,7 @@ class WatchStream:
         return [self._encode(cancellation, self._hub.store.revision)]
 
     def _take_due_progress(self, watch: Watch) -> bool:
-        """Return whether to send a progress notification now, and if so record it."""
+        """Return whether to send the watch a progress notification now. If so, record the notification as sent."""
         is_requested = watch.progress_due or watch.compaction_notice_due
         if not is_requested or watch not in watch.feed.synced_watches:
             return False
@@ -454,13 +481,13 @@ class WatchStream:
         is_due = watch.progress_due or client_revision < self._hub.revision
         watch.progress_due = False
         watch.compaction_notice_due = False
-        if not self._is_synced(watch):  # it starts at a future revision
+        if not self._is_synced(watch):  # the watch starts at a future revision
             return False
         watch.notified_revision = self._hub.revision
         return is_due
 
     def _cancel_oversized(self, watch: Watch) -> bytes:
-        """Remove a watch whose next revision has more event data than the limit, and return its cancellation."""
+        """Remove a watch whose next revision has too much event data, and return the response that cancels it."""
         self._remove(watch)
         reason = (
             f"etcdserver: request is too expensive: the events of revision {watch.next_revision} exceed the limit of "
@@ -536,22 +563,27 @@ class WatchHub:
         self.revision = backend.store.revision  # the feeds are complete up to this revision
         self._next_revision_to_copy = self.revision + 1  # the first revision that is not fully copied to the inbox
         self._next_row_to_copy = 0  # where to continue inside revision `_next_revision_to_copy`, or 0 for its start
-        self._matched_revision = self.revision  # the newest revision of which the feeds may have some events
+        # The newest revision whose matching has begun. The feeds may have only some of its events.
+        self._matched_revision = self.revision
         self._feeds_to_wake: dict[Feed, int] = {}  # maps each feed to the first revision of its new events
-        self._pin = ExitStack()  # keeps compaction from deleting unread history
-        self._pinned_until = 0  # the revision at which the pin is dropped, or 0 if there is none
+        # A *pin* keeps garbage collection from deleting compacted history that the hub has yet to read.
+        self._pin = ExitStack()
+        self._pinned_until = 0  # The pin is released once the feeds reach this revision. 0 if there is no pin.
         self._inbox: deque[Change] = deque()
-        self._inbox_bytes = 0  # total added since the inbox was last empty
+        self._inbox_bytes = 0  # the bytes added since the inbox was last empty
 
         self._feeds: IntervalTree[dict[Selection, Feed]] = IntervalTree()
-        self._ranges_by_caller: dict[object, IntervalTree[set[Feed]]] = {}  # feeds of key ranges, by their creator
+        # For each caller, the feeds of key ranges (not of single keys) that the caller created.
+        self._ranges_by_caller: dict[object, IntervalTree[set[Feed]]] = {}
         self._polled_feeds: dict[Feed, None] = {}  # the polled feeds that may have a synced watch
         self.watch_count = 0
         self._progress_watches: dict[Watch, None] = {}  # the watches created with `progress_notify`
         self._compacted_revision = backend.store.compacted_revision  # the last compaction that watches were told of
         self._watches_to_schedule: deque[Watch] = deque()
-        self._ready_streams: dict[object, deque[WatchStream]] = {}  # by caller, in the order of their turns
-        self._progress_requests: dict[WatchStream, int] = {}  # the revision that each stream must reach
+        # The streams that are ready to be served, by caller. The first caller is served next.
+        self._ready_streams: dict[object, deque[WatchStream]] = {}
+        # For each stream that has requested a progress response, the revision that the stream must reach first.
+        self._progress_requests: dict[WatchStream, int] = {}
         self._history = HistoryCache(backend, limits)
 
         self.response_budget = 0  # how many more responses the current step may build
@@ -560,9 +592,10 @@ class WatchHub:
         self._cached_header = b""
         self._cached_header_revision = 0
 
-        # When the events since revision `_recent_start` fill half of the memory limit, all earlier events are dropped.
+        # The feeds keep the events of two periods. The current period began at revision `_recent_start`. When its
+        # events fill half of the memory limit, all earlier events are dropped, and a new period begins.
         self._recent_feeds: dict[Feed, None] = {}  # the feeds that have received events since `_recent_start`
-        self._old_feeds: dict[Feed, None] = {}  # the feeds that received events in the period before
+        self._old_feeds: dict[Feed, None] = {}  # the feeds that received events in the previous period
         self._recent_start = self.revision + 1
         self._recent_bytes = 0
 
@@ -647,7 +680,7 @@ class WatchHub:
         return self._backend.store
 
     def charge_budget(self, *, size_bytes: int) -> None:
-        """Count the assembly of large responses against this step."""
+        """Charge this step's budget for assembling `size_bytes` of responses."""
         self.response_budget -= size_bytes // _BYTES_PER_RESPONSE
 
     def enqueue(self, stream: WatchStream) -> None:
@@ -659,9 +692,10 @@ class WatchHub:
         self._progress_watches[watch] = None
 
     def missed_nothing(self, keys: Interval, revision: int) -> bool:
-        """Return whether `keys` certainly did not change from a compacted `revision` through the compaction.
+        """Return whether `keys` certainly did not change from `revision` through the compacted revision.
 
-        This can be known only for a single key that still exists, because compaction leaves no trace of a deletion.
+        `revision` is older than the compacted revision, so its history is gone. The answer can then be known only for a
+        single key that still exists, because compaction leaves no trace of a deletion.
         """
         return is_one_key(keys) and self.store.is_unchanged_until_compaction(keys.start, since=revision)
 
@@ -701,7 +735,10 @@ class WatchHub:
         return feed
 
     def poll(self, feed: Feed) -> None:
-        """Make a polled feed's watch read all revisions so far from the history, and wake it at the next revision."""
+        """Make a polled feed's watch read the history up to the current revision.
+
+        Also register the feed, so that the next revision wakes the watch.
+        """
         feed.start_revision = self.revision + 1
         self._polled_feeds[feed] = None
 
@@ -755,9 +792,10 @@ class WatchHub:
     def read_history(
         self, selection: Selection, revision: int, partial: PartialRevision, *, bytes_max: int
     ) -> tuple[list[bytes], int]:
-        """Read matching events from one history page, stopping after the revision that reaches `bytes_max`.
+        """Read matching events from one page of the history.
 
-        A revision is never split: the events of an incomplete revision stay in `partial` for the next call.
+        Stop early, at the end of a revision, once the events add up to `bytes_max`. Only whole revisions are returned.
+        The events of a partly read revision stay in `partial` for the next call.
 
         Returns:
             The encoded events from `revision` on, and the revision to continue from.
@@ -774,7 +812,7 @@ class WatchHub:
         encoded = partial.encoded
         prev_kv = selection.prev_kv
         size = 0
-        complete_count = 0  # the number of events before `revision`
+        complete_count = 0  # the number of encoded events that belong to revisions before `revision`
         for change in selection.filter(changes):
             if change.revision != revision:
                 revision = change.revision
@@ -808,9 +846,12 @@ class WatchHub:
         return self._cached_header
 
     def _is_unchanged_since(self, keys: Interval, revision: int) -> bool:
-        """Return whether the key index shows no change from `revision` on. It is asked only if that beats reading."""
+        """Return whether the key index shows that `keys` have not changed at or after `revision`.
+
+        If the range has so many keys that reading the history is cheaper than checking them, return False.
+        """
         store = self.store
-        if revision <= store.compacted_revision:  # a deletion may have left the index
+        if revision <= store.compacted_revision:  # Compaction may have removed a deleted key from the index.
             return False
         keys_max = min(store.revision + 1 - revision, self.limits.page_rows_max)
         return store.key_index.is_unchanged_since(keys, revision, keys_max=keys_max)
@@ -822,7 +863,10 @@ class WatchHub:
 
     @property
     def _has_new_compaction(self) -> bool:
-        """Whether the feeds have reached a compaction that the watches have not been notified of."""
+        """Whether to notify the watches of a compaction now.
+
+        That is the case if the compaction is new, and the feeds have reached the compacted revision.
+        """
         return self._compacted_revision < self.store.compacted_revision <= self.revision
 
     def _notify_compaction(self) -> None:
@@ -855,7 +899,10 @@ class WatchHub:
                 del self._progress_requests[stream]
 
     def _match_inbox(self) -> None:
-        """Match a step's worth of changes, and publish them if the step ends between two revisions."""
+        """Match as many changes as one step allows.
+
+        If the step ends between two revisions, let the watches see the new events.
+        """
         inbox = self._inbox
         matches_max = self.limits.step_matches_max
         matches = 0
@@ -877,10 +924,11 @@ class WatchHub:
             self._publish(revision)
 
     def _match(self, change: Change) -> int:
-        """Add a change's event to the feeds that select it. Return how many matches that work counts as."""
+        """Add a change's event to the feeds that select it. Return the cost, counted as a number of matches."""
         revision = change.revision
         matches = 1
-        encodings = [b"", b""]  # without and with the previous value, shared by all feeds
+        # The event encoded without and with `prev_kv`. Each form is encoded only once, and shared by all feeds.
+        encodings = [b"", b""]
         for feeds in self._feeds.containing(change.key):
             for selection, feed in feeds.items():
                 passes_filters = selection.puts if change.version else selection.deletes
@@ -908,7 +956,8 @@ class WatchHub:
         self._feeds_to_wake = {}
         self._recent_feeds.update(dict.fromkeys(feeds_to_wake))
 
-        # Drop compacted events sooner than others, but not at once, which would cancel watches that lag only slightly.
+        # Drop compacted events sooner than other events. Do not drop them immediately, because that would cancel
+        # watches that lag only slightly.
         has_compacted_events = self._recent_start <= self.store.compacted_revision
         divisor = _COMPACTED_TRIM_DIVISOR if has_compacted_events else 2
         if self._recent_bytes > self.limits.feed_bytes_max // divisor:
@@ -923,7 +972,10 @@ class WatchHub:
         self._recent_bytes = 0
 
     def _skip_to(self, revision: int) -> None:
-        """Skip changes compacted before they were copied. Each watch detects the gap when it reads the history."""
+        """Skip to `revision`, because the earlier changes were compacted before they were copied to the inbox.
+
+        Each watch detects the gap when it reads the history.
+        """
         for feeds in self._feeds:
             for feed in feeds.values():
                 self._watches_to_schedule += feed.wake(revision=self.revision + 1)

@@ -15,7 +15,10 @@ from kvstore.state.transactions.intervals import Interval
 T = TypeVar("T")
 
 _End = tuple[bool, bytes]
-"""The sort key of an interval's exclusive end: (is unbounded, end key). Compare a key to it as `(False, key)`."""
+"""The sort key of an interval's exclusive end: (whether the interval is unbounded, the end key).
+
+To compare a key with an end, write the key as `(False, key)`.
+"""
 
 
 class IntervalTree(Generic[T]):

@@ -45,14 +45,19 @@ class WatchService(Service):
         self._progress_interval_s = progress_interval_s
         self._progress_timer: asyncio.TimerHandle | None = None
         self._is_step_scheduled = False
-        self._account = UNMETERED  # pays for the hub's steps; replaced when the first client watches
+        # The account that is charged for the hub's steps. It is replaced by a real account when the first client
+        # watches.
+        self._account = UNMETERED
         self._auth_version = (False, 0)  # (is enabled, auth revision) when all watches were last checked
-        self._is_idle = False  # there is no stream, so the hub need not follow the store
+        self._is_idle = False  # True while there is no stream, so that the hub need not track the store's changes.
         backend.add_apply_listener(self._on_applied)
         backend.cannot_apply_listeners.add(self._end_streams)
 
     async def watch(self, requests: AsyncIterator[WatchRequest], context: Context) -> AsyncGenerator[tuple[bytes, ...]]:
-        """Yield tuples of encoded `WatchResponse` messages. A half-closed stream continues while it has watches."""
+        """Yield tuples of encoded `WatchResponse` messages.
+
+        If the client closes its sending side (a *half-close*), the stream continues for as long as it has watches.
+        """
         # `AuthInterceptor` checked this when the call arrived, but a Lock call may start its watches much later.
         await self._waits.check_leader_and_cluster_id(context)
         if self._backend.cannot_apply:
@@ -79,7 +84,9 @@ class WatchService(Service):
         try:
             while (responses := await call.next_responses()) is not None:
                 yield tuple(responses)
-                del responses  # an idle stream must not keep memory that is no longer charged
+                # The responses are no longer charged to the account, so do not keep them in memory while the stream is
+                # idle.
+                del responses
         finally:
             del self._calls[call]
             if unsubscribe is not None:
@@ -110,7 +117,7 @@ class WatchService(Service):
         return True
 
     def _enforce_revocations(self) -> None:
-        """End the watches that are no longer permitted. This must precede every delivery of events."""
+        """Cancel the watches that are no longer permitted. Call this before every delivery of events."""
         auth = self._backend.store.auth
         version = (auth.is_enabled, auth.revision)
         if version == self._auth_version:
@@ -140,7 +147,9 @@ class WatchService(Service):
 
     def _step(self) -> None:
         try:
-            self._enforce_revocations()  # `_on_applied` may not have run yet, if a log entry is partly applied
+            # If a log entry is only partly applied, `_on_applied` may not have run yet, so check the permissions here
+            # too.
+            self._enforce_revocations()
             self._hub.step()
         except Exception as error:  # corruption or a bug: end all streams, so that clients resume elsewhere
             self._hub = WatchHub(self._backend)
@@ -161,7 +170,10 @@ class WatchService(Service):
 
 
 def _is_probe(request: WatchCreateRequest) -> bool:
-    """Return whether the range is empty, as when `kvclient` tests a silent stream. Refusing it needs no memory."""
+    """Return whether the request watches an empty range, which `kvclient` does to test a silent stream.
+
+    Such a request is always refused, so it need not wait for free memory.
+    """
     return request.key == request.range_end and request.range_end not in (b"", b"\0")
 
 
@@ -203,7 +215,8 @@ class _WatchCall:
             while stream.is_full:  # too many replies to these requests are waiting to be sent
                 self._drained.clear()
                 await self._drained.wait()
-        # `stopping` completes when the server begins to shut down. Watches that outlive a half-close end at shutdown.
+        # The client has sent its last request, but its watches continue. Fail the stream when `stopping` completes,
+        # which happens when the server begins to shut down.
         if stopping is not None and (stream.watch_count or stopping.done()):
             await asyncio.wait((stopping,))
             raise ApiError(Code.UNAVAILABLE, "etcdserver: server stopped")
@@ -215,7 +228,8 @@ class _WatchCall:
         error = reader.exception()
         if error is not None:
             if isinstance(error, ApiError):
-                drop_tracebacks(error)  # in case the stream is cancelled before it raises the error
+                # Avoid a reference cycle, in case the stream is cancelled before it raises the error.
+                drop_tracebacks(error)
             self.fail(error)
             return
         self._is_half_closed = True
@@ -246,7 +260,7 @@ class _WatchCall:
         try:
             await run_in_slices(self.stream.close_in_steps(), self.context.account)
         finally:
-            self.stream.close()  # in case the task was cancelled again
+            self.stream.close()  # finishes the work if the task was cancelled while closing
 
     def fail(self, error: BaseException) -> None:
         """End the stream, by making `next_responses` raise `error`."""
@@ -263,4 +277,4 @@ class _WatchCall:
         self._drained.set()
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(responses)
-            self._delivered.set(2 * sum(map(len, responses)))  # with the copy that sending them makes
+            self._delivered.set(2 * sum(map(len, responses)))  # doubled, because sending makes a copy

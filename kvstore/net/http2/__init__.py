@@ -38,6 +38,7 @@ __all__ = [
     "UnaryCallReceived",
 ]
 
-# At DEBUG, hpack would write tokens to the log of an application that embeds a node.
+# At the DEBUG level, hpack logs header values, including authentication tokens. Keep them out of the log of an
+# application that embeds a node and enables DEBUG for all loggers.
 if logging.getLogger("hpack").level == logging.NOTSET:
     logging.getLogger("hpack").setLevel(logging.INFO)

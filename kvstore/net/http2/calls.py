@@ -1,7 +1,7 @@
 """The life cycle of the gRPC calls on one connection, each of which is an HTTP/2 stream.
 
-`ServerConnection` passes each stream's frames to `Calls`, which turns them into the events of `stream`. The
-*application*, meaning the code that serves the calls, handles those events and responds through `Calls`.
+`ServerConnection` passes each stream's frames to `Calls`, which turns them into the events that the module `stream`
+defines. The *application*, meaning the code that serves the calls, handles those events and responds through `Calls`.
 
 The first event of a call is `UnaryCallReceived` for a complete unary request, and otherwise `CallStarted`. A call that
 is aborted produces one `Cancelled` event, and later responses to it are discarded.
@@ -45,7 +45,8 @@ STREAMS_MAX: Final = 2048
 
 _WINDOW_HEADROOM_BYTES: Final = 64 << 10
 _CLOSED_LOCALLY_MAX: Final = 1024  # number of stream ids that `Calls.closed_locally` remembers
-_STATUS_CHARACTERS_MAX: Final = 1000  # even when percent-encoded, this many fit into one HEADERS frame
+# The limit on the text of a status. Even when percent-encoded, this many characters fit into one HEADERS frame.
+_STATUS_CHARACTERS_MAX: Final = 1000
 
 
 class Calls:
@@ -94,7 +95,12 @@ class Calls:
         self.end(stream_id)
 
     def send(self, stream_id: int, message: ResponseData) -> bool:
-        """Send on a response stream. Return False if flow control blocks it; the caller then waits for `Drained`."""
+        """Send or queue a message on a response stream.
+
+        Returns:
+            False if flow control has made the message wait in the send queue. The caller should then wait for `Drained`
+            before it sends more.
+        """
         stream = self.streams.get(stream_id)
         if stream is None:
             return True
@@ -194,7 +200,8 @@ class Calls:
         if completes_new_call and len(messages) == 1 and not stream.reader.incomplete_bytes:
             stream.awaits_first_message = False
             stream.half_closed = True
-            self._count_buffers(stream)  # the application counts the message from here on
+            # The message itself is not counted here, because the application accounts for its memory from now on.
+            self._count_buffers(stream)
             self.events.append(UnaryCallReceived(stream_id, stream.headers, messages[0]))
             return
 
@@ -202,7 +209,8 @@ class Calls:
         if messages and stream.awaits_first_message:
             self._emit_started(stream_id, stream)
         for message in messages:
-            stream.unconsumed_bytes += MESSAGE_PREFIX_BYTES + len(message)  # the prefix makes empty messages count too
+            # Include the prefix, so that empty messages count too.
+            stream.unconsumed_bytes += MESSAGE_PREFIX_BYTES + len(message)
             self.events.append(make_event(MessageReceived, (stream_id, message)))
         self._count_buffers(stream)
 
@@ -214,8 +222,8 @@ class Calls:
     def on_reset(self, stream_id: int) -> None:
         """Handle RST_STREAM.
 
-        RFC 9113, section 6.4, forbids resetting an idle stream. It is tolerated because grpcio does so for a call that
-        is cancelled immediately.
+        RFC 9113, section 6.4, forbids resetting an *idle* stream, which is a stream that has not been opened yet. This
+        server tolerates it, because grpcio sends such a reset for a call that is cancelled immediately.
         """
         # Clients use odd ids, so resetting an even id is still an error.
         if not stream_id & 1:
@@ -272,7 +280,7 @@ class Calls:
             self._remove(stream_id, stream)
 
     def _check_closed_locally(self, stream_id: int) -> None:
-        """Raise an error for a frame on a stream that is not open, unless it was the server that closed it."""
+        """Raise an error for a frame on a stream that is not open, unless the server itself closed the stream."""
         self._check_not_idle(stream_id)
         if stream_id not in self.closed_locally:
             raise Http2StreamError(ErrorCode.STREAM_CLOSED, "frame received after END_STREAM")

@@ -20,7 +20,8 @@ _STREAM_ID: Final = 1
 _GOAWAY_TEXT_OFFSET: Final = 8  # the text follows the last stream id and the error code
 _RESPONSE_BYTES_MAX: Final = 1 << 20
 _STATUS_NAMES: Final = {str(code.value): code.name for code in Code}
-# A frame header: one word for the 24-bit length and the type (DATA is 0), a zero byte for the flags, the stream id.
+# Packs the header of a DATA frame: 32 bits with the 24-bit length and the type (0 for DATA), a zero byte for the flags,
+# and the stream id.
 _pack_data_header: Final = Struct(">LxL").pack
 _pack_message_prefix: Final = Struct(">xL").pack  # gRPC's compression flag (0) and the message length
 
@@ -76,7 +77,7 @@ class ClientCall:
 
     @property
     def can_send(self) -> bool:
-        """Whether the call is open and flow control has let all of the previous message pass."""
+        """Whether the call is open, and no part of the previous message is still blocked by flow control."""
         return not (self._unsent or self._is_half_closed or self.end_reason)
 
     def send(self, message: bytes) -> None:

@@ -7,9 +7,10 @@ Most calls consist of two frames: HEADERS with a block that `HeaderReader` has c
 `_read_frames` has a fast path for each of the two, and emits one `UnaryCallReceived` for the whole call. All other
 frames go through `_on_frame`.
 
-A stream's receive window fits the largest message and is replenished as messages are consumed. The connection's window
-is replenished unconditionally: otherwise partial messages could use it up, and none of them could be completed. Memory
-is bounded instead by the application, which counts `held_bytes` against the caller.
+A stream's receive window is large enough for the largest message, and is replenished as messages are consumed. The
+connection's window is replenished unconditionally: otherwise partial messages could use it up, and none of them could
+be completed. Flow control therefore does not bound the connection's memory. The server bounds it instead, by charging
+`held_bytes` to the client's account.
 """
 
 from collections.abc import Callable, Hashable
@@ -47,9 +48,13 @@ from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived, make_event
 
 UPLOAD_PROGRESS_BYTES: Final = 64 << 10
-"""`partly_received` regards incomplete messages as advancing each time the connection receives this many bytes."""
+"""Each time a connection has received this many more bytes, its incomplete messages count as making progress.
 
-_ANY_STREAM: Final = (2**31 - 1).to_bytes(4, "big")  # a GOAWAY with this stream id ends no call (RFC 9113, section 6.8)
+`partly_received` uses this to distinguish a slow upload from a stalled upload.
+"""
+
+# The highest possible stream id. A GOAWAY with this id lets all open calls continue (RFC 9113, section 6.8).
+_ANY_STREAM: Final = (2**31 - 1).to_bytes(4, "big")
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
 _STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
 _STREAM_ID_BYTES: Final = 100  # approximate memory of an entry in `Calls.closed_locally`
@@ -127,7 +132,8 @@ class ServerConnection:
         """Allow at most `size_bytes` more response data into the output, until this method is called again.
 
         Returns:
-            The ids of the streams that may send again. They get no `Drained` event.
+            The ids of the streams whose send queues have emptied, so that they may send again. No `Drained` event is
+            emitted for them.
         """
         drained = self._sender.set_room(size_bytes)
         if not drained:
@@ -270,7 +276,10 @@ class ServerConnection:
         return True
 
     def _try_cached_headers(self, stream_id: int, block: bytes) -> bool:
-        """Open a stream if its header block is cached and needs no event. Return whether the stream was opened."""
+        """Open a stream if its header block is cached, and return whether the stream was opened.
+
+        This fast path is not taken for a call whose headers must emit `CallStarted` at once.
+        """
         calls = self.calls
         headers = self._header_reader.cache.get(block)
         if headers is None or calls.starts_early(headers):
@@ -383,7 +392,7 @@ class ServerConnection:
             self._sender.write_frame(frame(PING, ACK, 0, payload))
 
     def _on_goaway(self, _flags: int, stream_id: int, _payload: bytes) -> None:
-        """Let the open calls continue. The client will not start new ones."""
+        """Handle the client's GOAWAY. The open calls continue, and the client will not start new calls."""
         _check_stream_zero(stream_id, "GOAWAY")
 
     def _on_window_update(self, _flags: int, stream_id: int, payload: bytes) -> None:

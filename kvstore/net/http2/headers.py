@@ -5,8 +5,9 @@
 - After a client's first calls have filled HPACK's dynamic table, its header blocks repeat byte for byte. The *cache*
   maps such a block to its parsed headers. It is cleared whenever the table changes, since the same bytes may then mean
   other headers.
-- Most calls of Go clients have a deadline, which makes each block different. Such a block has to be decoded. But with
-  the timeout rounded, its fields usually equal an earlier block's, whose *interned* `RequestHeaders` is then reused.
+- Most calls of Go clients have a deadline, which makes each block different, so the block has to be decoded. But once
+  the timeout is rounded, the decoded fields usually equal the fields of an earlier block. The reader keeps a few recent
+  `RequestHeaders` objects (it *interns* them), and reuses the matching object instead of parsing the fields again.
 
 Responses do not use the dynamic table, so all connections share the same encoded blocks. The first block on a
 connection sets the table size to zero, which satisfies any limit that the client may set later.
@@ -38,7 +39,10 @@ _OBJECT_BYTES: Final = 100
 _RESERVED_HEADERS: Final = frozenset(("content-type", "te", "grpc-encoding", "grpc-accept-encoding", "grpc-timeout"))
 
 HEADER_LIST_BYTES_MAX: Final = 16 << 10
-"""Size limit of a call's headers, both encoded and decoded. Decoding a block cannot be paused."""
+"""Size limit of a call's headers, both encoded and decoded.
+
+It also bounds how long one block can occupy the event loop, since decoding cannot be paused.
+"""
 
 _CACHE_BYTES_MAX: Final = 64 << 10
 _CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
@@ -51,7 +55,9 @@ _MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f])
 DISABLE_DYNAMIC_TABLE: Final = b"\x20"
 """A dynamic table size update to zero."""
 
-_UNESCAPED: Final = punctuation.replace("%", " ")  # a status text keeps all printable ASCII but "%"
+# The characters, besides letters and digits, that are not percent-encoded in a status text: the space, and all ASCII
+# punctuation except "%".
+_UNESCAPED: Final = punctuation.replace("%", " ")
 _encoder: Final = Encoder()
 
 
@@ -102,7 +108,7 @@ def parse_headers(fields: Iterable[tuple[bytes, bytes]]) -> RequestHeaders:
         path=pseudo_headers[b":path"].decode("latin-1"),
         timeout_s=_timeout_s(values_by_name.get("grpc-timeout")),
         encoding=values_by_name.get("grpc-encoding", "identity"),
-        metadata=metadata,  # `-bin` values stay encoded
+        metadata=metadata,  # the values of `-bin` headers stay base64-encoded
         http_status=http_status,
     )
 
@@ -157,7 +163,7 @@ class HeaderReader:
         self._interned: dict[object, RequestHeaders] = {}
 
     def read(self, block: bytes) -> RequestHeaders:
-        """Decode and parse request headers. Equal headers usually return the same object, unless they are large.
+        """Decode and parse request headers. Equal headers usually give the same object, unless they are large.
 
         Raises:
             Http2ConnectionError: If the block cannot be decoded.

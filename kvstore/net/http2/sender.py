@@ -1,12 +1,13 @@
 """The outgoing frames of a `ServerConnection`, and send-side flow control (RFC 9113, section 5.2).
 
 Frames collect in an output buffer until `take_output`. Three limits restrict the response data that enters the buffer:
-the stream's window, the connection's window, and the *room*, which is the amount that the socket can take now. The room
-keeps the buffer short, because no other response can overtake data that is already in it.
+the stream's window, the connection's window, and `room_bytes`, which is the amount that the socket can take now. The
+last limit keeps the buffer short. That matters because no other response can overtake data that is already in the
+buffer.
 
 Data beyond a limit is queued on its stream. A stream has *drained* when that queue is empty again. Streams that wait
-only for the connection's window or for room are served round-robin, one frame each, so a large response does not delay
-small responses.
+only for the connection's window or for `room_bytes` are served round-robin, one frame each, so a large response does
+not delay small responses.
 """
 
 import sys
@@ -36,8 +37,11 @@ from kvstore.net.http2.headers import (
 )
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, ResponseData, Stream
 
-_COPY_BYTES_MAX: Final = 1 << 20  # larger messages are not copied as a whole
-# The size of a frame while other streams are waiting. A unary response up to this size is sent even without room.
+# A message up to this size is copied into one byte string together with its gRPC prefix. A larger message is queued
+# separately from its prefix, to avoid the copy.
+_COPY_BYTES_MAX: Final = 1 << 20
+# The maximum size of a frame while other streams are waiting to send. A unary response up to this size is sent
+# regardless of `Sender.room_bytes`.
 _TURN_BYTES: Final = 16 << 10
 
 _DATA_TYPE_AND_FLAGS: Final = bytes((DATA, 0))
@@ -77,14 +81,17 @@ class Sender:
         self.room_bytes = sys.maxsize
         """How much more data may be put into the output. It is unlimited until `set_room` is called."""
         self.blocked_bytes = 0
-        """The memory of the data that is blocked by flow control. A partly sent piece counts in full."""
+        """The memory held by data that is blocked by flow control.
+
+        A partly sent byte string counts in full, because all of it stays in memory.
+        """
         self.output_data_bytes = 0
         """The size of the data in the output buffer that came from `send`. Only this data is held as memoryviews."""
         # The size of the responses in the output buffer that came from `try_respond_at_once`.
         self.copied_bytes = 0
         # The output buffer.
         self.parts: list[bytes | memoryview] = []
-        # The streams that wait only for the connection's window or for room, in round-robin order.
+        # The streams that wait only for the connection's window or for `room_bytes`, in round-robin order.
         self._awaiting_connection_window: dict[int, Stream] = {}
         # The HPACK instruction that disables the dynamic table. It is sent with the first header block, then cleared.
         self._table_size_update = DISABLE_DYNAMIC_TABLE
@@ -110,7 +117,9 @@ class Sender:
         size = len(message) + MESSAGE_PREFIX_BYTES
         if size > self.connection_window or size > stream.send_window or self._table_size_update:
             return False
-        if size > _TURN_BYTES:  # every peer accepts smaller frames
+        # A frame of up to `_TURN_BYTES` skips the two checks below: every HTTP/2 client accepts that size, and small
+        # responses are exempt from `room_bytes`.
+        if size > _TURN_BYTES:
             if size > self.peer_settings.frame_bytes_max or size > self.room_bytes:
                 return False
             self.room_bytes -= size
@@ -147,7 +156,8 @@ class Sender:
         if isinstance(message, tuple):
             parts = []
             for item in message:
-                # Written as five bytes, a length begins with the zero byte that means "not compressed".
+                # The prefix is a zero byte ("not compressed") and a four-byte length, which is the same as the length
+                # written in five bytes.
                 parts.append(len(item).to_bytes(MESSAGE_PREFIX_BYTES, "big"))
                 if item:
                     parts.append(item)
@@ -208,12 +218,12 @@ class Sender:
     # Flow control
 
     def set_room(self, size_bytes: int) -> list[int]:
-        """Set `room_bytes` and send queued data. Return the ids of the streams that this drained."""
+        """Set `room_bytes` and send queued data. Return the ids of the streams whose queues became empty."""
         self.room_bytes = size_bytes
         return self._drain()
 
     def update_connection_window(self, increment: int) -> list[int]:
-        """Grow the connection's window and send queued data. Return the ids of the streams that this drained.
+        """Grow the connection's window and send queued data. Return the ids of the streams whose queues became empty.
 
         Raises:
             Http2ConnectionError: If the increment is zero or the window overflows.
@@ -228,7 +238,9 @@ class Sender:
         return self._drain()
 
     def update_stream_window(self, stream_id: int, stream: Stream, increment: int) -> bool:
-        """Adjust a stream's window, which SETTINGS can also shrink. Return whether this drained its queue.
+        """Adjust a stream's window and send its queued data. Return whether its queue became empty.
+
+        `increment` is negative if a SETTINGS frame has shrunk the window.
 
         Raises:
             Http2StreamError: If the increment is zero or the window overflows.
@@ -243,20 +255,25 @@ class Sender:
         return self._drain_stream(stream_id, stream)
 
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
-        """Send as much of one stream's queue as the windows allow, and return whether that was all.
+        """Send as much of one stream's queue as the windows allow, and return whether the queue is now empty.
 
-        No other stream can drain here: a stream is only left waiting if the connection's window or the room is
-        exhausted.
+        This cannot drain another stream, so the result of `_drain` is not needed. Other streams are waiting only if the
+        connection's window or `room_bytes` is used up, and then nothing is sent.
         """
         if stream.send_window > 0:
             self._awaiting_connection_window[stream_id] = stream
             self._drain()
         else:
-            self._awaiting_connection_window.pop(stream_id, None)  # SETTINGS can close the window of a waiting stream
+            # The stream may be among the waiting streams, if a SETTINGS frame has just shrunk its window.
+            self._awaiting_connection_window.pop(stream_id, None)
         return not stream.send_queue
 
     def _drain(self) -> list[int]:
-        """Send frames round-robin while the window and the room last. Return the ids of the drained streams."""
+        """Send frames round-robin until the connection's window or `room_bytes` is used up.
+
+        Returns:
+            The ids of the streams whose queues became empty.
+        """
         ready_streams = self._awaiting_connection_window
         drained_ids = []
         while ready_streams and self.connection_window > 0 and self.room_bytes > 0:

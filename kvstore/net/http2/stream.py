@@ -156,7 +156,7 @@ class Stream:
     unconsumed_bytes = 0
     """Size of the messages, with their prefixes, that the application has not yet passed to `Calls.consume`."""
     header_bytes = 0
-    """Memory used by the headers, unless they are shared through the connection's cache of decoded headers."""
+    """Memory used by the headers, or 0 if they are shared through the connection's cache of decoded headers."""
     charged_bytes = 0
     """Bytes of this call that are included in `Calls.buffered_bytes`."""
 

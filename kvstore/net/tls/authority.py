@@ -1,8 +1,8 @@
 """A small certificate authority (CA) that issues node and client certificates, with ECDSA P-256 keys.
 
-`kv-admin certs` and secured local clusters use it. A node certificate names its node id and hosts, and is valid for
-both ends of a connection. A client certificate names a user and is valid only for the client's end, so it cannot pass
-for a node certificate on the peer port.
+`kv-admin certs` and secured local clusters use it. A node certificate contains the node's id and hosts, and is valid
+for both ends of a connection. A client certificate contains a user name and is valid only for the client's end, so it
+cannot be used as a node certificate on the peer port.
 """
 
 import ipaddress
@@ -33,7 +33,7 @@ _PEM: Final = serialization.Encoding.PEM
 
 
 def ensure_certificates(path: Path, *, nodes: Iterable[int], users: Iterable[str] = ("root",)) -> CertsDirectory:
-    """Create whichever certificates a cluster on this machine still lacks in `path`, and renew expired ones."""
+    """Create the certificates for a local cluster that are missing from `path`, and renew the expired ones."""
     directory = CertsDirectory(path)
     authority = Authority(path) if directory.ca.cert.exists() else Authority.create(path)
     for node_id in nodes:
@@ -81,7 +81,8 @@ class Authority:
         # Check that the path is safe. Passing `created` also makes this create any missing directories.
         resolve_directory(path, created=[])
         key = ec.generate_private_key(ec.SECP256R1())
-        name = _name(f"kvstore CA {secrets.token_hex(4)}")  # distinct, so that an old and a new CA can share a bundle
+        # The random suffix gives each CA a distinct name, so that an old and a new CA can be in the same bundle.
+        name = _name(f"kvstore CA {secrets.token_hex(4)}")
         builder = _start_certificate(name, key, days=days, is_ca=True).issuer_name(name)
         _write_pair(files, builder.sign(key, hashes.SHA256()), key)
         return cls(path)

@@ -73,13 +73,18 @@ class Certificate:
 
     @property
     def is_server_certificate(self) -> bool:
-        """Whether the certificate allows server authentication and names a host or node id. A node needs both."""
+        """Whether the certificate allows server authentication, and contains a host or node id. A node needs both."""
         return self.allows_server_auth and bool(self.node_ids or self.dns_names or self.ip_addresses)
 
     @property
     def overdue_at(self) -> datetime:
-        """When the renewal becomes overdue: `EXPIRY_WARNING` before the expiry, or later if it is short-lived."""
-        # Short-lived certificates are usually renewed automatically, when a third of their life is left.
+        """The time at which the certificate's renewal becomes overdue.
+
+        That is `EXPIRY_WARNING` (30 days) before it expires, or when a quarter of its lifetime is left, whichever is
+        later.
+        """
+        # Short-lived certificates are usually renewed automatically when a third of their lifetime is left. So with
+        # only a quarter left, the renewal has been missed.
         lifetime = self.not_after - self.not_before
         return self.not_after - min(EXPIRY_WARNING, lifetime / 4)
 
@@ -93,12 +98,12 @@ class Certificate:
     def node_mismatch_reason(self, node_id: int | None, addresses: Collection[str]) -> str | None:
         """Return why the certificate does not belong to a node, or None if it does.
 
-        A certificate that names a node id belongs to that node on any host. Any other certificate belongs to the nodes
-        on the hosts that it names.
+        A certificate that contains a node id belongs to that node on any host. Any other certificate belongs to the
+        nodes on the hosts that it lists.
 
         Args:
             node_id: The node's `--id`, or None for any node.
-            addresses: The node's possible addresses as `HOST:PORT`. Empty if any will do.
+            addresses: The node's possible addresses as `HOST:PORT`. If empty, the host is not checked.
         """
         if not self.is_server_certificate:
             return f"{self} is a client certificate; a node needs one with serverAuth usage and its host as a SAN"
@@ -138,9 +143,10 @@ def parse_certificates(pem: bytes) -> list[Certificate]:
 
 
 def parse_revoked(content: bytes) -> frozenset[Serial]:
-    """Return the issuer and serial number of each certificate in one DER or several PEM revocation lists.
+    """Return the issuer and serial number of each revoked certificate.
 
-    As in etcd, the file is trusted like any other setting: its signature and its date of expiry are not checked.
+    `content` is either one revocation list in DER format, or one or more lists in PEM format. As in etcd, the file is
+    trusted like any other setting: its signature and its date of expiry are not checked.
 
     Raises:
         ValueError: If a list is malformed.

@@ -26,7 +26,7 @@ _LINGER_S: Final = 1.0
 
 
 class TlsError(ConnectionError):
-    """A TLS connection failed. The message names the cause in one line."""
+    """A TLS connection failed. The message states the cause in one line."""
 
 
 def warn_if_tls_on_plaintext_port(first_bytes: bytes, transport: asyncio.BaseTransport) -> None:
@@ -45,7 +45,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     - `certificate`: the `Certificate`.
     - `common_name`: its common name, but only if this port treats common names as user names.
-    - `has_server_certificate`: whether it is also valid for server authentication and names a host or node id.
+    - `has_server_certificate`: whether it is also valid for server authentication and contains a host or node id.
     """
 
     _socket: asyncio.Transport
@@ -91,7 +91,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
         problem = self._check_certificate(check)
         if problem is not None:
-            if is_server:  # `ssl` cannot send an alert after the handshake
+            if is_server:  # `ssl` cannot send a TLS alert after the handshake, so give the reason in HTTP instead.
                 is_http2 = self._ssl.selected_alpn_protocol() == "h2"
                 self.write(_encode_refusal(problem, is_http2=is_http2))
             raise TlsError(problem)
@@ -105,7 +105,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self.data_received(b"")  # deliver any data that arrived together with the end of the handshake
 
     async def linger(self) -> None:
-        """Give the other side time to read why its handshake failed: closing now could reset the connection."""
+        """Give the other side time to read why its handshake failed.
+
+        Closing the socket now could send a TCP reset, which would discard the explanation.
+        """
         with contextlib.suppress(OSError):
             async with asyncio.timeout(_LINGER_S):
                 self._check_open()
@@ -184,7 +187,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._error = self._error or TlsError(describe_ssl_error(error))
         self._socket.abort()
 
-    # The socket's protocol
+    # The asyncio protocol methods, which the socket's transport calls
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Remember the socket's transport."""
@@ -235,7 +238,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if protocol is not None:
             protocol.connection_lost(self._error or error)
 
-    # The application's transport
+    # The asyncio transport methods, which the application calls
 
     def write(self, data: "bytes | bytearray | memoryview[Any]") -> None:
         """Encrypt `data` and write it to the socket."""
@@ -262,7 +265,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def close(self) -> None:
         """Send TLS's close_notify, and close the socket once its buffer is written."""
-        with contextlib.suppress(ssl.SSLError):  # raised because the other side's close_notify has not arrived
+        # `unwrap` raises after sending, because the other side's close_notify has not arrived yet.
+        with contextlib.suppress(ssl.SSLError):
             self._ssl.unwrap()
         self._send_records()
         self._socket.close()

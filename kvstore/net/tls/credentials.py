@@ -1,7 +1,10 @@
 """The certificate, key, CA bundle and revocation list of one port, reloaded when their files change.
 
 New files take effect only if they are usable together, so a half-finished or mistaken rotation changes nothing.
-Established connections stay open, unless their certificate has been revoked, or has expired before a revocation.
+
+A reload leaves established connections open, with two exceptions. A connection is closed if its certificate has been
+revoked. And whenever the revocation list gains an entry, all connections whose certificates have expired are closed
+too.
 """
 
 import asyncio
@@ -62,7 +65,7 @@ class LoadedFiles:
 
 
 class _Chain(NamedTuple):
-    """What is kept of a connection's certificates."""
+    """The serial numbers of a connection's certificate chain, and when the other side's own certificate expires."""
 
     serials: set[Serial]
     expires: datetime
@@ -72,9 +75,10 @@ class TlsCredentials:
     """The current TLS state of one port.
 
     Args:
-        check_own_names: Checks the names in this node's certificate. A failure is only a warning, because the
-            node may have other names too. But a certificate that passes is never replaced by one that fails.
-        clients: Is told of the certificate of each accepted connection.
+        check_own_names: Checks the names in this node's certificate. A failure is only a warning, because the node may
+            have other names too. However, a reload never replaces a certificate that passes with a certificate that
+            fails.
+        clients: Receives the certificate of each accepted connection, in order to warn before it expires.
 
     Attributes:
         current: The files in use.
@@ -136,7 +140,9 @@ class TlsCredentials:
         """Adopt the files on disk if they have changed. If they are unusable, log why and keep the current files."""
         previously_revoked = self._revoked
         failure = None
-        for load in (self._load_revocations, self._reload_certificates):  # one may fail without the other
+        # Load the revocation list and the certificates separately, so that a failure of either does not block the
+        # other.
+        for load in (self._load_revocations, self._reload_certificates):
             try:
                 await run_in_own_thread(load)  # the files may be on a mount that hangs
             except TlsConfigError as error:
@@ -148,7 +154,9 @@ class TlsCredentials:
 
         if self._revoked is not previously_revoked:
             logger.info("reloaded the revocation list", extra={"file": self.config.crl_file})
-            # Nobody lists an expired certificate, but its connection may belong to the holder of a revoked successor.
+            # After a new revocation, also abort the connections whose certificates have expired. Such a connection may
+            # belong to a client whose renewed certificate has just been revoked. Its old certificate would not be in
+            # the list, because revocation lists leave out expired certificates.
             has_new_entries = bool(self._revoked - previously_revoked)
             for connection, chain in list(self._connections.items()):
                 if chain.serials & self._revoked or (has_new_entries and chain.expires < datetime.now(UTC)):
@@ -172,7 +180,9 @@ class TlsCredentials:
         problem = self._check_replacement(loaded)
         if problem:
             raise TlsConfigError(f"{path}: {problem}; if this is intended, restart the node")
-        if _read_files(self.config) == content:  # OpenSSL reads the files itself, so they must not have changed
+        # `_load` has made OpenSSL read the files a second time. If they have changed since `content` was read, OpenSSL
+        # may have loaded contents that were not checked. In that case, leave the change to the next reload.
+        if _read_files(self.config) == content:
             self.current = loaded
             logger.info("reloaded TLS certificates", extra={"file": path, "expires": loaded.certificate.not_after})
 
@@ -183,11 +193,12 @@ class TlsCredentials:
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
-        # `verify_own_certificate` is always set for the peer port, where other nodes check this certificate against
-        # the same CA and allowlist that this node applies to theirs.
+        # `verify_own_certificate` is always set for the peer port. Other nodes check this node's certificate against
+        # the same CA and allowlist that this node uses, so the certificate must pass this node's own allowlist.
         if self.config.verify_own_certificate:
             checks.append(lambda files: self.disallowed_name_reason(files.certificate))
-        # Skipped if the CA file has changed: removing a CA must take effect even if it signed this node's certificate.
+        # Check that the CA file trusts the new certificate, but skip this check if the CA file has changed. Removing a
+        # CA must take effect even if that CA signed this node's certificate.
         if loaded.authorities == self.current.authorities:
             checks.append(lambda files: files.trust_problem)
 
@@ -277,7 +288,8 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
         problem = _check_handshake(server, client)
         if problem:
             raise TlsConfigError(f"{path} does not work with {ca_path}: {problem}")
-    elif ca_path:  # verify only the server's end, since this certificate need not be valid for clients
+    # Verify the certificate only in the server's role, because it need not be usable as a client certificate.
+    elif ca_path:
         server_without_client_auth = _context(replace(config, trusted_ca_file=None), is_server=True)
         trust_problem = _check_handshake(server_without_client_auth, client)
     return LoadedFiles(content, certificate, intermediates, authorities, trust_problem, server, client)
@@ -295,13 +307,15 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = config.min_version
     context.maximum_version = config.max_version
-    # A resumed session would skip the verification of a certificate that has since expired.
+    # Disable session resumption, which would skip the verification of a certificate that has since expired.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, an intermediate CA can be trusted alone
+    # As in etcd, an intermediate CA can be trusted without its root CA.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
 
     if is_server:
         context.num_tickets = 0
-        # gRPC clients offer only h2. Clients that offer both, such as curl, want JSON, which needs HTTP/1.1.
+        # Prefer HTTP/1.1. Clients that offer both protocols, such as curl, want JSON, which needs HTTP/1.1. gRPC
+        # clients offer only h2.
         context.set_alpn_protocols(["http/1.1", "h2"])
         if config.trusted_ca_file is not None:
             context.verify_mode = ssl.CERT_REQUIRED if config.require_certificate else ssl.CERT_OPTIONAL
@@ -344,7 +358,7 @@ def _check_handshake(server: ssl.SSLContext, client: ssl.SSLContext) -> str | No
     to_client = ssl.MemoryBIO()
     client_end = client.wrap_bio(to_client, to_server)
     server_end = server.wrap_bio(to_server, to_client, server_side=True)
-    for end in (client_end, server_end) * 3:  # the longest handshake has three flights in each direction
+    for end in (client_end, server_end) * 3:  # in the longest handshake, each end sends three times
         try:
             end.do_handshake()
         except ssl.SSLWantReadError:

@@ -1,7 +1,9 @@
 """Finds the clients whose certificates are overdue for renewal, so that a node can warn before they are refused.
 
-A certificate is presented only at the handshake. An open connection therefore does not show whether its client has a
-newer one by now. A short-lived certificate probably was renewed, so it counts only for an hour after a handshake.
+A client presents its certificate only at the handshake, so the node cannot see whether a connected client has renewed
+it since. Once a long-lived certificate is overdue, it is reported for as long as its connection is open. A short-lived
+certificate (valid for less than 120 days) has probably been renewed automatically. It is therefore reported only if it
+was already overdue at a handshake, and only for an hour after that handshake.
 """
 
 import asyncio
@@ -15,7 +17,8 @@ from kvstore.net.tls.certificate import EXPIRY_WARNING, Certificate
 logger = logging.getLogger(__name__)
 
 WARNING_INTERVAL_S: Final = 3600.0
-_NAMES_MAX: Final = 100  # that are remembered from handshakes, and that are logged in one interval
+# The limit on the common names that are remembered from handshakes, and on the warnings in one interval.
+_NAMES_MAX: Final = 100
 
 
 class ExpiringClients:
@@ -23,11 +26,16 @@ class ExpiringClients:
 
     def __init__(self) -> None:
         self._long_lived: WeakKeyDictionary[asyncio.BaseTransport, Certificate] = WeakKeyDictionary()
-        self._presented: dict[str, tuple[Certificate, datetime]] = {}  # each with the time until which it counts
-        self._warned: set[str] = set()  # in this interval
+        # By common name, the certificates that were overdue at a handshake, each with the time until which it is
+        # reported.
+        self._presented: dict[str, tuple[Certificate, datetime]] = {}
+        self._warned: set[str] = set()  # the common names that have been logged in this interval
 
     def add(self, certificate: Certificate, connection: asyncio.BaseTransport) -> None:
-        """Note an accepted certificate, and warn if it is overdue. A renewed one replaces its predecessor."""
+        """Record an accepted certificate, and warn if it is overdue.
+
+        It replaces the certificate that was last presented with the same common name.
+        """
         now = datetime.now(UTC)
         name = certificate.common_name
         if certificate.not_after - certificate.overdue_at == EXPIRY_WARNING:

@@ -41,12 +41,16 @@ class Divergence:
         return len(self._agreeing.intersection(configuration.voters)) >= configuration.quorum_size
 
     def is_in_doubt(self, configuration: Configuration) -> bool:
-        """Return whether the node must serve nothing for now: a member has diverged, and no quorum agrees yet."""
+        """Return whether the node must stop serving for now.
+
+        That is the case if a member has diverged from this node, and the node is not yet connected to a quorum that
+        shares its timeline.
+        """
         has_diverged_member = not self._diverged_slots.keys().isdisjoint(configuration.members)
         return has_diverged_member and not self.is_confirmed(configuration)
 
     def is_outvoted(self, configuration: Configuration) -> bool:
-        """Return whether the node must stop for good, because too few voters are left that may share its timeline."""
+        """Return whether the node must stop for good, because the voters that have not diverged are not a quorum."""
         possibly_agreeing = configuration.voters - self._diverged_slots.keys()
         return len(possibly_agreeing) < configuration.quorum_size
 

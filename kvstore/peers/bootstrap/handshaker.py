@@ -45,7 +45,9 @@ class LogHandshaker:
         self._log = log
         self._store = store
         self._last_accepted: dict[AcceptorId, Handshake] = {}
-        self._first_of_process: dict[AcceptorId, Handshake] = {}  # of each member's latest caller, accepted or not
+        # For each member, the first handshake of the latest process that has called as that member. It is stored even
+        # if it was rejected.
+        self._first_of_process: dict[AcceptorId, Handshake] = {}
         self._address = address
         self._release = release
         self._clock = clock
@@ -58,7 +60,10 @@ class LogHandshaker:
 
     @property
     def last_run(self) -> Run | None:
-        """The newest run (a stretch of consecutive slots) in the node's timeline, or None if there is none."""
+        """The newest run in the node's timeline, or None if the timeline is empty or the node has no state.
+
+        A *run* is a series of consecutive slots with the same proposer.
+        """
         return self._store.timeline.last_run if self._store else None
 
     def create(self, to: AcceptorId, channel: Channel = Channel.CONSENSUS) -> Handshake:
@@ -83,8 +88,12 @@ class LogHandshaker:
         return self._store.timeline.tail() if self._store else TimelineTail()
 
     def verify(self, handshake: Handshake, configuration: ClusterConfiguration) -> HandshakeRejection | None:
-        """Return the rejection of a peer's handshake, or None. `configuration` is the newest that this node knows."""
-        # A running process never loses records, so its log sequence seems to fall only if handshakes are reordered.
+        """Return why a peer's handshake is rejected, or None to accept it.
+
+        `configuration` is the newest configuration that this node knows.
+        """
+        # Skip the check of the log sequence for a process that has been accepted before. A running process never loses
+        # records, so a lower number from it only means that its handshakes arrived out of order.
         last = self._last_accepted.get(handshake.acceptor_id)
         is_same_process = last is not None and last.start_id != 0 and handshake.start_id == last.start_id
         context = HandshakeContext(
@@ -99,9 +108,11 @@ class LogHandshaker:
         return verify_handshake(replace(handshake, log_sequence=self._first_log_sequence(handshake)), context)
 
     def _first_log_sequence(self, handshake: Handshake) -> int:
-        """Return the log sequence with which a process first called.
+        """Return the log sequence in the first handshake of the process that sent `handshake`.
 
-        That call is usually turned away as unconfirmed. By the next one, new records can hide that older ones are lost.
+        A process's first handshake is usually rejected, because this node has not yet confirmed the process (see
+        `kvstore.peers.transport.confirmation`). By its next attempt, the process may have appended new records. They
+        raise its log sequence, which could hide that its log was restored from an old copy.
         """
         peer = handshake.acceptor_id
         first = self._first_of_process.get(peer)
@@ -124,6 +135,10 @@ class LogHandshaker:
         return self._store.timeline.find_divergence(peer) if self._store else None
 
     def find_diverged_peers(self) -> dict[AcceptorId, int]:
-        """Compare the accepted peers again, and return a differing slot for each peer now on another timeline."""
+        """Compare this node's current timeline with the timeline in each peer's last accepted handshake.
+
+        Returns:
+            For each peer that has diverged, a slot at or before which the two timelines differ.
+        """
         slots = {peer: self.find_divergence(handshake.timeline) for peer, handshake in self._last_accepted.items()}
         return {peer: slot for peer, slot in slots.items() if slot is not None}

@@ -1,18 +1,20 @@
 """Cluster bootstrap: the initial members agree on each other's storage ids, from which the cluster id is derived.
 
-Each node polls the others in `--peers` with the `Hello` call, and learns a peer's storage id only from that peer. A
-peer has *confirmed* once it has replied with the same complete set of ids that the node holds. The node finishes when
+Each node polls the other nodes in `--peers` with the `Hello` call, and learns a peer's storage id only from that peer.
+A peer has *confirmed* once it has replied with the same complete set of ids that the node holds. The node finishes when
 every peer has confirmed.
 
-Two nodes cannot finish with different sets. Suppose A finishes with S and B with T. A counts only replies to queries
-sent after its set last became S (`ids_version` counts the changes), so B held S at a time t after A's last change.
-Likewise, A held T at a time u after B's last change. Since B ended with T, its last change came after t, so t < u.
-Since A ended with S, its last change came after u, so u < t, which is a contradiction. A node announces the cluster id
-only after persisting it, so no peer can have adopted an id that the node forgets in a crash.
+Two nodes cannot finish with different sets. Suppose that node A finishes with the set S, and node B with a different
+set T. A counts only replies to queries that it sent after the last change of its set (`ids_version` counts the
+changes). So B still held S at some time after A's last change. B finished with T, so B's last change came later than
+A's. The same argument with A and B swapped shows that A's last change came later than B's, which is a contradiction.
 
-A node that reaches an already bootstrapped peer adopts that peer's set if the set contains the node's own storage id.
-If the set lists another id for the node, its data directory was replaced. The node may then have lost promises and must
-not vote.
+A node announces the cluster id only after persisting it, so no peer can have adopted an id that the node forgets in a
+crash.
+
+A node may reach a peer that has already finished. If the peer's set contains the node's own storage id, the node adopts
+that set. If the set lists a different storage id for the node, the node's data directory was replaced. The node may
+then have lost promises and must not vote.
 
 A peer with a different member list or different settings is never counted. Neither node can tell which of them is
 wrong, so both report a *difference*, which is a message for the operator. They keep polling until one of them is
@@ -34,7 +36,8 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.handshake import PROTOCOL_VERSION
 
 _POLL_INTERVAL_S: Final = 0.1
-_DIFFERENCE_LIFETIME_POLLS: Final = 30  # a difference that is not seen again for this many polls has been corrected
+# A reported difference between nodes is assumed to be corrected if it is not seen again for this many polls.
+_DIFFERENCE_LIFETIME_POLLS: Final = 30
 _DIFFERENCES_MAX: Final = 16
 
 
@@ -78,16 +81,16 @@ def _format_peers(peers: Mapping[Any, str]) -> str:
 
 
 class ClusterBootstrap:
-    """The sans-I/O state machine of cluster bootstrap, driven by `bootstrap_cluster`.
+    """The state machine of cluster bootstrap. It performs no I/O, and is driven by `bootstrap_cluster`.
 
     Args:
         storage_id: The id of this node's acceptor log.
         peers: Addresses of all initial members, including this node.
         cluster_token: Must be equal on all members.
-        restored_from: Identifies the backup that the node was restored from, if any. It must be equal too.
+        restored_from: Identifies the backup that the node was restored from, if any. Must be equal on all members.
         identity: The persisted result of an earlier bootstrap, if any.
-        auto_join: Whether the node is to join any cluster that it finds, instead of waiting to form one.
-        peers_flag: The flag that `peers` came from, for messages.
+        auto_join: Whether the node is to join any cluster that it finds, instead of waiting to form a new cluster.
+        peers_flag: The name of the flag that `peers` came from, for use in error messages.
 
     Attributes:
         outcome: The agreed identity or the failure, or None while the bootstrap is in progress.
@@ -125,8 +128,8 @@ class ClusterBootstrap:
         self._peers_flag = peers_flag
         # Maps each difference to the number of queries after which it is forgotten.
         self._differences: dict[str, int] = {}
-        # At most one entry. Its key is the latest difference that reports a cluster formed without this node, and its
-        # value is the address of a member of that cluster.
+        # Remembers the latest peer that reported a smaller cluster, formed without this node. It has at most one entry,
+        # which maps the message in `_differences` to that peer's address.
         self._smaller_cluster: dict[str, str] = {}
         self._finish_if_confirmed()
 
@@ -182,7 +185,8 @@ class ClusterBootstrap:
 
     def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
         """Return this node's identity and known storage ids, with an error if it refuses the caller."""
-        # A node whose own address is wrong cannot be polled, so only its requests reveal the mistake.
+        # Compare the settings in requests as well as in replies. If the caller listens at the wrong address, this node
+        # cannot poll it, so only the caller's requests reveal the mistake.
         has_other_settings = request.HasField("settings") and request.settings != self._settings
         if self.outcome is None and has_other_settings:
             self._note(self._describe_mismatch(request.node_id, request.settings))
@@ -227,7 +231,8 @@ class ClusterBootstrap:
         storage_ids = _decode_storage_ids(reply)
         listed_storage_id = storage_ids.get(self.node_id)
         is_outsider = listed_storage_id != self._storage_id
-        # A peer with an incomplete member list may have formed a smaller cluster. The other nodes then keep waiting.
+        # A peer that was started with an incomplete member list may have formed a cluster of fewer than half of the
+        # nodes. A node that was left out then reports this and keeps waiting, instead of failing.
         is_minority = reply.node_id in storage_ids and 2 * len(storage_ids) < len(self.peers)
 
         if is_outsider and is_minority and not self._auto_join:
@@ -346,7 +351,7 @@ async def bootstrap_cluster(
 
     Args:
         rng: Source of polling jitter.
-        report: Called repeatedly with a message that names the missing peers and the differences.
+        report: Called repeatedly with a message that lists the missing peers and any disagreements with other nodes.
     """
     if bootstrap.outcome is not None:
         return bootstrap.outcome
@@ -372,8 +377,8 @@ async def bootstrap_cluster(
             report_missing_peers()
 
     def report_missing_peers() -> None:
-        # One unreachable peer keeps all the others from confirming. Therefore report the unreachable peers if there are
-        # any, and otherwise those that have not confirmed.
+        # One unreachable peer keeps all other peers from confirming. So report only the unreachable peers if there are
+        # any, and otherwise the peers that have not confirmed.
         missing = unreachable or bootstrap.waiting_for
         if not missing:
             return

@@ -7,8 +7,10 @@ stores the reply, fetches a snapshot and runs as a learner until the leader prom
 `Joiner` makes the joining node's decisions, and `ClusterContact` makes its calls. The member that is asked uses
 `parse_join_request`, `member_to_call_back`, `check_newcomer` and `make_join_reply`.
 
-Unless an operator asks for it, a node takes the place of a member only if it answers at that member's address. Any
-other node may be a copy, of the member's machine or of its settings (*Stable identity*).
+A node may ask to take the place of a member. The member that is asked then *calls back*: it calls `Hello` at the listed
+address of the member to be replaced, and refuses the request unless the joining node answers there. A node at another
+address may be a clone of the member's machine, or may have been started with a copy of its settings (see *Stable
+identity* in docs/internals/protocol.md). There is no call back if the operator has passed `--replace`.
 
 A node that has *reset* its corrupt log, that is, replaced it with an empty one, joins in the same way. It is a new
 acceptor, so the promises that it has lost belong to an id that never votes again.
@@ -55,19 +57,23 @@ def must_rejoin(log: AcceptorLog) -> bool:
 
 
 class Joiner:
-    """The joining node's side. The caller sends `request` to `next_address` until `on_reply` returns True.
+    """Makes the decisions of a joining node, without network I/O.
+
+    The caller sends `request` to `next_address()` and passes the reply to `on_reply`, until `on_reply` returns True.
 
     Args:
         log: The node's log, which belongs to no cluster yet.
         address: The node's advertised peer address.
-        start_id: What the node answers to `Hello` meanwhile.
-        seeds: Peer addresses of members. Those that the data directory remembers are tried too.
+        start_id: The random id of this process. The node must return it from `Hello` while it is joining, so that a
+            member that calls back can recognize it.
+        seeds: Peer addresses of members. Addresses that are stored in the data directory are tried too.
         stored_configurations: The member lists in the node's state database, as a further source of addresses.
         has_applied_entries: Whether the state database has applied any log entry.
         is_learner: Remain a learner instead of being promoted after catching up.
         replace: Take over from the member with the same node id.
-        auto_join: Take over from the member with the same node id if there is one. Otherwise join as a new member,
-            even if this node was removed earlier. A member that has reset its log can replace only its own old log.
+        auto_join: Take over from the member with the same node id if there is one. Otherwise join as a new member, even
+            if this node was removed earlier. However, a node that has reset its corrupt log takes over only if the
+            member is still listed with that old log.
         version: The newest version of the cluster's message and command formats that the node supports.
 
     Attributes:
@@ -107,8 +113,8 @@ class Joiner:
             address=address,
             storage_id=log.identity.storage_id,
             is_learner=is_learner,
-            # A node that has reset its log may still have --replace among its flags. Ignore the flag, so that the node
-            # cannot evict another one that has replaced it in the meantime.
+            # A node that has reset its log may still have --replace among its flags. Ignore the flag, so that this node
+            # cannot evict another node that has taken its place in the meantime.
             replace=replace and not must_rejoin(log),
             replaced_storage_ids=replaced_log.storage_ids if replaced_log else (),
             # With `was_member`, the cluster refuses a node that it has removed, instead of adding it again.
@@ -202,7 +208,8 @@ class Joiner:
             return
 
         join = self.request.join
-        # With `auto_join`, only a refusal tells the node that it must ask to replace instead of add, or vice versa.
+        # With `auto_join`, the node does not know whether its id is already a member's, so it guesses whether to ask to
+        # be added or to replace that member. If the refusal shows that it guessed wrong, it switches.
         wrong_guess = RefusalReason.NOT_FOUND if join.replace else RefusalReason.ID_EXISTS
         if self._may_add_or_replace and refusal.reason is wrong_guess:
             join.replace = not join.replace
@@ -210,7 +217,8 @@ class Joiner:
             return
 
         if refusal.reason is RefusalReason.WRONG_CLUSTER:
-            # Another cluster may have taken over a former member's address.
+            # A node of another cluster may now run at a former member's address. So give up only when all seeds have
+            # answered for another cluster.
             self._foreign_seeds.add(self._current_seed)
             if len(self._foreign_seeds) < len(self._seeds):
                 return
@@ -223,11 +231,13 @@ class Joiner:
 
 
 class ClusterContact:
-    """Calls the cluster for a node that receives no log entries yet. Retries look up the seed addresses again.
+    """Makes calls to the cluster's members for a node that does not receive log entries yet.
+
+    When a call is retried, the seed addresses are looked up again.
 
     Args:
         call: Sends a request to a peer address. Returns None if that fails or times out.
-        find_seeds: Returns the peer addresses that the node's settings lead to now.
+        find_seeds: Looks up the members' current peer addresses, starting from the node's settings, such as `--join`.
     """
 
     def __init__(
@@ -254,7 +264,7 @@ class ClusterContact:
             await asyncio.sleep(_JOIN_RETRY_S)
 
     async def refresh_membership(self, addresses: Sequence[str]) -> ClusterConfiguration:
-        """Store and return the newest configuration that the nodes at `addresses`, or the seeds, know."""
+        """Ask the nodes at `addresses` and the seeds for their configurations, and store and return the newest."""
         candidates = dict.fromkeys([*addresses, *await self._find_seeds()])
         calls = [self._call(address, pb.JoinRequest()) for address in candidates]
         replies = await asyncio.gather(*calls)
@@ -285,7 +295,10 @@ def store_reported_membership(log: AcceptorLog, reply: pb.JoinReply) -> None:
 
 
 def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | pb.JoinReply:
-    """Return the membership change to propose, or the reply if the request is invalid or only asks for the members."""
+    """Return the membership change to propose for `request`.
+
+    If the request is invalid or only asks for the member list, there is nothing to propose. Return the reply instead.
+    """
     join = join_from_wire(request.join)
     refusal = None
     if request.cluster_id not in (b"", cluster.cluster_id):
@@ -301,22 +314,33 @@ def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | 
 
 
 def member_to_call_back(request: pb.JoinRequest, configuration: ClusterConfiguration) -> AcceptorId | None:
-    """Return the member whose disk or address `request` would change without an operator's wish, if there is one."""
+    """Return the member at whose address the sender of `request` must answer, or None if no call back is needed.
+
+    A call back is needed if the request would change the storage id or the address of an existing member, and the
+    operator has not asked for that with `--replace`.
+    """
     join = join_from_wire(request.join)
     member = configuration.acceptor_id_of(join.node_id)
     if request.is_explicit or member is None or member not in configuration.storage_ids:
         return None
     has_same_address = join.address == configuration.addresses[member]
-    if has_same_address and not request.start_id:  # it cannot be called back
+    # A call back could not recognize a sender that has no start id. Such a sender only has to state the member's
+    # address as its own address.
+    if has_same_address and not request.start_id:
         return None
     storage_id = configuration.storage_ids[member]
-    if storage_id == join.storage_id:  # the request is repeated
+    if storage_id == join.storage_id:  # the sender is already this member, and repeats its request
         return None if has_same_address else member
     return member if join.replace or storage_id in join.replaced_storage_ids else None
 
 
 def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, address: str) -> Refusal | None:
-    """Refuse `request` unless its sender has given the `answer`, which came from the `address` of the member."""
+    """Return a refusal unless the process that sent `request` is the process that answered the call back.
+
+    Args:
+        answer: The reply to `Hello` at `address`, or None if there was no reply.
+        address: The address of the member whose place the sender wants to take.
+    """
     if answer is not None and answer.start_id == request.start_id != 0:
         return None
     node_id = request.join.node_id
@@ -326,7 +350,8 @@ def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, addres
             RefusalReason.STILL_ALIVE,
             f"node {node_id} is still running at {address}; stop it before you replace it. {copy_advice}",
         )
-    return Refusal(  # temporary, because a name may not resolve to a new pod yet
+    # This refusal is temporary, so the sender retries. The member's DNS name may not resolve to its new pod yet.
+    return Refusal(
         RefusalReason.IN_PROGRESS,
         f"this node does not answer at {address}, the address of node {node_id}. {copy_advice}. If it has moved, run "
         f"'kv-client member update {node_id} HOST:PORT', or start it with an empty directory and --replace",

@@ -6,13 +6,14 @@ while the node keeps voting and serving.
 
 Then a single rename, between two iterations of the node's loop, makes that file the state database. The node's pause
 therefore does not depend on the snapshot's size, and a crash leaves either the old database or the new one. The rename
-is the only step in which the loop waits for the disk, and the thread's last sync has just shown that the disk works.
+is the only step in which the loop waits for the disk. It is unlikely to hang, because the worker thread has just
+completed a sync on the same disk.
 
-Installing a snapshot discards the node's log, so the log is preferred: a download is abandoned as soon as the node
-applies a slot by other means.
+Installing a snapshot discards the node's log, so the node prefers to catch up from a peer's log. It abandons a download
+as soon as it applies a slot by other means.
 
-A node without room for both databases reports that and waits. It never deletes its state to make room: it could then
-not vote until the download ends, and one more failure would stop the cluster.
+If there is not enough disk space for both databases, the node reports that and waits. It never deletes its state to
+free disk space: it could then not vote until the download ends, and one more failure would stop the cluster.
 """
 
 import asyncio
@@ -45,9 +46,10 @@ Fetch: TypeAlias = Callable[[AcceptorId, pb.SnapshotRequest, ChunkHandler], Awai
 MARGIN_BYTES: Final = 32 << 20
 """Disk space that a download leaves free for the reserve file, the acceptor log and the WAL."""
 
-# The pause between the attempts of a starting node.
+# The pause between two download attempts of a node that needs a snapshot in order to start.
 _RETRY_S: Final = 0.2
-# The pause after an offer. Meanwhile the replica asks the other peers, whose logs may reach further back.
+# The pause between an offer and the download. Meanwhile the replica asks the other peers, whose logs may still have the
+# missing slots.
 _OTHER_LOGS_WAIT_S: Final = 0.1
 # The pause after a snapshot turned out to be invalid or could not be stored.
 _DISCARDED_RETRY_S: Final = 2.0
@@ -55,9 +57,10 @@ _DISCARDED_RETRY_S: Final = 2.0
 _PROGRESS_INTERVAL_S: Final = 2.0
 # An interrupted download is deleted if no new offer arrives within this time.
 _PARTIAL_DOWNLOAD_KEPT_S: Final = 10.0
-# How often a node without room checks its free space.
+# How often a node that lacks the disk space for a snapshot checks its free space.
 _ROOM_POLL_S: Final = 0.5
-_SIZE_RECHECK_S: Final = 60.0  # a node without room asks this often whether the snapshot has become smaller
+# How often a node that lacks the disk space requests the snapshot again, in case the snapshot has become smaller.
+_SIZE_RECHECK_S: Final = 60.0
 
 
 class SnapshotFiles(Protocol):
@@ -84,7 +87,8 @@ class SnapshotFetcher:
     """Downloads snapshots from peers and installs them in `store`.
 
     Args:
-        report: Called with the reason when the node lacks the room for a snapshot, and with None when that has ended.
+        report: Called with a message when the node lacks the disk space for a snapshot, and with None when the problem
+            is gone.
         on_installed: Called with the sender as soon as the store has switched to a snapshot.
     """
 
@@ -125,9 +129,13 @@ class SnapshotFetcher:
         peers: Callable[[], list[AcceptorId]],
         refresh_peers: Callable[[], Awaitable[None]],
     ) -> None:
-        """Install a snapshot of at least the slots below `min_applied_end`, in a node that needs it to start.
+        """Download and install a snapshot for a node that cannot start without one. Retry until that succeeds.
 
-        The node receives no log entries yet, so `refresh_peers` must find out if the members have changed.
+        Args:
+            min_applied_end: The snapshot must cover at least the slots below this slot.
+            peers: Returns the peers to download from.
+            refresh_peers: Called after each failed attempt to find out whether the members have changed. The node
+                cannot learn that from the log, because it receives no log entries yet.
         """
         try:
             for attempt in count():
@@ -142,7 +150,10 @@ class SnapshotFetcher:
             self._discard()
 
     def offer(self, source: AcceptorId) -> None:
-        """Tell `run` that the log of `source` lacks slots that this node needs. A running download continues."""
+        """Tell `run` that `source` offers a snapshot, because its log lacks slots that this node needs.
+
+        The offer is ignored if a download is already running.
+        """
         if self._offer is not None and not self._offer.done():
             self._offer.set_result(source)
 
@@ -227,7 +238,7 @@ class SnapshotFetcher:
     async def _transfer_and_resume(self, source: AcceptorId) -> KeyIndex:
         """Transfer a snapshot, and resume after each interruption as long as the last attempt stored new rows.
 
-        A transfer can be resumed only by the sender that began it.
+        Only the peer that began a transfer can resume it, so this retries with the same `source`.
         """
         while True:
             first_row = self._next_row
@@ -263,8 +274,9 @@ class SnapshotFetcher:
             await self._finish_writing()
         if self._writer is None or self._writer.index is None:
             raise SnapshotTransferError("the stream ended early")
-        # In the slots that the snapshot covers, the log may hold values that were never chosen. If the node crashes
-        # before it has truncated those slots, this mark makes it do so at the next start.
+        # Mark the database as a snapshot. This node's log may hold values that were never chosen in the slots that the
+        # snapshot covers, so those slots must be truncated. If the node crashes before it has truncated them, it finds
+        # the mark at its next start and truncates them then.
         await self._run_blocking(partial(mark_as_installed_snapshot, self._writer.connection))
         failpoint("snapshot.fetched")
         return self._writer.index
@@ -325,17 +337,18 @@ class SnapshotFetcher:
             percent = 100 if is_complete else min(100 * self._received_bytes // size_bytes, 99)
             logger.info("receiving snapshot", extra={"percent": percent, "size_bytes": size_bytes})
 
-    # Lack of room
+    # Lack of disk space
 
     @property
     def _room_bytes(self) -> int:
         return self._files.available_bytes() - MARGIN_BYTES
 
     async def _wait_for_room(self) -> None:
-        """Report the lack of room, and watch the local disk instead of downloading again and again."""
+        """Report the lack of disk space, and wait for more space instead of repeating a download that would fail."""
         assert self._summary is not None
         room_bytes = self._room_bytes
-        # If the download ran out of room although the snapshot seems to fit, wait for more room than there is now.
+        # The disk may have filled up during the download although the snapshot seems to fit. In that case, wait for
+        # more free space than there is now.
         needed_bytes = self._summary.size_bytes
         if room_bytes >= needed_bytes:
             needed_bytes += room_bytes
@@ -362,7 +375,7 @@ class SnapshotFetcher:
                 return
 
     def _on_enough_room(self) -> None:
-        """Withdraw the report that the node lacks room, if there was such a report."""
+        """Withdraw the report that the node lacks disk space, if there was such a report."""
         if self._lacks_room:
             self._lacks_room = False
             self._report(None)

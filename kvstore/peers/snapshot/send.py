@@ -8,9 +8,10 @@ A transfer keeps the node from deleting data that the receiver still needs:
 - It pauses *garbage collection*, the deletion of compacted history rows.
 - A transfer to a peer also *pins* the log against truncation, because the peer needs the slots after the snapshot.
 
-The pause and the pin may each use half of the disk's spare space, and both expire if the receiver stops reading. The
-transfer then fails, but the node does not run out of space. A leader also lets a transfer fail before uncollected
-garbage would force it to refuse writes (see `Pressure`).
+The pause and the pin make the node's files grow, so each may use at most half of the disk's spare space. Both also
+expire if the receiver stops reading. If the node then deletes data that the receiver needs, the transfer fails, but the
+node does not run out of space. A leader also resumes garbage collection, and lets the transfer fail, before the garbage
+would force it to refuse writes (see `Pressure`).
 """
 
 import asyncio
@@ -47,7 +48,7 @@ _LOG_PIN_S: Final = 30.0  # long enough for a peer to install the snapshot and f
 
 
 async def between_iterations(post: Post, function: Callable[[float], T]) -> T:
-    """Call `function` from the node's loop and return its result. An exception in it ends the node."""
+    """Call `function` from the node's loop and return its result. If `function` raises, the node fails."""
     result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
     def call_unless_cancelled(now: float) -> None:
@@ -73,7 +74,10 @@ class _Timeout:
 
 
 class _Retention:
-    """One transfer's pause of garbage collection and, if `pins_log`, its pin on the log. Both expire unless renewed.
+    """Keeps the node from deleting data that one transfer needs.
+
+    It pauses garbage collection and, if `pins_log` is set, pins the log against truncation. The pause and the pin
+    expire unless `renew` is called again in time.
 
     Args:
         end: The first slot after the snapshot.
@@ -81,7 +85,7 @@ class _Retention:
     """
 
     def __init__(self, replica: Replica, end: Slot, *, allowance_bytes: int, pins_log: bool) -> None:
-        self._owner = object()  # tells this transfer's pause and pin from those of other transfers
+        self._owner = object()  # distinguishes this transfer's pause and pin from other transfers'
 
         self._store: StoreMaintainer = replica.store
         self._version_at_start = self._store.history_version
@@ -95,8 +99,10 @@ class _Retention:
         self._log_timeout = _Timeout(_LOG_PIN_S, partial(self._log_retention.unpin, self._owner))
 
     def renew(self) -> None:
-        """Start or extend the pause and the pin."""
-        if self._store.history_version == self._version_at_start:  # otherwise the transfer fails at its next frame
+        """Start or extend the pause of garbage collection and the pin on the log."""
+        # If the version has changed, rows may have been deleted. The transfer then fails at its next frame, so a pause
+        # would be useless.
+        if self._store.history_version == self._version_at_start:
             self._store.pause_garbage_collection(self._owner, size_bytes_max=self._size_bytes_max)
         self._gc_timeout.restart()
         if self._pins_log:
@@ -104,7 +110,10 @@ class _Retention:
             self._log_timeout.restart()
 
     def end_pause(self) -> None:
-        """End the pause now. The pin is left to expire, because the peer has yet to fetch the slots from `end` on."""
+        """Resume garbage collection now.
+
+        The log stays pinned until the pin expires, because the peer has yet to fetch the slots after the snapshot.
+        """
         self._store.resume_garbage_collection(self._owner)
 
 
@@ -112,8 +121,8 @@ class SnapshotSender:
     """Streams snapshots of a replica's state.
 
     Args:
-        name: Identifies this run of this node among all runs of the cluster's nodes.
-        connect: Opens a connection to the committed state, which any thread may use.
+        name: Identifies this process. It must differ between nodes, and between starts of the same node.
+        connect: Opens a connection to the committed state. The connection must be usable from any thread.
         room_bytes: Returns by how much the node's files can grow before it is low on disk space. May be negative.
         on_corruption: Called if the state turns out to be corrupt.
         frame_rows_max: Limit on the rows in a frame.
@@ -158,7 +167,8 @@ class SnapshotSender:
             async with aclosing(self._read_frames(request)) as frames:
                 async for frame in frames:
                     if is_for_peer and self._replica.status().first_slot > end:
-                        # The peer keeps the rows that it has, and asks for the rest of a newer snapshot.
+                        # The slots after this snapshot have been truncated, so it is of no use to the peer. The peer
+                        # keeps the rows that it has received, and asks for the rest of a newer snapshot.
                         raise SnapshotTransferError(f"the log no longer continues this snapshot at index {end}")
                     yield frame.header()
                     for start in range(0, len(frame.payload), _CHUNK_BYTES):
@@ -184,7 +194,10 @@ class SnapshotSender:
 
     @property
     def _history_version(self) -> str:
-        """The store's history version, prefixed with this run's name. A transfer cannot continue once it changes."""
+        """The store's history version, prefixed with this process's name.
+
+        The version changes whenever history rows may have been deleted. A transfer cannot continue after that.
+        """
         return "{}/{}.{}".format(self._name, *self._store.history_version)
 
     async def _read_frames(self, request: pb.SnapshotRequest | None) -> AsyncGenerator[Frame, None]:
@@ -203,15 +216,17 @@ class SnapshotSender:
                 first_row=first_row,
                 frame_rows_max=self._frame_rows_max,
             )
-            frame = reader.read()  # the summary, which is in memory
+            frame = reader.read()  # the first frame is the summary, which needs no disk access
             while frame.kind is not FrameKind.END:
                 reading = asyncio.ensure_future(self._run_blocking(reader.read))
                 try:
                     yield frame
                 finally:
-                    await asyncio.wait([reading])  # a thread cannot be cancelled, and this one has the database open
+                    # The worker thread cannot be cancelled and has the database open, so wait for it.
+                    await asyncio.wait([reading])
                     reading.exception()  # marks any exception as retrieved, in case the receiver is gone
-                # Check this before taking the result, because the reader reports deleted rows as corruption.
+                # Check this before taking the result. If garbage collection has deleted rows meanwhile, the reader
+                # reports the missing rows as corruption.
                 self._check_still_valid(version)
                 frame = reading.result()
             yield frame

@@ -46,11 +46,13 @@ from kvstore.system.sqlite import SNAPSHOT_MAGIC
 FRAME_ROWS_MAX: Final = 8192
 
 _FRAME_HEADER: Final = struct.Struct(">cQI")  # kind, length and CRC-32 of the payload
-_HISTORY_FRAME_BYTES: Final = 2 << 20  # of keys and values; a single row may exceed it
-# Holds the pages of a frame's rows even if they are half empty, so that several queries read them from the file once.
+# The limit on the total size of the keys and values in a history frame. A frame with a single row may exceed it.
+_HISTORY_FRAME_BYTES: Final = 2 << 20
+# The size of SQLite's page cache. Several queries read the rows of each frame, and only the first should have to read
+# the file. Twice the size of a frame is enough for that even if the pages are half empty.
 _CACHE_KIB: Final = 2 * _HISTORY_FRAME_BYTES >> 10
 _HISTORY: Final = "revisions"
-_FIRST_FRAME_ROWS_MAX: Final = 128  # the size of the rows is not known yet
+_FIRST_FRAME_ROWS_MAX: Final = 128  # small, because the size of the rows is not known yet
 _VERIFIED_ROWS_PER_STEP: Final = 10_000
 
 
@@ -85,9 +87,11 @@ class Summary(NamedTuple):
     applied_end: int
     revision: int
     keys: int
-    size_bytes: int  # of the sender's database, without free pages
-    history_version: str  # two snapshots with the same version agree on all rows that the older one has
-    first_row: int  # 0, unless the stream resumes an earlier one and omits the rows that have arrived
+    size_bytes: int  # the size of the sender's database, without free pages
+    # Changes when the sender may have deleted history rows. If two snapshots have the same version, the newer snapshot
+    # contains all history rows of the older snapshot.
+    history_version: str
+    first_row: int  # The id of the first history row, if the stream resumes an interrupted transfer. Otherwise 0.
 
     @classmethod
     def decode(cls, payload: bytes) -> "Summary":
@@ -101,11 +105,11 @@ class Summary(NamedTuple):
 class SnapshotReader:
     """Reads and verifies a snapshot of `store`, frame by frame. The store must have no uncommitted changes.
 
-    The caller must discard the snapshot if `store.history_version` changes before the end.
+    The caller must discard the snapshot if `store.history_version` changes before the last frame has been read.
 
     Args:
         store: The state. Only the constructor uses it, so `read` may run in another thread.
-        connect: Opens a connection to the committed state, which any thread may use.
+        connect: Opens a connection to the committed state. The connection must be usable from any thread.
         history_version: The value of `Summary.history_version`.
         first_row: The id of the first history row to read.
         frame_rows_max: Limit on the rows in a history frame.
@@ -133,11 +137,14 @@ class SnapshotReader:
             self._frames = _read_frames(_begin(connect), connect, self.summary, frame_rows_max)
 
     def read(self) -> Frame:
-        """Return the next frame. The transaction that the constructor began stays open until the second call.
+        """Return the next frame.
+
+        The constructor begins a read transaction. It stays open until the second call, which returns the `tables`
+        frame.
 
         Raises:
             StateCorrupt: If the state is corrupt.
-            StateUnusable: If it cannot be read for another reason.
+            StateUnusable: If the state cannot be read for another reason.
         """
         with _translated_errors():
             return next(self._frames)
@@ -152,7 +159,8 @@ def _begin(connect: Callable[[], sqlite3.Connection]) -> sqlite3.Connection:
         source.execute("ATTACH ':memory:' AS frame")
         source.execute(f"PRAGMA frame.page_size = {page_bytes}")
         source.execute("BEGIN")
-        source.execute("SELECT count(*) FROM main.sqlite_master").fetchone()  # the first read fixes what it sees
+        # SQLite determines which commits a transaction sees at its first read, not at BEGIN. So read something now.
+        source.execute("SELECT count(*) FROM main.sqlite_master").fetchone()
     except BaseException:
         source.close()
         raise
@@ -187,11 +195,14 @@ def _read_frames(
             payload, start, rows_that_fit = _copy_history(connection, start, row_id_end, rows_max)
         rows_max = min(rows_that_fit, frame_rows_max)
         with closing(open_frame(payload)) as frame:
-            check_untrusted_schema(frame)  # as a restore does; another program may have altered the table meanwhile
+            # Check the schema of every frame, as a restore does. Another program may have altered the history table
+            # since the `tables` frame was read.
+            check_untrusted_schema(frame)
             history_check.add(frame)
         yield Frame(FrameKind.HISTORY, payload)
 
-    if not summary.first_row:  # otherwise only the receiver has seen all rows
+    # A resumed transfer has read only some of the rows, so only the receiver can check that none is missing.
+    if not summary.first_row:
         history_check.finish()
     yield Frame(FrameKind.END)
 
@@ -199,11 +210,13 @@ def _read_frames(
 def _copy_tables(source: sqlite3.Connection) -> bytes:
     """Return the payload of the `tables` frame: the schema and the rows of all tables except the history.
 
-    The records that are local to this node (`kvstore.state.slots.unlogged`) are left out, and so is whatever
-    other programs have created. The newest history row is included, so that the counters can be checked against it.
+    Records that are local to this node (`kvstore.state.slots.unlogged`) are left out. Tables and other schema objects
+    that other programs have created are left out too. The newest history row is included, so that the state's counters
+    can be checked against it.
     """
     clauses = {_HISTORY: "ORDER BY id DESC LIMIT 1", "meta": f"WHERE name NOT GLOB '{UNLOGGED_ROWS_GLOB}'"}
-    # Triggers have names of their own, so one may be named like a table.
+    # Exclude triggers by type. They have a separate namespace, so another program's trigger could have the same name as
+    # one of the store's tables, and pass the check against `OWN_NAMES`.
     schema = source.execute("SELECT type, name, sql FROM main.sqlite_master WHERE type != 'trigger' ORDER BY rowid")
     for kind, name, sql in schema.fetchall():
         if name not in OWN_NAMES:
@@ -222,8 +235,10 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
         The frame's payload, the `start` of the next frame, and how many rows of this size fit in a frame.
     """
     rows = f"FROM main.{_HISTORY} WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
-    # `rows_max` suits the previous frame. If larger rows follow, measuring that many would read far beyond this one.
-    # So stop once such rows fill half a frame. A running total of all rows would slow small ones by a fifth.
+    # `rows_max` was computed from the size of the previous frame's rows. If the next rows are much larger, measuring
+    # `rows_max` of them would read far more than fits in a frame. So first add up the sizes of the rows that are larger
+    # than expected, and end the frame at the row where that total exceeds half a frame. The small rows are left out of
+    # the total, because summing them too would slow their copying by a fifth.
     last_large_row = source.execute(
         "SELECT id FROM (SELECT id, total(size) OVER (ROWS UNBOUNDED PRECEDING) AS running_total"  # noqa: S608
         f" FROM (SELECT id, length(key) + length(record) AS size {rows}) WHERE size > ?)"
@@ -234,7 +249,7 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
         end = last_large_row[0] + 1
 
     while True:
-        count, last_id, size_bytes = source.execute(  # `length` does not read a value
+        count, last_id, size_bytes = source.execute(  # SQLite computes `length` without reading the value itself.
             f"SELECT count(*), max(id), total(size) FROM (SELECT id, length(key) + length(record) AS size {rows})",  # noqa: S608
             (start, end, rows_max),
         ).fetchone()
@@ -269,7 +284,8 @@ def _translated_errors() -> Iterator[None]:
     """Turn SQLite's errors into the errors of `kvstore.state.errors`."""
     try:
         yield
-    except sqlite3.IntegrityError as error:  # the copy of a row violates a constraint that the row once satisfied
+    # The row satisfied the constraint when it was written. If its copy violates the constraint, the row is damaged.
+    except sqlite3.IntegrityError as error:
         raise StateCorrupt(error) from error
     except (sqlite3.Error, UnicodeDecodeError) as error:
         raise translate_open_error(error) from error
@@ -281,7 +297,8 @@ class _HistoryCheck:
     def __init__(self, tables: sqlite3.Connection, row_id_end: int) -> None:
         self._missing_rows = expected_row_count(tables, next_row_id=row_id_end)
         self._leases = {lease for (lease,) in tables.execute("SELECT id FROM leases")}
-        # The ids of rows whose lease no longer exists. A later row for the same key must replace each of them.
+        # The ids of rows whose lease no longer exists. That is valid only for an old version of a key, so a later row
+        # for the same key must follow. An id is removed when that row is found.
         self._rows_without_lease: set[int] = set()
 
     def add(self, frame: sqlite3.Connection) -> None:
@@ -338,7 +355,7 @@ class FrameDecoder:
             yield Frame(FrameKind(kind), payload)
 
     def _check_header(self, kind: bytes) -> None:
-        """Check that the stream starts with the magic bytes and a summary, and has only other frames after that."""
+        """Check that the stream starts with the magic bytes and a summary, and that later frames are of other kinds."""
         is_first = bool(self._prefix)
         if is_first:
             if not self._buffer.startswith(self._prefix) or kind != FrameKind.SUMMARY:
@@ -352,8 +369,8 @@ class SnapshotWriter:
 
     Args:
         connection: An empty database.
-        limits: The limits that the sender must have too.
-        in_background: See `KeyIndexLoader`.
+        limits: This node's state limits. A snapshot with different limits is rejected.
+        in_background: Whether to build the index in small steps, so that other threads can run. See `KeyIndexLoader`.
         verifies_history: Whether to verify each history row. A peer's rows need no check: the peer has just verified
             them, and `FrameDecoder` has verified the frame's checksum.
 
@@ -402,8 +419,9 @@ class SnapshotWriter:
     def _copy_from(self, payload: bytes, copy: Callable[[], None]) -> None:
         """Call `copy` while `payload` is attached as the database `frame`.
 
-        A prepared statement holds the root pages of its tables, and Python caches statements. `deserialize` does not
-        invalidate them, so they would read the next frame at this frame's pages. `DETACH` invalidates them.
+        The database is detached after each frame in order to invalidate the prepared statements that Python caches. A
+        prepared statement contains the root page numbers of its tables, and `deserialize` alone does not invalidate it.
+        It would then look for the next frame's tables at this frame's page numbers.
         """
         self.connection.execute("ATTACH ':memory:' AS frame")
         self.connection.deserialize(payload, name="frame")
@@ -419,12 +437,16 @@ class SnapshotWriter:
                 continue
             connection.execute(f"DELETE FROM main.{name}")  # noqa: S608 - a resumed stream brings newer rows
             connection.execute(f"INSERT INTO main.{name} SELECT * FROM frame.{name}")  # noqa: S608
-        write_fingerprint(connection)  # the sender's schema may be worded differently
+        # The copy has put the fingerprint of the sender's schema into `meta`. Replace it with the fingerprint of this
+        # database's schema, whose SQL text may be worded differently.
+        write_fingerprint(connection)
         connection.execute("COMMIT")
 
     def _write_history(self) -> None:
         connection = self.connection
-        if self._verifies_history:  # SQLite would give such a row an id of its own choice, which might not be verified
+        # Reject ids that are not integers. SQLite would choose the id of such a row itself, and that id might be
+        # outside the range that is verified below.
+        if self._verifies_history:
             odd_ids = connection.execute(f"SELECT 1 FROM frame.{_HISTORY} WHERE typeof(id) != 'integer' LIMIT 1")  # noqa: S608
             if odd_ids.fetchall():
                 raise StateCorrupt("a row's id is not an integer")

@@ -85,7 +85,8 @@ def encode(message: PeerMessage) -> bytes:
 
 def decode_messages(frame: pb.Frame) -> list[PeerMessage]:
     """Validate and return a frame's messages. Raises `MalformedMessage` if any is invalid."""
-    return [_TABLE.from_wire(message) for message in frame.messages[:]]  # a slice iterates faster than the container
+    # Iterating over a list (`[:]`) is faster than iterating over protobuf's container.
+    return [_TABLE.from_wire(message) for message in frame.messages[:]]
 
 
 # Messages whose dataclass and protobuf have different fields

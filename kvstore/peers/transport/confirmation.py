@@ -1,12 +1,15 @@
-"""Tells a member from a copy of it. Free of I/O, so that the simulator runs it too.
+"""Distinguishes a member from a clone of it. Free of I/O, so that the simulator runs it too.
 
-A cloned machine has all the identifiers and the certificate of its original. It lacks only the *start id*, which each
-process draws at random. So a caller is *confirmed* as a member only if this node's own call to that member's address
-has met the same start id (*Stable identity*). The address comes from this node's member list or flags, and never from
-the caller: a node that claims to have moved cannot be told from a copy.
+A cloned machine has all the identifiers and the certificate of its original. Only the *start id* differs, a random
+number that each process draws when it starts. When a process calls and claims to be node 2, this node therefore calls
+node 2's address. The caller is *confirmed* only if a process with the same start id answers there (see *Stable
+identity* in docs/internals/protocol.md). The address comes from this node's member list or flags, and never from the
+caller, because a node that claims to have moved cannot be distinguished from a clone.
 
-Every reply to a handshake carries the listener's start id. Of two nodes that have not met, the first to call is turned
-away, but has thereby met the other, and accepts the call that the other makes in return.
+The call to node 2's address is simply this node's ordinary link to node 2. Every reply to a handshake carries the start
+id of the process that replies, even if the reply is a rejection. Suppose that nodes A and B have just started, and A
+calls first. B rejects A as unconfirmed, but the reply tells A the start id at B's address. So A accepts B's call in
+return, and B learns A's start id from A's reply.
 """
 
 from dataclasses import dataclass
@@ -18,17 +21,24 @@ from kvstore.peers.transport.handshake import Handshake, HandshakeRejection
 from kvstore.replica.membership.changes import MEMBERS_MAX
 
 PERSISTENT_S: Final = 4.0
-"""A member that has restarted is confirmed in less time than this, and a copy calls again in less."""
+"""How long a caller must keep being rejected as unconfirmed before it is reported as a possible clone.
+
+A member that has restarted is confirmed in less time than this. A caller that is silent for this long is forgotten,
+since a running clone would have called again.
+"""
 
 
 class Confirmations:
-    """The processes that this node has met at its peers' addresses."""
+    """Remembers the start id of the process that has answered at each peer's address."""
 
     def __init__(self) -> None:
         self._start_ids: dict[AcceptorId, int] = {}
 
     def on_answer(self, member: AcceptorId, start_id: int) -> None:
-        """Record the process that has answered as `member` at its address. 0 stands for one that does not say."""
+        """Record the start id of the process that has answered as `member` at that member's address.
+
+        A `start_id` of 0 means that the process reports no start id. Any caller then counts as confirmed for `member`.
+        """
         self._start_ids[member] = start_id
 
     def check(
@@ -39,14 +49,17 @@ class Confirmations:
         *,
         is_cut_off: bool,
     ) -> HandshakeRejection | None:
-        """Return the final verdict on a handshake, which the checks of its contents have answered with `rejection`.
+        """Return why a handshake is rejected, or None to accept it, taking into account whether it is confirmed.
 
-        An unconfirmed caller is neither accepted, nor is its history compared with this node's memory. It may learn
-        that it is in the wrong cluster or is no member, since a removed node has no address at which to confirm it.
+        An unconfirmed caller is never accepted. If `rejection` says that such a caller has diverged or runs on an old
+        copy of its data directory, it is replaced with a rejection that only says that the caller is unconfirmed. Other
+        rejections, such as for a wrong cluster or a non-member, are returned unchanged. That is because a removed node
+        has no address at which it could be confirmed, and must still learn of its removal.
 
         Args:
-            configuration: The newest that this node knows.
-            is_cut_off: Whether this node has tried the members that it knows, and has found no quorum among them.
+            rejection: The result of checking the handshake's contents, or None if they are acceptable.
+            configuration: The newest configuration that this node knows.
+            is_cut_off: Whether this node has dialed all members that it knows, and is still not connected to a quorum.
         """
         if rejection is not None and not rejection.is_about_history:
             return rejection
@@ -63,22 +76,30 @@ class Confirmations:
         if caller in configuration.storage_ids:
             return self._start_ids.get(caller) in (handshake.start_id, 0)
 
-        # The caller claims to have joined since. If so, a quorum will report that, and so will the caller itself if it
-        # has replaced a member at the same address. Otherwise there is no one to ask, and it may be the leader.
+        # This node does not know the caller, which claims to have joined in a newer configuration. Normally this node
+        # waits until it learns of that configuration from its known members. If the caller has replaced a member at the
+        # same address, this node also learns of it by dialing that address. Only when neither is possible is the caller
+        # trusted: there is no other node to ask, and the caller may be the leader.
         claimed = handshake.configuration.addresses
         if any(claimed.get(member, address) != address for member, address in configuration.addresses.items()):
-            return False  # it has joined members that have moved, or else their copies
+            # The caller lists a known member at another address. The member may have moved, but the caller may also
+            # have joined a cluster of clones.
+            return False
         predecessor = configuration.acceptor_id_of(node_id_of(caller))
         if predecessor is not None and predecessor in configuration.storage_ids:
             has_same_address = configuration.addresses[predecessor] == claimed.get(caller)
             return is_cut_off and not has_same_address
-        # A sole voter is its own quorum, also if its directory was put back to a time before the cluster grew.
+        # A sole voter is a quorum by itself, so it never counts as cut off. It must still listen to unknown callers,
+        # because its data directory may have been restored from a time before the cluster grew.
         return is_cut_off or set(configuration.voters) == {handshake.to_acceptor_id}
 
 
 @dataclass(slots=True)
 class UnconfirmedCaller:
-    """A process that calls as node `node_id` from `origin`, but has not answered at `address`. Times are in seconds."""
+    """A process that claims to be node `node_id`, but has not answered at that node's `address`.
+
+    `origin` says where the process calls from. Times are in seconds.
+    """
 
     node_id: NodeId
     address: str
@@ -88,13 +109,13 @@ class UnconfirmedCaller:
 
 
 class UnconfirmedCallers:
-    """Collects the callers that were turned away, to report those that keep calling."""
+    """Collects the callers that were rejected as unconfirmed, in order to report the persistent ones."""
 
     def __init__(self) -> None:
         self._callers: dict[int, UnconfirmedCaller] = {}  # by start id
 
     def add(self, start_id: int, node_id: NodeId, *, address: str, origin: str, now: float) -> None:
-        """Record a call. It is ignored if there are too many such callers."""
+        """Record a rejected call. A new caller is ignored if `MEMBERS_MAX` callers are already recorded."""
         self._forget_silent(now)
         if start_id in self._callers:
             self._callers[start_id].last_called_at = now
@@ -102,7 +123,7 @@ class UnconfirmedCallers:
             self._callers[start_id] = UnconfirmedCaller(node_id, address, origin, now, now)
 
     def persistent(self, now: float) -> list[UnconfirmedCaller]:
-        """Return the callers that have been turned away for some time, and still are."""
+        """Return the callers that have been rejected for at least `PERSISTENT_S`, and are still calling."""
         self._forget_silent(now)
         return [each for each in self._callers.values() if each.last_called_at - each.first_called_at >= PERSISTENT_S]
 

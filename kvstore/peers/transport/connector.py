@@ -53,10 +53,11 @@ class Connector:
 
     Attributes:
         tls: This node's credentials, or None for plaintext.
-        check: Checks that a certificate belongs to the intended node. By default any node at the address will do.
+        check: Checks that a certificate belongs to the intended node. By default, any node's certificate that is valid
+            for the dialed address is accepted.
         is_for_peer_port: False for client ports, which are exempt from the allowlist of peer certificate names.
-        access_errors: By address, why the latest unary call was refused (TLS, permission or invalid argument).
-        connection_errors: By address, why the latest unary call got no connection or no reply.
+        access_errors: For each address, why the latest unary call was refused (TLS, permission or invalid argument).
+        connection_errors: For each address, why the latest unary call got no connection or no reply.
     """
 
     tls: TlsCredentials | None
@@ -140,7 +141,8 @@ class Connector:
                         raise TlsError(remote.refusal) from error
                     raise
                 finally:
-                    # Close first: a cancelled accept makes uvloop destroy the transport without marking it closing.
+                    # Close the relays before cancelling the accept. On cancellation, uvloop destroys the transport
+                    # without marking it as closing, so the relay could not tell that it is gone.
                     remote.other.close()
                     remote.close()
                     accept_task.cancel()
@@ -165,7 +167,8 @@ class Connector:
             serialize = rpc.MemberListRequest.SerializeToString
             parse = rpc.MemberListResponse.FromString
             member_list = channel.unary_unary(PATHS["Cluster/MemberList"], serialize, parse)
-            # After an outage, the node that is asked may need this one in order to catch up.
+            # Ask the other node to fail instead of waiting until it has caught up. After an outage, it may be unable to
+            # catch up until this node has started.
             return member_list(rpc.MemberListRequest(), metadata=(("kvstore-fail-fast", "true"),))
 
         return await self._call(address, start, IDLE_TIMEOUT_S)
@@ -317,11 +320,12 @@ def _private_socket() -> Iterator[tuple[socket.socket, str]]:
 
 
 async def _accept_own_process(listening: socket.socket, protocol: asyncio.Protocol) -> None:
-    """Accept one connection from this process.
+    """Accept one connection from this process, and close any connection from another process.
 
     On Linux, any process can connect to an abstract socket, and could thereby make calls with this node's certificate.
     """
-    with listening:  # closed afterwards, so that a reconnecting grpcio fails at once
+    # Close the listening socket after one connection, so that grpcio fails at once if it tries to reconnect.
+    with listening:
         while True:
             await wait_readable(listening)
             sock, _ = listening.accept()

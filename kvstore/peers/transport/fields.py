@@ -97,7 +97,10 @@ def _decode_integers(wire: Any, name: str) -> tuple[int, ...]:
 
 
 def fields_of(source: Any, dataclass_type: Any = None) -> dict[str, Any]:
-    """Read each field of `dataclass_type` from `source`. The default type is the class of `source`."""
+    """Return the attributes of `source` that are fields of `dataclass_type`, as a dict by name.
+
+    By default, `dataclass_type` is the class of `source`.
+    """
     return {field.name: getattr(source, field.name) for field in fields(dataclass_type or source)}
 
 
@@ -156,7 +159,11 @@ def _decode_slot(wire: Any, name: str) -> Slot:
 
 
 def _decode_value_slot(wire: Any, name: str) -> Slot:
-    """Decode the slot of a value. `slot + 1` must fit an SQLite integer too, since `decided_end` will reach it."""
+    """Decode the number of a slot that holds a value.
+
+    The limit is one lower than for other slot numbers: `decided_end` will become `slot + 1`, which must fit an SQLite
+    integer too.
+    """
     number = getattr(wire, name)
     if number >= SQLITE_INTEGER_MAX:
         raise MalformedMessage(f"slot {number} exceeds {SQLITE_INTEGER_MAX - 1}")
@@ -232,7 +239,7 @@ def configuration_from_wire(wire: pb.Configuration) -> ClusterConfiguration:
         epoch=wire.epoch,
         voters=tuple(AcceptorId(voter) for voter in voters),
         learners=tuple(AcceptorId(learner) for learner in learners),
-        # Protobuf maps are unordered, but every replica must store the same bytes for a configuration.
+        # Sort the maps. Protobuf maps are unordered, but every replica must store the same bytes for a configuration.
         addresses={AcceptorId(acceptor_id): wire.addresses[acceptor_id] for acceptor_id in sorted(wire.addresses)},
         storage_ids={
             AcceptorId(acceptor_id): wire.storage_ids[acceptor_id] for acceptor_id in sorted(wire.storage_ids)
@@ -245,7 +252,7 @@ def configuration_from_wire(wire: pb.Configuration) -> ClusterConfiguration:
     )
 
 
-# Converters that a codec must ask for, because the type of a field does not imply them.
+# Converters that must be passed to `by_fields` explicitly, because a field's type hint does not select them.
 BALLOT_OR_ZERO: Final = Field(encode_ballot, _decode_ballot_or_zero)
 VALUE_SLOT: Final = Field(setattr, _decode_value_slot)
 _SLOT: Final = Field(setattr, _decode_slot)

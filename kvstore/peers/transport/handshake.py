@@ -6,9 +6,9 @@ A node whose data directory was wiped or restored from an old copy may have lost
 wiped node has a new storage id. A restored node shows a lower log sequence: each node reports that number periodically,
 and its peers persist the highest value. Peers also reject a node whose incarnation has gone down.
 
-The listener compares its newest decided configuration with the dialer's, and takes the members from the configuration
-with the higher epoch. A lagging node thus admits a leader that it has never heard of, and a removed node learns of its
-removal when it dials.
+The listener compares its newest decided configuration with the dialer's, and checks membership against the
+configuration with the higher epoch. A lagging node can therefore accept a leader that it has never heard of, and a
+removed node learns of its removal when it dials.
 """
 
 import enum
@@ -92,16 +92,20 @@ class HandshakeContext:
 class HandshakeRejection:
     """Why a handshake was rejected.
 
-    Each optional field holds the listener's own value, and is set only if the corresponding check failed.
-    `configuration` is set if the check of the version, the membership or the destination failed.
+    Each optional field holds the listener's own value, and is set only if the corresponding check failed. For example,
+    `cluster_id` is the listener's cluster id if the dialer belongs to another cluster. `configuration` is set if the
+    check of the version, the membership or the destination failed.
 
-    `timeline` is sent along with the `_seen` fields. They are meaningful only if the dialer shares that timeline, and
-    the dialer may have diverged since it sent its handshake.
+    `timeline` is set whenever one of the `_seen` fields is set. Those numbers are meaningful only if the dialer shares
+    the listener's timeline. The dialer may have diverged since it sent its handshake, so it compares the timelines
+    again.
 
-    `is_unconfirmed` means that the listener has not reached the dialer at its address; see `confirmation.py`.
+    `is_unconfirmed` means that the listener has not yet reached the dialing process at the member's listed address, so
+    the dialer could be a clone. See `confirmation.py`.
     """
 
-    reason: str  # gives the expected and actual values, because it is all that the rejected node's operator sees
+    # A message with the expected and the actual values, because the rejected node's operator sees nothing else.
+    reason: str
     log_sequence_seen: int = 0
     incarnation_seen: int = 0
     cluster_id: bytes = b""
@@ -125,13 +129,16 @@ class Handshaker(Protocol):
 
     @property
     def last_run(self) -> Run | None:
-        """The newest run (a stretch of consecutive slots) in this node's timeline, or None if there is none."""
+        """The newest run in this node's timeline, or None if there is none.
+
+        A *run* is a series of consecutive slots with the same proposer.
+        """
 
     def create(self, to: AcceptorId, channel: Channel) -> Handshake:
         """Return this node's handshake for the peer `to`."""
 
     def verify(self, handshake: Handshake, configuration: ClusterConfiguration) -> HandshakeRejection | None:
-        """Return the rejection of a peer's handshake, or None. This has no side effects."""
+        """Return why a peer's handshake is rejected, or None. This does not record the handshake as accepted."""
 
     def record_accepted_handshake(self, handshake: Handshake) -> None:
         """Remember a peer's incarnation and log sequence."""
@@ -140,11 +147,11 @@ class Handshaker(Protocol):
         """Return a slot at or before which a peer's timeline differs from this node's, or None."""
 
     def find_diverged_peers(self) -> dict[AcceptorId, int]:
-        """Return a differing slot for each accepted peer that is now on another timeline."""
+        """Return the accepted peers that have since diverged, each with a slot at or before which it differs."""
 
 
 def verify_handshake(handshake: Handshake, context: HandshakeContext) -> HandshakeRejection | None:
-    """Return the rejection of an unacceptable handshake, or None to accept it."""
+    """Return why the handshake is rejected, or None to accept it."""
     peer = node_id_of(handshake.acceptor_id)
     if handshake.cluster_id != context.cluster_id:
         return HandshakeRejection(
@@ -192,7 +199,7 @@ def verify_handshake(handshake: Handshake, context: HandshakeContext) -> Handsha
 
 
 def _check_member(handshake: Handshake, configuration: ClusterConfiguration) -> str | None:
-    """Return why the dialer, with its data directory, is not a member of `configuration`, or None if it is."""
+    """Return why the dialer is not a member of `configuration` with the expected storage id, or None if it is."""
     peer = node_id_of(handshake.acceptor_id)
     storage_id = configuration.storage_ids.get(handshake.acceptor_id)
     if storage_id is None:

@@ -2,8 +2,8 @@
 
 A vanished host closes no connections. Judged by its missing heartbeats alone, it looks like a busy leader, which should
 be given the whole election timeout. But a busy leader's kernel still acknowledges TCP segments. So once a heartbeat is
-overdue, a follower sends *probes*, which are empty messages, and watches its own kernel's counters for any segment in
-return.
+overdue, a follower sends *probes*, which are empty messages. It then reads its own kernel's TCP counters to see whether
+any segment has come back.
 
 If the probes go unanswered, the follower starts a pre-vote early, as it does when the connection closes. A false alarm
 cannot depose the leader unless a quorum has lost the leader too.
@@ -17,12 +17,15 @@ from typing import Final, NamedTuple
 
 from kvstore.paxos.types import AcceptorId
 
-# With 2 % packet loss in each direction, a live host misses this many probes once in ten million times.
+# How many probes in a row must go unanswered. With 2 % packet loss in each direction, the chance that a live host
+# misses all of them is one in ten million.
 _UNANSWERED_PROBES: Final = 5
-# The probes must span more time than a delayed acknowledgement takes (40 ms on Linux). They must also all be sent
-# before the first retransmission timeout (200 ms), after which TCP sends one segment at a time, at doubling intervals.
+# The interval between probes. Together, the probes must span more time than a delayed acknowledgement takes (40 ms on
+# Linux). They must also all be sent before the first retransmission timeout (200 ms), after which TCP sends one segment
+# at a time, at doubling intervals.
 _POLL_INTERVAL_S: Final = 0.025
-# A heartbeat must be overdue by at least the election timeout divided by this number.
+# The leader is not reported as vanished until its heartbeat is overdue by at least the election timeout divided by this
+# number. With an election timeout of 1 s, that is 100 ms.
 _PATIENCE_DIVISOR: Final = 10
 _TCP_INFO: Final = struct.Struct("68xII60xII")  # Linux's tcpi_rtt, tcpi_rttvar, tcpi_segs_out and tcpi_segs_in
 
@@ -50,10 +53,11 @@ def read_traffic(sock: socket.socket) -> Traffic | None:
         round_trip_us, variation_us, sent, received = _TCP_INFO.unpack(info)
     except (OSError, struct.error):
         return None
-    if not received:  # a real count includes the handshake, but sandboxes such as gVisor leave the field empty
+    # A real count is never 0, because it includes the TCP handshake. Sandboxes such as gVisor leave the field empty.
+    if not received:
         return None
-    # Allow three round trips where TCP (RFC 6298) allows one: while a new transfer fills a queue on the path, the delay
-    # doubles with each round trip.
+    # This is TCP's retransmission timeout (RFC 6298), but with three round trips instead of one. The margin is needed
+    # because the delay doubles with each round trip while a new transfer fills a queue on the network path.
     answer_timeout_us = 3 * round_trip_us + 4 * variation_us
     return Traffic(sent, received, answer_timeout_us / 1e6)
 
@@ -87,7 +91,9 @@ class HostMonitor:
         self._send_probe = send_probe
         self._on_vanished = on_vanished
         self._last_heard: tuple[AcceptorId, int] | None = None  # the leader, and its `Traffic.received`
-        self._sent: int | None = None  # `Traffic.sent` before the latest probe of this silence
+        # `Traffic.sent` just before the latest probe, or None if no probe has been sent since the leader was last
+        # heard.
+        self._sent: int | None = None
         # These three describe the current period of silence, and are reset when anything arrives from the leader.
         self._silent_polls = 0
         self._unanswered = 0
@@ -113,8 +119,9 @@ class HostMonitor:
         if overdue_s < 0 or self._has_reported:
             return
 
-        # A probe counts only if it left this host. TCP holds it back while it recovers from a loss, and while the
-        # leader's receive buffer is full because its process is not reading.
+        # A probe counts as unanswered only if it has left this host. TCP holds a probe back while recovering from a
+        # lost segment. It also holds it back while the leader's receive buffer is full because the leader's process is
+        # not reading.
         if self._sent not in (None, traffic.sent):
             self._unanswered += 1
         self._sent = traffic.sent

@@ -1,19 +1,19 @@
 """Matches a verified peer certificate with the member that its holder claims to be.
 
-A certificate from `kv-admin certs` names its node id. Any other certificate must match the host of the member's peer
+A certificate from `kv-admin certs` contains its node id. Any other certificate must match the host of the member's peer
 address, which this node takes from its own member list or flags.
 
-A matching host does not prove that the holder is a node, since the CA may also certify clients and other servers.
-A certificate *proves* that its holder is a node if it contains either of these:
+A matching host does not prove that the holder is a node, since the CA may also certify clients and other servers. A
+certificate *proves* that its holder is a node if it contains either of these:
 
 - A node id.
 - A name that is listed in `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname`.
 
-A caller with such proof may claim an id that is not in the member list, or replace a member from another host. In
-those two cases, this node relies on the address that the caller states.
+A caller with such proof may claim an id that is not in the member list. It may also replace a member while running on a
+different host than that member. In those two cases, this node relies on the address that the caller states.
 
-A caller without proof must first be added by an administrator. A node that has missed the addition refuses the caller
-until another member sends the updated list.
+A caller without proof must first be added to the cluster by an administrator. A node that has missed the addition
+refuses the caller until another member sends the updated list.
 
 Every node is a TLS server for its peers, so `Certificate.node_mismatch_reason` accepts only server certificates.
 
@@ -38,8 +38,8 @@ class PeerCertificateChecker:
         initial: Peer addresses by node id, used until `set_members` is called.
         overrides: Addresses from `--peer-addresses`. Each is accepted in addition to the address in the member list,
             until the listed address changes.
-        has_name_allowlist: Whether a `--peer-cert-allowed-` flag is set, so that only certificates with an allowed
-            name get this far.
+        has_name_allowlist: Whether `--peer-cert-allowed-cn` or `--peer-cert-allowed-hostname` is set. If so,
+            certificates without an allowed name have been rejected before these checks.
         is_unprivileged_user: Returns whether a common name identifies a user without the root role.
     """
 
@@ -76,7 +76,9 @@ class PeerCertificateChecker:
             addresses[node_id] for addresses in (self._listed_addresses, self._overrides) if node_id in addresses
         ]
         if certificate.is_server_certificate and not self._proves_holder_is_node(certificate):
-            if self._is_unprivileged_user(certificate.common_name):  # a client may run on a member's host
+            # Reject a user's certificate explicitly. A client may run on a member's host, so its certificate could pass
+            # the host check below.
+            if self._is_unprivileged_user(certificate.common_name):
                 return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
             if not known_addresses:
                 return (
@@ -96,7 +98,10 @@ class PeerCertificateChecker:
         return None if problem is None else HandshakeRejection(problem)
 
     def check_hello(self, certificate: Certificate, request: pb.HelloRequest) -> str | None:
-        """Check the caller of `Hello`. The request has no address, and its node id is 0 if it only probes liveness."""
+        """Check the caller of `Hello`.
+
+        The request states no address. Its node id is 0 if the caller only wants to know which node answers, if any.
+        """
         if request.node_id in self._listed_addresses:
             return self.check_member(certificate, request.node_id)
         return certificate.node_mismatch_reason(request.node_id or None, addresses=())
@@ -113,7 +118,9 @@ class PeerCertificateChecker:
         if self._proves_holder_is_node(certificate):
             is_new_replacement = join.replace and join.storage_id not in self._configuration.storage_ids.values()
             if is_new_replacement:
-                return None  # it may run on another host; the leader admits it only if the old node is down
+                # The replacement may run on another host than the old node. The leader admits it only if the old node
+                # is down.
+                return None
         elif join.node_id not in self._listed_addresses:
             return (
                 f"{certificate} is valid only for known members, and node {join.node_id} is not one; "

@@ -71,8 +71,9 @@ class ReplyStream(StreamWriter):
     def start_acknowledging(self, heard_from: Callable[[], None]) -> None:
         """Send an empty message whenever bytes arrive, at a limited rate, to show the peer that the connection works.
 
-        This does not wait for a complete message, which could take long if it is large and the link is slow. If the
-        bytes leave a message incomplete, `heard_from` is called too.
+        An acknowledgement does not wait until an incoming message is complete, which could take long if the message is
+        large and the link is slow. If a message is still incomplete when an acknowledgement is sent, `heard_from` is
+        called too.
         """
         self.connection.acknowledge_on(self._stream_id, heard_from)
 
@@ -87,7 +88,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
     Args:
         open_call: Returns the handler for a method path, or None for an unknown method.
         handshake_timeout_s: Minimum time before an unused connection, or a call without a message, is closed.
-        local_client_port: Where the node serves plaintext clients on this port's loopback address, or 0.
+        local_client_port: The port on which the node serves plaintext clients at the loopback address, or 0. It is
+            announced to local callers, in case they are clients that have dialed the peer port by mistake.
 
     Attributes:
         certificate: The dialer's verified certificate. None only on a port that accepts plaintext.
@@ -113,7 +115,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._next_ack_at = inf
         # The newest stream at the last run of `_check_idle`.
         self._last_checked_stream_id = 0
-        self._calls_without_message: set[int] = set()  # as of the last idle check
+        self._calls_without_message: set[int] = set()  # the calls that had no message yet at the last idle check
 
     def __str__(self) -> str:
         host, port, *_ = self._transport.get_extra_info("peername") or ("unknown", 0)
@@ -141,7 +143,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._remove_call(stream_id)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Identify this port as a peer port, and start the idle timer."""
+        """Tell the caller that this is a peer port, and start the idle timer."""
         host, port, *_ = transport.get_extra_info("peername") or ("", 0)
         is_local = host == "::1" or host.removeprefix("::ffff:").startswith("127.")
         # Tell a local caller the client port, in case it is a client that has dialed the wrong port.
@@ -165,7 +167,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
         for event in self._receive(data):
             match event:
-                case MessageReceived():  # the usual event; capturing its fields in the pattern is slower
+                # The most common event. Its fields are not captured in the pattern, which would be slower.
+                case MessageReceived():
                     self._deliver(*event)
                 case CallStarted(stream_id, headers):
                     self._start_call(stream_id, headers.path)
@@ -186,7 +189,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
 
         if is_ack_due and self._calls.has_incomplete_message(self._ack_stream_id):
             self._heard_from()
-        if self._connection.has_output:  # usually false, which saves the event loop pass that a flush takes
+        # Usually there is no output, and skipping the flush saves an iteration of the event loop.
+        if self._connection.has_output:
             self.flush_soon()
         elif not self.account.is_exempt:
             self.count_buffers()

@@ -10,8 +10,8 @@ which Paxos tolerates.
 An idle link sends empty frames as keepalives. The peer acknowledges incoming bytes, and a `Watchdog` replaces the
 connection when the acknowledgements stop.
 
-The handshake carries the node's log sequence, and is sent again (*refreshed*) on the open consensus connection as the
-log grows. A peer that later sees a lower number knows that this node's log was restored from an old copy.
+The handshake carries the node's log sequence, and is sent again (*refreshed*) on the open connection as the log grows.
+A peer that later sees a lower number knows that this node's log was restored from an old copy.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ BACKOFF_MAX_S: Final = 0.5
 _FRAME_BATCH_BYTES: Final = 4 << 20  # bounds how long a heartbeat waits behind one frame
 _HANDSHAKE_REFRESH_INTERVAL_S: Final = 1.0
 _PING_INTERVAL_S: Final = 1.0
-_OVERHEAD_BYTES: Final = 2 << 10  # room in a frame for a handshake and for one message's protobuf tag and length
+_OVERHEAD_BYTES: Final = 2 << 10  # reserved in a frame for a handshake and for one message's protobuf tag and length
 
 
 class OutboundQueue:
@@ -194,7 +194,8 @@ class _LinkCall(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._is_paused = False
-        asyncio.get_running_loop().call_soon(self._on_writable)  # not from within the transport's own write
+        # Defer the callback, because it writes, and the transport may be in the middle of a write of its own.
+        asyncio.get_running_loop().call_soon(self._on_writable)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
@@ -220,14 +221,21 @@ class _Stream:
 class PeerLink:
     """Keeps one stream to a peer open and sends queued messages on it.
 
-    The callbacks run on the event loop and must not raise. `make_handshake` must report only durable state, or a crash
-    could look to the peer like a restore from an old copy. `on_rejected` is called when the peer rejects the handshake,
-    unless the rejection is the same as the last one. `on_answer` is called before that, with the peer and the start id
-    of the process that has answered for it.
+    The callbacks run on the event loop and must not raise.
+
+    Args:
+        make_handshake: Returns this node's handshake. It must report only durable state. Otherwise a crash could look
+            to the peer like a restore from an old copy.
+        on_answer: Called with the peer and the start id in its reply to the handshake, even if the reply is a
+            rejection. It is called before `on_up` or `on_rejected`. It is not called if the reply comes from a
+            different node or cluster.
+        on_rejected: Called when the peer rejects the handshake, unless the rejection repeats the previous rejection, or
+            only says that this node is unconfirmed.
 
     Attributes:
         address: The address that was dialed last.
-        is_unconfirmed: Whether the last call was turned away because the peer has not reached this node.
+        is_unconfirmed: Whether the peer rejected the last handshake because it has not yet reached this process at this
+            node's listed address (see `confirmation`).
         failed_connections: Number of connections that could not be opened, or that broke later.
         round_trips: Ping times in seconds. They are measured on the consensus channel only.
     """
@@ -320,7 +328,7 @@ class PeerLink:
             self._send_frame(self._stream, ())
 
     def traffic(self) -> Traffic | None:
-        """Return the kernel's view of the open connection, or None if it is unknown."""
+        """Return the kernel's TCP counters for the open connection, or None if they are unavailable."""
         return None if self._stream is None else self._stream.call.traffic()
 
     def set_addresses(self, addresses: Sequence[str]) -> None:
@@ -363,12 +371,13 @@ class PeerLink:
             if failure is not None:
                 self._record_failure(failure)
 
-            # A connection that broke at once does not count as recovery.
+            # Reset the backoff only if the connection lasted a while, not if it broke at once.
             if loop.time() - dialed_at > BACKOFF_MAX_S:
                 attempt = 0
             wait_s = backoff_s(attempt, self._rng)
             if loop.time() - backoff_skipped_at < BACKOFF_MAX_S:
-                # Two nodes that accept and then drop each other's streams must not redial in a tight loop.
+                # A backoff was skipped recently, so ignore `redial_now` this time. Otherwise two nodes that accept and
+                # then drop each other's streams would redial in a tight loop.
                 await asyncio.sleep(wait_s)
             else:
                 # Wait for the backoff, unless `redial_now` ends the wait early.
@@ -411,10 +420,11 @@ class PeerLink:
             call.end("closed by this node")
 
     async def _run_stream(self, call: _LinkCall) -> str | None:
-        """Send the handshake and, if the reply is acceptable, the messages.
+        """Send the handshake and, if the peer accepts it, send messages until the stream ends.
 
         Returns:
-            Why the stream ended. None if the peer must first reach this node, which is usual after a start.
+            Why the stream ended, or None if the peer rejected this process as unconfirmed. That is usual after a start,
+            until the peer has dialed this node in return.
         """
         handshake = self._make_handshake()
         if call.is_writable:
@@ -429,7 +439,8 @@ class PeerLink:
             rejection = None if reply.accepted else rejection_from_wire(reply)
         except (DecodeError, MalformedMessage):
             return f"malformed handshake reply of {len(raw_reply)} bytes; check --peers"
-        if reply.acceptor_id == self.peer and not reply.cluster_id:  # a cluster id is sent only if it differs
+        # The reply has a cluster id only if the peer belongs to another cluster.
+        if reply.acceptor_id == self.peer and not reply.cluster_id:
             self._on_answer(self.peer, reply.start_id)
         if rejection is not None:
             return None if rejection.is_unconfirmed else self._handle_rejection(rejection)
@@ -461,7 +472,9 @@ class PeerLink:
         if self._addresses[-1] == self.address:
             self._addresses.rotate(1)  # this address works, so redial it first
 
-        self._stream = _Stream(call, handshake, -math.inf)  # the handshake may have changed while it was in transit
+        # -inf makes the next frame refresh the handshake, which may have become outdated while this node waited for the
+        # reply.
+        self._stream = _Stream(call, handshake, -math.inf)
         self._watchdog.record_progress()
         logger.info("peer link up", extra=self._log_fields)
         self._on_up(self.peer)

@@ -63,14 +63,17 @@ class PeerListener:
     """Accepts connections from peers for `PeerTransport`. The callbacks run on the event loop and must not raise.
 
     Args:
-        scheduler: Charges a connection as an anonymous caller until its handshake is accepted.
-        local_client_port: Offered to local callers, in case they are clients. See `kvproto.peer_port`.
+        scheduler: Limits a connection's time and memory, as for any anonymous caller, until its handshake is accepted.
+        local_client_port: The node's client port. It is announced to local callers, in case they are clients that have
+            dialed the peer port by mistake. See `kvproto.peer_port`.
         certificate_checker: With `tls`, checks that a caller's certificate belongs to the node that the caller claims
             to be, before the request has any effect.
-        verify: Returns a handshake's rejection, or None to accept it.
-        confirm: Is given a handshake and its rejection so far, and rejects a caller that may be a copy of a member.
-        on_unconfirmed: Called with the handshake and the IP address of such a caller of `Link`.
-        on_diverged: Called with a peer on another timeline, and a slot at or before which the two differ.
+        verify: Returns why a handshake is rejected, or None to accept it.
+        confirm: Takes a handshake and the result of the other checks, and returns the final rejection or None. It
+            rejects an *unconfirmed* caller, which may be a clone of a member (see `confirmation`).
+        on_unconfirmed: Called with the handshake and the IP address of an unconfirmed caller of `Link`.
+        on_diverged: Called with a peer whose history has diverged from this node's, and a slot at or before which the
+            two histories differ.
         on_handshake: Called with every accepted or refreshed handshake.
         heard_from: Called at a limited rate while parts of an incomplete message arrive from a peer.
         on_lost: Called when a peer's consensus stream ends without being replaced.
@@ -80,7 +83,7 @@ class PeerListener:
     def __init__(
         self,
         *,
-        # This node, as it answers a handshake.
+        # This node's identity, which it sends in its replies to handshakes.
         acceptor_id: AcceptorId,
         incarnation: int,
         start_id: int,
@@ -101,7 +104,7 @@ class PeerListener:
         heard_from: Callable[[AcceptorId, Channel], None],
         on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
         on_lost: Callable[[AcceptorId], None],
-        # The other three methods.
+        # The handlers of `Hello`, `Join` and `Snapshot`.
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
         handle_join: Callable[[pb.JoinRequest, Certificate | None], Awaitable[pb.JoinReply]],
         open_snapshot: SnapshotProvider,
@@ -139,7 +142,7 @@ class PeerListener:
 
         self._connections: set[InboundConnection] = set()
         self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}  # the accepted `Link` streams
-        self._call_tasks: set[asyncio.Task[None]] = set()  # the running calls of the other methods
+        self._call_tasks: set[asyncio.Task[None]] = set()  # the running `Hello`, `Join` and `Snapshot` calls
         self.bytes_received: dict[AcceptorId, int] = defaultdict(int)
         self._listener = Listener(
             self._accept,
@@ -152,7 +155,7 @@ class PeerListener:
         )
 
     async def start(self, spawn: Spawn = asyncio.create_task) -> int:
-        """Listen on all addresses and return the first port. Raises `OSError` if one is unavailable."""
+        """Listen on all addresses and return the first port. Raises `OSError` if an address is unavailable."""
         try:
             resolved = [await resolve_listener(address) for address in self._addresses]
             ports = [self._listener.listen(address, tls=self._tls) for address in resolved]
@@ -164,8 +167,8 @@ class PeerListener:
     def mark_members_known(self) -> None:
         """Note that the member list is known, so that callers can be verified.
 
-        Until `mark_bootstrapped`, a member that opens a link is still refused. If this node has not heard of it, its
-        address is now recorded in `early_callers`.
+        `Link` calls are still refused until `mark_bootstrapped`. But from now on, if the caller is a new member that is
+        missing from this node's list, its address is recorded in `early_callers`.
         """
         self._knows_members = True
 
@@ -235,7 +238,8 @@ class PeerListener:
 
     async def _snapshot(self, request: pb.SnapshotRequest, reply: ReplyStream) -> None:
         handshake = handshake_from_wire(request)
-        # A node that needs a snapshot to start answers no handshake yet, so it cannot be confirmed. It only reads.
+        # Do not require the caller to be confirmed. A node that needs a snapshot in order to start does not answer
+        # handshakes yet, so it cannot be confirmed. This call only reads, so a clone could change nothing with it.
         rejection = self._check_handshake(handshake, reply.connection.certificate)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
@@ -252,9 +256,11 @@ class PeerListener:
         return self._verify_member(handshake, certificate)
 
     def _verify_member(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
-        """Return why the caller is not accepted as a member, or None. This does not tell a member from a copy."""
-        # `verify` has no side effects, so it is safe to call before the certificate check. That way, a node that has
-        # been replaced learns that it must exit, even if its certificate no longer matches the member.
+        """Return why the caller is not accepted as a member, or None. This does not detect a clone of a member."""
+        # `verify` does not accept the caller or report anything, so it can run before the certificate check. That way,
+        # a node that has been replaced learns that it must exit, even if its certificate no longer matches the member.
+        # The certificate is checked only if this node would act on the result, by accepting the caller or by recording
+        # a divergence.
         rejection = self._verify(handshake)
         would_have_effect = rejection is None or rejection.diverged_slot is not None
         if certificate is not None and would_have_effect:
@@ -351,10 +357,11 @@ class PeerListener:
 
 
 def _log_rejection(rejection: HandshakeRejection, connection: InboundConnection, channel: Channel) -> None:
-    # A lower incarnation or log sequence may come from a delayed handshake of a process that has ended, so it needs no
+    # A lower incarnation or log sequence may come from a delayed handshake of a process that has exited, so it needs no
     # warning here. If the peer is alive and its log was rolled back, the peer logs a warning itself.
     may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
-    # Every caller is unconfirmed at first. Those that stay so are reported elsewhere.
+    # Every caller is unconfirmed at first, so that needs no warning either. `UnconfirmedCallers` tracks the callers
+    # that stay unconfirmed.
     level = logging.DEBUG if may_be_late or rejection.is_unconfirmed else logging.WARNING
     fields = {"address": str(connection), "channel": channel.value, "reason": rejection.reason}
     logger.log(level, "rejected peer handshake", extra=fields)

@@ -77,7 +77,8 @@ def _check_decided(message: Decided) -> None:
 _ACCEPTED_ENTRIES: Final = repeated(by_fields(AcceptedEntry, slot=VALUE_SLOT))
 _DECIDED_ENTRIES: Final = repeated(by_fields(DecidedEntry, slot=VALUE_SLOT))
 
-# The codec of each message. A keyword other than `check` names a field that needs a special converter.
+# The codec of each message. A keyword argument other than `check` is the name of a field that needs a special
+# converter.
 CODECS: Final[dict[type, Codec]] = {
     PreVote: by_fields(PreVote),
     PreVoteReply: by_fields(PreVoteReply, promised=BALLOT_OR_ZERO),

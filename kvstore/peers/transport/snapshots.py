@@ -27,7 +27,11 @@ from kvstore.peers.transport.wire import EOF, KEEPALIVE_S
 logger = logging.getLogger(__name__)
 
 _FIRST_CHUNK_BYTES: Final = 4 << 10
-"""Chunks start at this size and double, so that the time of one chunk lets the receiver predict the next."""
+"""The size of the first chunk.
+
+Later chunks grow gradually, by doubling, so that the receiver can predict from the last chunk how long the next may
+take.
+"""
 _CHUNK_WAIT_FACTOR: Final = 3  # extra wait for a chunk, as a multiple of the recent time between chunks
 _CHUNK_TIMEOUT_S: Final = 60.0
 
@@ -121,7 +125,7 @@ async def _receive(call: Any, on_chunk: ChunkHandler, watchdog: Watchdog) -> Non
             raise SnapshotTransferError("malformed snapshot chunk")
 
         chunk_interval_s = max(chunk_interval_s * 0.75, loop.time() - started_at)
-        # Suspend the watchdog meanwhile, so that a slow local disk is not taken for a stalled connection.
+        # Suspend the watchdog during `on_chunk`, so that a slow local disk is not mistaken for a stalled connection.
         watchdog.record_progress(extra_timeout_s=inf)
         await on_chunk(chunk.data)
         watchdog.record_progress(extra_timeout_s=_CHUNK_WAIT_FACTOR * chunk_interval_s)

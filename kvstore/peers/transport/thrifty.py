@@ -1,16 +1,21 @@
 """A thrifty leader: when busy, it sends at once to its fastest majority only, and to the other members in batches.
 
-A write waits until a majority has voted for its Accept, and a linearizable read until a majority has answered a new
-heartbeat. The other members can therefore get several Accepts together, which they handle with one wake-up and one
-fsync. Of consecutive delayed heartbeats, they get only the newest. If a voter of the fastest majority stalls, the
-pending requests wait up to `DELAY_MAX_S` longer, until another voter answers and takes its place.
+The *fastest majority* is the leader plus the followers that answer soonest, just enough of them to form a majority.
+With five voters, it is the leader and its two fastest followers.
+
+A write waits only until a majority has voted for its Accept. A linearizable read waits only until a majority has
+answered a new heartbeat. The leader can therefore delay its messages to the members outside the fastest majority. Those
+members get several Accepts together, which they handle with one wake-up and one fsync. If several heartbeats in a row
+are delayed, only the newest is sent. If a voter of the fastest majority stalls, the pending requests wait up to
+`DELAY_MAX_S` longer, until another voter answers and takes its place.
 
 A follower that has just forwarded a request gets the next Accept at once, because its clients are waiting. Since that
 follower will vote promptly anyway, it becomes a *stand-in*: it takes the place of one of the fastest voters, whose
 Accept can then be delayed. A follower that has not yet answered an earlier Accept cannot be a stand-in.
 
-This only delays and drops messages, as any network may, so it cannot affect safety. In particular, delaying a heartbeat
-cannot cause a stale read: the reply confirms leadership as of the time when the heartbeat was built, not delivered.
+This module only delays and drops messages, as any network may, so it cannot affect safety. In particular, delaying a
+heartbeat cannot cause a stale read: the reply confirms leadership as of the time when the heartbeat was built, not
+delivered.
 
 "Thrifty" is from Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments", 2013.
 """
@@ -32,7 +37,7 @@ _Position: TypeAlias = tuple[Ballot, int]
 
 
 class _FastestMajority:
-    """Tracks the voters whose replies are furthest ahead, just enough to form a majority with the leader."""
+    """Tracks the voters whose replies are furthest ahead. It keeps just enough for a majority with the leader."""
 
     def __init__(self) -> None:
         # The position of each voter's latest reply.
@@ -40,7 +45,10 @@ class _FastestMajority:
         self._fastest: list[AcceptorId] = []
 
     def on_reply(self, sender: AcceptorId, answered: _Position, voters: Collection[AcceptorId]) -> None:
-        """Record a reply. Its sender displaces the slowest of the fastest voters if it is now further ahead."""
+        """Record a reply, and update the fastest majority.
+
+        If the sender is now further ahead than the slowest voter in that majority, the sender takes that voter's place.
+        """
         if sender not in voters:
             return
         self._answered[sender] = answered
@@ -48,14 +56,18 @@ class _FastestMajority:
         if sender not in self._fastest:
             self._fastest.append(sender)
         if len(self._fastest) > followers_needed:
-            self._fastest.sort(key=self._answered.__getitem__, reverse=True)  # stable, so a tie displaces nobody
+            # The sort is stable, so in a tie the voter that is already among the fastest keeps its place.
+            self._fastest.sort(key=self._answered.__getitem__, reverse=True)
             del self._fastest[followers_needed:]
 
     def has_answered(self, voter: AcceptorId, position: _Position) -> bool:
         return voter in self._answered and self._answered[voter] >= position
 
     def excludes(self, member: AcceptorId, preferred: Sequence[AcceptorId] = ()) -> bool:
-        """Return whether `member` is left out of a majority that takes `preferred` voters first, then the fastest."""
+        """Return whether a majority can be formed without `member`.
+
+        The majority is filled with the `preferred` voters first, and then with the fastest voters.
+        """
         if not self._fastest:
             return False
         ranked = list(dict.fromkeys([*preferred, *self._fastest]))
@@ -72,7 +84,7 @@ class ThriftySender:
     def __init__(self) -> None:
         self.deadline = inf
         self._delayed: dict[AcceptorId, list[Envelope[PeerMessage]]] = {}
-        # The majorities can differ, because only writes wait for a disk.
+        # The fastest voters for reads and for writes can differ, because only writes wait for a disk.
         self._read_majority = _FastestMajority()
         self._write_majority = _FastestMajority()
         # For each peer, the last heartbeat that it got without delay.
@@ -142,9 +154,11 @@ class ThriftySender:
     def _can_wait(self, to: AcceptorId, message: PeerMessage, stand_ins: Sequence[AcceptorId], now: float) -> bool:
         """Return whether `message` may be delayed.
 
-        The peer must be outside the fastest majority, and must recently have got a message of the same type without
-        delay. The second condition spares a quiet cluster any delay, and regularly lets all voters compete to be
-        fastest.
+        The peer must be outside the fastest majority. It must also have been sent a message of the same type without
+        delay within the last `DELAY_MAX_S`. Because of the second condition, nothing is delayed in a quiet cluster, and
+        every voter regularly gets a chance to show that it is among the fastest.
+
+        A heartbeat that announces a new ballot or newly decided slots is never delayed.
         """
         if type(message) is Accept and self._write_majority.excludes(to, preferred=stand_ins):
             if to in self._with_clients:

@@ -1,8 +1,9 @@
 """A node's peer transport: one listener, and an outbound link to every peer on each channel.
 
-The newest known configuration lists the peers to dial and admit, with their addresses. A caller is admitted only once
-it has answered at its member's address, because it could otherwise be a copy (`confirmation.py`). Dialing a wrong
-address is safe, because the certificate and the handshake verify who is at the other end.
+The newest known configuration lists the peers to dial and admit, with their addresses. A caller could be a clone of the
+member that it claims to be. So it is admitted only after this node has dialed that member's address and reached the
+same process there (`confirmation.py`). Dialing a wrong address is safe, because the certificate and the handshake
+verify who is at the other end.
 
 A *link* (`PeerLink`) is an outgoing connection that redials itself. Each peer gets two links, one per *channel*. The
 consensus channel carries votes and heartbeats, and the bulk channel carries catch-up data and forwarded writes.
@@ -43,7 +44,10 @@ _QUEUE_BYTES_MAX: Final = 64 << 20
 _REMOVED_PEER_GRACE_S: Final = 0.5
 
 MessageFilter: TypeAlias = Callable[[NodeId, NodeId], bool]
-"""Returns whether a message from the first node id may reach the second. Tests use it for partitions."""
+"""Takes the node ids of a sender and a receiver, and returns whether a message may pass between them.
+
+Tests use it to simulate network partitions.
+"""
 
 
 class PeerHandler(Protocol):
@@ -82,28 +86,34 @@ class PeerHandler(Protocol):
     def on_wrong_cluster(self, reason: str) -> None:
         """Note that so many peers belong to another cluster that no quorum is left.
 
-        A peer that once completed a handshake with this process is not counted, because in that case the peer has
-        switched clusters, not this node.
+        This suggests that this node was started with another cluster's data directory. A peer that has completed a
+        handshake with this process before is not counted: in that case it is the peer that has switched clusters.
         """
 
 
 class PeerTransport:
-    """Sends messages to peers, and delivers theirs on the event loop to the handler that `connect` is given.
+    """Sends messages to peers, and delivers incoming messages to the handler that is passed to `connect`.
+
+    The handler is called on the event loop.
 
     Args:
         handle_hello: Answers a request for this node's identity, which the nodes of a new cluster send each other.
-        handshaker: Creates this node's handshakes and verifies those of its peers.
+        handshaker: Creates this node's handshakes and verifies its peers' handshakes.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
         certificate_checker: Matches certificates with members. The transport tells it when the members change.
-        address_overrides: Addresses to dial instead of the configured ones, by node id, until those change or work.
+        address_overrides: Addresses to dial instead of the addresses in the configuration, by node id. A member's
+            override is dropped when its configured address changes, or when a connection to its configured address
+            succeeds.
         message_filter: Drops inbound and outbound messages without closing connections.
         local_client_port: See `PeerListener`.
 
     Attributes:
-        unconfirmed_callers: The callers that may be copies of members.
+        unconfirmed_callers: The callers that were rejected because they may be clones of members.
     """
 
-    _handler: PeerHandler  # before `connect` there are no links, and the listener refuses the calls that need it
+    # Set by `connect`. It is not used before that: there are no links yet, and the listener refuses the calls that need
+    # a handler.
+    _handler: PeerHandler
 
     def __init__(
         self,
@@ -131,7 +141,7 @@ class PeerTransport:
         )
         # The newest run of this node's timeline when `on_applied` last compared timelines.
         self._compared_run: Run | None = None
-        # A peer is absent until a handshake shows which cluster it belongs to.
+        # A peer has no entry until a handshake shows which cluster it belongs to.
         self._is_in_same_cluster: dict[AcceptorId, bool] = {}
         self._message_filter = message_filter
         self._spawn = spawn
@@ -181,7 +191,7 @@ class PeerTransport:
         self.set_members(configuration)
 
     def set_members(self, configuration: ClusterConfiguration) -> None:
-        """Adopt a newer configuration. After `connect`, dial its new members and disconnect the former ones."""
+        """Adopt a newer configuration. If `connect` has been called, dial new members and disconnect removed ones."""
         previous = self._configuration
         self._configuration = configuration
         self._certificate_checker.set_members(configuration)
@@ -203,7 +213,7 @@ class PeerTransport:
     @property
     def peers(self) -> list[AcceptorId]:
         """The other members, voters first, except those that were added but have never started."""
-        started = self._configuration.storage_ids  # a member's data directory gets its id at the first start
+        started = self._configuration.storage_ids  # A member has a storage id only once it has started.
         return [peer for peer in self._configuration.members if peer != self._acceptor_id and peer in started]
 
     @property
@@ -213,12 +223,15 @@ class PeerTransport:
 
     @property
     def unconfirmed_by(self) -> set[AcceptorId]:
-        """The peers that turn this node away because they have not reached it."""
+        """The peers that reject this node because they have not yet reached this process at its listed address."""
         return {peer for peer, links in self._links.items() if links[Channel.CONSENSUS].is_unconfirmed}
 
     @property
     def has_dialed_all_peers(self) -> bool:
-        """Whether each peer is usable, or has failed to connect or rejected this node at least once."""
+        """Whether every peer is either usable, or has had at least one failed or rejected connection.
+
+        A rejection does not count if it only says that this node is unconfirmed.
+        """
         return all(
             self._link_state.is_usable(peer) or links[Channel.CONSENSUS].failed_connections
             for peer, links in self._links.items()
@@ -238,8 +251,8 @@ class PeerTransport:
     def send(self, envelopes: Iterable[Envelope[PeerMessage]]) -> None:
         """Write messages to the sockets, in one frame per socket, without blocking.
 
-        A message that does not fit is sent once its socket drains. Messages may be lost, and are dropped if their peer
-        is unknown.
+        If a socket cannot take more data, its messages are queued until it drains. Messages may be lost. Messages to an
+        unknown peer are dropped.
         """
         by_link: dict[PeerLink, list[bytes]] = {}
         message = None
@@ -361,9 +374,9 @@ class PeerTransport:
         id of the peer's cluster if that differs from this node's, and is empty otherwise.
         """
         if (slot := self._handshaker.find_divergence(rejection.timeline)) is not None:
-            # The timelines diverged while the handshake was on its way, so the incarnation and log sequence that the
-            # peer has seen belong to another timeline. Reporting a rollback would make this node reset its log, which
-            # would leave neither timeline with a quorum.
+            # The timelines diverged while the handshake was on its way. The incarnation and log sequence that the peer
+            # has seen then belong to another timeline, so report only the divergence. Reporting that this node's log is
+            # an old copy would make the node reset its log, which would leave neither timeline with a quorum.
             self._handle_divergence(peer, slot)
             return
 
@@ -385,7 +398,10 @@ class PeerTransport:
         return self._confirmations.check(handshake, rejection, self._configuration, is_cut_off=is_cut_off)
 
     def _on_unconfirmed(self, handshake: Handshake, host: str) -> None:
-        """Dial the member that a caller claims to be without a backoff, because it has probably just restarted."""
+        """Record an unconfirmed caller, and at once dial the member that it claims to be.
+
+        The caller is probably that member, and has just restarted. Dialing the member's address confirms it.
+        """
         peer = handshake.acceptor_id
         if peer not in self._links:
             return
@@ -395,7 +411,9 @@ class PeerTransport:
         self.unconfirmed_callers.add(handshake.start_id, node_id_of(peer), address=address, origin=origin, now=now)
 
         for link in self._links[peer].values():
-            if handshake.address != address:  # an override may be left over from before the member moved
+            # The dialed address may be an override that is left over from before the member moved. So try the address
+            # in the configuration too.
+            if handshake.address != address:
                 link.set_addresses([self._configuration.addresses[peer], address])
             link.redial_now()
 

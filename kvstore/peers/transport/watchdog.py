@@ -50,7 +50,8 @@ class Watchdog:
         self._silent_s = 0.0
         """How long the peer has been silent. It starts below zero if `record_progress` has allowed extra time.
 
-        Each wait adds at most its intended length, so that a pause of this process is not blamed on the peer.
+        It is the sum of the watchdog's waits, and a wait that ends late counts only with its intended length. That way,
+        a pause of this process is not blamed on the peer.
         """
         self._probe_answered = False
         self._progressed = False  # whether the watched connection has responded since the latest probe began
@@ -117,7 +118,8 @@ class Watchdog:
         is_answered = reply is not None
 
         if is_answered:
-            # If the probe was slow, so is the link, and TCP needs several round trips to repair a loss.
+            # Give the watched connection time to recover, in proportion to the probe's duration. A slow probe means a
+            # slow network, and TCP needs several round trips to retransmit lost data.
             probe_s = loop.time() - started_at
             await asyncio.sleep(_RECOVERY_PROBES * probe_s)
         if not self._progressed:

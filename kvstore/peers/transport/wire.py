@@ -27,9 +27,11 @@ FRAME_BYTES_MAX: Final = 64 << 20
 """Size limit of a frame, and therefore of a message."""
 
 IDLE_TIMEOUT_S: Final = 8
-"""How long a silent connection is kept. It also limits connecting plus one call, which take up to four round trips.
+"""How long a silent connection is kept.
 
 A `Link` stream is closed sooner if the peer answers `Hello` on a new connection (see `watchdog`).
+
+This is also the time limit for connecting and making one call, which together take up to four round trips.
 """
 
 KEEPALIVE_S: Final = 0.2

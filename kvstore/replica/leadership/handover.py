@@ -1,19 +1,22 @@
-"""Automatic leadership transfer. Paxos elects any voter, and the winner hands over if a caught-up voter is fitter.
+"""Automatic leadership transfer. Paxos can elect any voter, and the winner hands over if a caught-up voter is fitter.
 
-`Replica.check_health` calls `Handover.run` periodically. `health.py` defines `Fitness`, with its levels *retiring* and
-*stalled*. A *working* voter answers heartbeats and can be relied on to vote (`Verdict.votes`).
+`Replica.check_health` calls `Handover.run` periodically. `health.py` defines `Fitness`, whose two worst levels are
+*retiring* (about to stop or pause) and *stalled* (unable to make progress for now). A *working* voter answers
+heartbeats and can be relied on to vote (`Verdict.votes`).
 
-Voters are ordered by their `Fitness`, and then by priority. Elections ignore both, so that a preferred node that is
-down delays nobody. The working voters must be a quorum, or the successor could not win. A leader that is cut off from
-some voters cannot tell whether they work. So while the leader is not a working voter itself, its followers grant
-pre-votes to other candidates (`Replica.receive`).
+A voter is *fitter* than another if it has a better `Fitness`, or the same `Fitness` and a higher priority. Elections
+ignore both, so that a preferred node that is down cannot delay an election.
 
-How long the other voter must have been fitter depends on what waiting costs:
+The leader hands over only if the working voters are a quorum, because the successor could not win otherwise. But a
+leader that is cut off from some voters cannot tell whether they work, and might never hand over. So while the leader is
+not a working voter itself, its followers grant pre-votes to other candidates (`Replica.receive`).
 
-- A retiring leader does not wait, not even for a quorum.
+Once a voter is fitter, the leader waits before it hands over. How long depends on the leader's own fitness:
+
+- A retiring leader does not wait, and does not even require a quorum of working voters.
 - A stalled leader waits half an election timeout, in case its followers are about to report the same trouble.
-- Any other leader waits several election timeouts. The successor may be unable to win or to stay, so each
-  handover doubles this wait, and some leader eventually keeps its ballot.
+- Any other leader waits several election timeouts. The successor may lose the election, or soon lose the leadership
+  again. Each handover therefore doubles this wait, so that leadership does not keep changing.
 
 All of this affects only liveness.
 """
@@ -27,16 +30,23 @@ from kvstore.paxos.types import AcceptorId
 from kvstore.replica.leadership.health import ROUTINE_SYNCS, VERDICTS, Fitness, is_joint_quorum, judge, live_verdicts
 from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 
-CAUGHT_UP_LAG_SLOTS_MAX: Final = 128  # a new leader or voter must fetch the slots that it lacks before it is of use
-_PROMPT_TIMEOUTS: Final = 0.75  # a successor's round trip must fit into an election timeout, with a margin
+# A member that lacks more slots than this has not caught up. It is neither preferred as leader nor promoted to voter,
+# because it would have to fetch those slots before it could be of use.
+CAUGHT_UP_LAG_SLOTS_MAX: Final = 128
+# The longest round trip that a successor may have, in election timeouts. The round trip must fit into an election
+# timeout, with a margin.
+_PROMPT_TIMEOUTS: Final = 0.75
 _BACKOFF_MAX: Final = 64  # the largest factor by which repeated handovers lengthen the wait
-# Durations in election timeouts, which are multiplied by the backoff.
+# These two durations are in election timeouts, and are multiplied by `Handover._backoff`.
 _WAIT_TIMEOUTS: Final = 3  # how long another voter must have been fitter before an ordinary handover
 _BACKOFF_RESET_TIMEOUTS: Final = 30  # the backoff is reset after this long without a handover
 
 
 def campaign_delay_s(priority: int, election_timeout_s: float) -> float:
-    """Return `PaxosConfig.campaign_delay_s`: with priority 0, long enough for every other voter's timer to fire."""
+    """Return the value of `PaxosConfig.campaign_delay_s` for a node with this priority.
+
+    A node with priority 0 delays its campaign long enough for every other voter's election timer to fire first.
+    """
     return 0.0 if priority else 1.5 * election_timeout_s
 
 
@@ -53,7 +63,7 @@ class Handover:
     def __init__(self, paxos: Paxos, *, priority: int) -> None:
         self._paxos = paxos
         self._fitter_since: dict[AcceptorId, float] = {}  # since when each voter has been fitter than this leader
-        self._could_lead_at = -inf  # when this node was last fit to lead
+        self._could_lead_at = -inf  # when this node's `Verdict.may_lead` was last true
         self._handed_over_at = -inf
         self._backoff = 1  # multiplies the wait, and doubles with each handover
         publish(paxos, priority=priority)
@@ -64,7 +74,7 @@ class Handover:
         return _WAIT_TIMEOUTS * self._backoff
 
     def run(self, now: float) -> None:
-        """As leader, hand over if that is due."""
+        """If this node leads, start a handover if a fitter voter exists and the leader has waited long enough."""
         paxos = self._paxos
         progress = paxos.progress()
         if progress is None or progress.is_transferring:
@@ -90,7 +100,8 @@ class Handover:
         if successor is None:
             return
 
-        # A leader in trouble does not wait for its slots in flight. The successor's phase 1 recovers them.
+        # A leader whose disk or progress is impaired does not wait for its slots in flight to be decided. The
+        # successor's phase 1 recovers them.
         is_in_trouble = any(VERDICTS[impairment].fitness is not Fitness.RETIRING for impairment in impairments)
         paxos.transfer_leadership(successor, now, at_once=is_in_trouble)
         self._handed_over_at = now
@@ -99,7 +110,8 @@ class Handover:
     def _fitter_voters(self, progress: ClusterProgress, impairments: tuple[Impairment, ...]) -> list[AcceptorId]:
         """Return the live voters that would lead better than this node, which has these `impairments`."""
         own_rank = _rank(self._paxos.config.acceptor_id, progress)
-        # A voter that has yet to answer this leader may be retiring too, and would hand the leadership straight back.
+        # Leave out the voters that have yet to answer this leader. They may be retiring too, and would then hand the
+        # leadership straight back.
         voters = [voter for voter in _live_voters(self._paxos, progress) if voter in progress.reports]
         fitter = [voter for voter in voters if _rank(voter, progress) > own_rank]
         if impairments == (Impairment.SLOW_DISK,):
@@ -110,7 +122,7 @@ class Handover:
         return fitter
 
     def _due_candidates(self, now: float, *, timeout_s: float, is_retiring: bool) -> list[AcceptorId]:
-        """Return the fitter voters from which to choose a successor, or none while this leader should still wait."""
+        """Return the fitter voters from which to choose a successor, or an empty list while this leader should wait."""
         if not self._fitter_since:
             return []
         first_fitter_at = min(self._fitter_since.values())
@@ -119,14 +131,18 @@ class Handover:
             return list(self._fitter_since)
         if now - first_fitter_at < self.wait_timeouts * timeout_s:
             return []
-        # Include voters whose first reply came a little later: choosing the best now saves a second transfer.
+        # Include the voters that became fitter up to an election timeout after the first, perhaps only because their
+        # first reply came later. Choosing the best voter now saves a second transfer.
         return [voter for voter, since in self._fitter_since.items() if since < first_fitter_at + timeout_s]
 
     def _nearby_minority(self, progress: ClusterProgress) -> list[AcceptorId]:
-        """Return the members that answer within the configured election timeout, if they are a minority.
+        """Return the nearby members, provided that they and the leader together are too few to be a quorum.
 
-        Return an empty list if these members and the leader form a quorum. Otherwise each of them would need the same
-        slow link as this leader to reach a quorum, so a higher priority is not worth an election.
+        A member is *nearby* if its round trip takes at most the configured election timeout. If the nearby members and
+        the leader are a quorum, return an empty list.
+
+        A healthy leader does not hand over to the returned members. Each of them would need the same slow link as this
+        leader to reach a quorum, so its higher priority is not worth an election.
         """
         limit_s = self._paxos.config.election_timeout_s
         reports = progress.reports
@@ -147,7 +163,10 @@ def _live_voters(paxos: Paxos, progress: ClusterProgress) -> list[AcceptorId]:
 
 
 def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[Fitness, int]:
-    """Return a voter's fitness and priority. A voter that is not known to keep up is no better than stalled."""
+    """Return a voter's fitness and priority.
+
+    A voter that has not reported, is behind or answers slowly ranks as `Fitness.STALLED` at best, with priority 0.
+    """
     if (report := progress.reports.get(voter)) is None:
         return Fitness.STALLED, 0
     state = MemberState.decode(report.context)
@@ -160,7 +179,8 @@ def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[Fitness, int]:
 def _is_faster_or_preferred(voter: AcceptorId, progress: ClusterProgress) -> bool:
     """Return whether a voter has a much faster disk than the leader, or a higher priority.
 
-    Compare sync times rather than impairments: similar disks near the limit take turns at counting as slow.
+    This compares sync times rather than impairments. If two similar disks are both near the threshold for `SLOW_DISK`,
+    either may count as slow at any time, and leadership would move back and forth.
     """
     leader_state = MemberState.decode(progress.reports[progress.leader].context)
     voter_state = MemberState.decode(progress.reports[voter].context)

@@ -4,8 +4,9 @@ Each node finds its own impairments and publishes them with its heartbeats. The 
 of each impairment. All code that depends on a node's health reads the table through `judge`: handovers, membership
 changes, the disk alarm, probes, metrics and the API.
 
-A node that is not ready *steps aside* if the others can do without it: it fails its probes and serves only what the
-table allows, but votes for as long as it can. Otherwise it carries on, because its clients have nowhere better to go.
+A node that is not ready (`Verdict.is_ready`) *steps aside* if the other nodes can do without it. It then fails its
+readiness probe and serves only the calls that the table allows, but votes for as long as it can. If the other nodes
+cannot do without it, the node keeps serving, because its clients have nowhere better to go.
 """
 
 import enum
@@ -22,14 +23,15 @@ from kvstore.paxos.types import AcceptorId
 from kvstore.replica.leadership.member_state import Impairment, MemberState, publish
 
 ROUTINE_SYNCS: Final = 4
-"""Syncs that a write may routinely wait for: one of the log, and three of a checkpoint.
+"""How many syncs a write may routinely wait for: one sync of the log, and the three syncs of a checkpoint.
 
-A disk is slow if this many syncs take an election timeout.
+A disk counts as slow if this many syncs would take an election timeout or longer.
 """
 
 # Durations in election timeouts.
 _SLOW_SYNCS_TOTAL_TIMEOUTS: Final = 2  # the disk counts as slow once consecutive slow syncs add up to this
-_LAG_TIMEOUTS: Final = 2  # how long a follower may take to catch up, in addition to two round trips to a quorum
+# How long a follower may take to catch up before it counts as lagging. Two round trips to a quorum are added to this.
+_LAG_TIMEOUTS: Final = 2
 _SUSPICION_TIMEOUTS: Final = 10  # how long an impairment lasts if the node cannot observe its end
 
 
@@ -61,7 +63,7 @@ class Verdict(NamedTuple):
 
     @property
     def may_lead(self) -> bool:
-        """Whether the node can be left to lead, however slowly."""
+        """Whether the node is fit enough to be the leader, even if a slow one."""
         return self.fitness >= Fitness.DEGRADED
 
 
@@ -77,8 +79,8 @@ VERDICTS: Final = {
     Impairment.LAGGING:              Verdict(Fitness.STALLED,  True,  True,  False, Serves.WITHOUT_APPLYING),
     Impairment.NO_PROGRESS:          Verdict(Fitness.STALLED,  True,  True,  False, Serves.NOTHING),
     Impairment.NO_ROOM_FOR_SNAPSHOT: Verdict(Fitness.STALLED,  False, False, False, Serves.NOTHING),
-    # A retiring node does not step aside, because it cannot wait until the others can do without it. The server drains
-    # it at once.
+    # A retiring node never steps aside, because it cannot wait until the other nodes can do without it. Instead, the
+    # server drains its clients at once.
     Impairment.COPYING_STATE:        Verdict(Fitness.RETIRING, True,  True,  True,  Serves.EVERYTHING),
     Impairment.CORRUPT_STATE:        Verdict(Fitness.RETIRING, True,  True,  False, Serves.NOTHING),
     Impairment.LEAVING:              Verdict(Fitness.RETIRING, False, True,  False, Serves.NOTHING),
@@ -89,7 +91,7 @@ VERDICTS: Final = {
 
 @lru_cache(maxsize=64)
 def judge(impairments: tuple[Impairment, ...]) -> Verdict:
-    """Return the worst of each column of `VERDICTS` for a node with these impairments."""
+    """Return the verdict on a node with these impairments: in each column, the worst of their rows in `VERDICTS`."""
     rows = [VERDICTS[impairment] for impairment in (Impairment.NONE, *impairments)]
     columns = zip(*rows, strict=True)
     return Verdict(*map(min, columns))
@@ -112,7 +114,7 @@ def is_joint_quorum(paxos: Paxos, members: Collection[AcceptorId]) -> bool:
 
 
 class HealthStatus(NamedTuple):
-    """A node's impairments, described with their values in `reason`, and the calls that it serves now."""
+    """A node's impairments, and the calls that it serves now. `reason` describes the impairments for an operator."""
 
     impairments: tuple[Impairment, ...] = ()
     reason: str = ""
@@ -130,31 +132,41 @@ class Health:
         self._reasons: dict[Impairment, str] = {}  # the current impairments, each with its description
         self._suspected_until: dict[Impairment, float] = {}  # when each impairment from `_suspect` expires
         self._sync_ms = 0  # the duration of the log's latest sync
-        self._slow_syncs_s = 0.0  # the total duration of the current run of slow syncs
+        self._slow_syncs_s = 0.0  # the total duration of the latest consecutive slow syncs
         self._leader_context = b""  # the encoded `MemberState` of the latest leader, which may be this node
 
         self._announced_end = 0  # the `decided_end` of the leader's latest heartbeat
-        # A `decided_end` from an earlier heartbeat that this node has yet to reach, and when it began to wait.
+        # The `decided_end` from an earlier heartbeat that this node has yet to reach, and when the node began to wait
+        # for it.
         self._awaited_end = 0
         self._awaited_since = inf
         self._is_lagging = False
 
-        self._useful_at = -inf  # when this node last could serve every call, or had not stepped aside
+        # The last time at which this node had no reason to refuse calls. It has a reason while it has stepped aside and
+        # its `Verdict.serves` is less than `EVERYTHING`.
+        self._useful_at = -inf
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
-        """Report an impairment, or with None its end. `reason` is public, so it must not name keys or paths."""
+        """Report an impairment or, if `reason` is None, that the impairment has ended.
+
+        `reason` is shown to anyone who asks, so it must not contain keys or file paths.
+        """
         if reason is None:
             self._reasons.pop(impairment, None)
         else:
             self._reasons[impairment] = reason
 
     def on_log_sync(self, duration_s: float, now: float) -> None:
-        """Record how long a sync of the log took. A slow leader delays everybody while it checkpoints its state."""
+        """Record how long a sync of the log took, and report `SLOW_DISK` if syncs keep being slow.
+
+        A slow disk matters most on the leader, which delays all clients while it checkpoints its state.
+        """
         self._sync_ms = int(1000 * duration_s)
         if ROUTINE_SYNCS * duration_s < self._timeout_s:
             self._slow_syncs_s = 0.0
             return
-        self._slow_syncs_s += min(duration_s, self._timeout_s)  # one long stall is no reason to distrust a disk
+        # The cap keeps a single long stall from marking the disk as slow.
+        self._slow_syncs_s += min(duration_s, self._timeout_s)
         if self._slow_syncs_s > _SLOW_SYNCS_TOTAL_TIMEOUTS * self._timeout_s:
             self._suspect(Impairment.SLOW_DISK, f"the disk is slow: the last sync took {self._sync_ms} ms", now)
 
@@ -178,7 +190,12 @@ class Health:
         return Impairment.STOPPING in leader.impairments and leader.lacks_healthy_quorum
 
     def check_disk(self, now: float, *, syncing_since: float, checkpointing_since: float, is_backlogged: bool) -> None:
-        """Look for stalls, given when the log's sync and the state's checkpoint began (inf if none is under way)."""
+        """Set or clear the impairments that a stalled disk causes.
+
+        Args:
+            syncing_since: When the current sync of the log began, or inf if none is under way.
+            checkpointing_since: When the current checkpoint of the state began, or inf if none is under way.
+        """
         limit_s = self._timeout_s + self._routine_wait_s()
         stalled_before = now - limit_s
         reason = f"the disk has stalled: a %s is taking more than {limit_s:.2g} s"
@@ -187,7 +204,7 @@ class Health:
         self.set_impairment(Impairment.STALLED_LOG, log)
         self.set_impairment(Impairment.STALLED_STATE, state)
 
-        # Without a stall, a full backlog is only flow control.
+        # A full backlog is an impairment only during a stall. Otherwise it is ordinary flow control.
         is_full = is_backlogged and (log or state)
         self.set_impairment(Impairment.FULL_BACKLOG, "too many writes are waiting for the disk" if is_full else None)
 
@@ -219,28 +236,32 @@ class Health:
     def _has_healthy_quorum(self, progress: ClusterProgress, now: float) -> bool:
         verdicts = live_verdicts(progress, now)
         healthy = [member for member, verdict in verdicts.items() if verdict.fitness is Fitness.HEALTHY]
-        # A new leader has yet to hear from some voters.
+        # A new leader has yet to hear from some voters. Assume that they are healthy.
         unknown = [member for member in progress.alive if member not in progress.reports]
         return is_joint_quorum(self._paxos, healthy + unknown)
 
     def _update_status(self, impairments: tuple[Impairment, ...], now: float) -> None:
-        """Decide whether this node steps aside. It restricts its calls only an election timeout after doing so."""
+        """Decide whether this node steps aside, and which calls it serves.
+
+        A node that has stepped aside keeps serving every call for one more election timeout.
+        """
         verdict = judge(impairments)
         wants_to_step_aside = not verdict.is_ready and verdict.fitness > Fitness.RETIRING
         has_stepped_aside = wants_to_step_aside and self._can_be_spared(verdict)
         if not has_stepped_aside or verdict.serves is Serves.EVERYTHING:
             self._useful_at = now
 
-        # Clients are better off waiting for a checkpoint that is merely long than reconnecting.
+        # Refuse calls only after a delay. If a checkpoint is merely long, clients are better off waiting for it than
+        # reconnecting to another node.
         serves = verdict.serves if now - self._useful_at >= self._timeout_s else Serves.EVERYTHING
         reason = "; ".join(self._reasons[impairment] for impairment in impairments)
         self.status = HealthStatus(impairments, reason, has_stepped_aside, serves)
 
     def _routine_wait_s(self) -> float:
-        """Return how long `ROUTINE_SYNCS` syncs take on the fastest known disk. Such a wait is not a stall.
+        """Return how long `ROUTINE_SYNCS` syncs take on the fastest known disk. A wait of that length is not a stall.
 
-        A leader compares its disk with those of the live voters, and a follower with the leader's. The result is
-        bounded, because the last syncs of an idle cluster may date from a stall that has ended.
+        A leader knows its own disk and the disks of the live voters. A follower knows its own disk and the leader's.
+        The result is capped, because in an idle cluster the latest syncs may date from a stall that has since ended.
         """
         contexts = [self._leader_context]
         if (progress := self._paxos.progress()) is not None:
@@ -270,7 +291,10 @@ class Health:
             self._is_lagging = True
 
     def _suspect(self, impairment: Impairment, reason: str, now: float) -> None:
-        """Set an impairment whose end the node cannot observe. It expires unless it is suspected again."""
+        """Set an impairment whose end the node cannot observe.
+
+        The impairment expires after `_SUSPICION_TIMEOUTS` election timeouts, unless this method sets it again.
+        """
         self._reasons[impairment] = reason
         self._suspected_until[impairment] = now + _SUSPICION_TIMEOUTS * self._timeout_s
 
@@ -281,10 +305,11 @@ class Health:
             del self._reasons[impairment]
 
     def _can_be_spared(self, verdict: Verdict) -> bool:
-        """Return whether the clients would do better elsewhere.
+        """Return whether this node's clients would be better off on another node. For the leader, the answer is no.
 
-        If this node cannot serve every call, its clients should leave as long as the leader works. If it can, they
-        should leave only if a quorum is healthy, so that widespread trouble does not put the whole load on one node.
+        If this node cannot serve every call, its clients should leave, provided that the leader is fit to lead. If this
+        node can still serve every call, its clients should leave only if a quorum is healthy. Without that condition,
+        trouble on most nodes would put the whole load on the one node that remains.
         """
         if self._paxos.is_leader:
             return False
@@ -296,8 +321,9 @@ class Health:
     def _is_stuck(self, progress: ClusterProgress, wait_s: float) -> bool:
         """Return whether this leader has got nothing decided for `wait_s`, although a quorum could have voted.
 
-        A member counts only if it answered a heartbeat after that wait, has caught up and can vote. Any other member
-        would hold up the next leader too.
+        A member counts towards that quorum only if it answered a heartbeat after that wait, has caught up and can vote.
+        If too few members qualify, the leader is not to blame, because the remaining members would hold up the next
+        leader too.
         """
         if progress.waiting_since is None:
             return False

@@ -22,14 +22,16 @@ class Impairment(enum.IntEnum):
     NO_ROOM_FOR_SNAPSHOT = 2
     SLOW_DISK = 3
     NO_PROGRESS = 4  # as leader, it was in touch with a quorum but got nothing decided
-    STALLED_LOG = 5  # a sync is taking an election timeout longer than is routine for the cluster's disks
-    STALLED_STATE = 6  # a checkpoint is overdue by the same margin, and the node applies nothing meanwhile
-    FULL_BACKLOG = 7  # so many slots have piled up during a stall that it accepts no more
-    COPYING_STATE = 8  # it pauses to move to a copy of its database
+    # A sync of the log is overdue: it has taken an election timeout longer than a routine wait for the cluster's disks.
+    STALLED_LOG = 5
+    # A checkpoint of the state is overdue by the same margin. The node applies nothing during a checkpoint.
+    STALLED_STATE = 6
+    FULL_BACKLOG = 7  # so many slots have piled up during a stall that the node accepts no more
+    COPYING_STATE = 8  # the node is about to pause, to copy its database and switch to the copy
     CORRUPT_STATE = 9
     LEAVING = 10  # it is being removed from the cluster
     STOPPING = 11
-    LAGGING = 12  # it takes too long to get the slots that the leader announces, as on a narrow link
+    LAGGING = 12  # The node takes too long to get the slots that the leader has decided, for example over a slow link.
 
     def __str__(self) -> str:
         return self.name.lower().replace("_", " ")
@@ -42,9 +44,10 @@ class MemberState(NamedTuple):
         durable_epoch: The epoch of the newest configuration that the member has put into effect and synced to disk.
         version: The highest cluster version that the member supports.
         priority: The member's `ReplicaConfig.leader_priority`.
-        lacks_healthy_quorum: Whether the impaired members are needed for a quorum. Only the leader's view counts.
+        lacks_healthy_quorum: Whether the healthy members alone are too few for a quorum. Nodes use only the value that
+            the leader reports.
         finalizes_upgrades: Whether the member lets the leader raise the cluster version without a request.
-        sync_ms: How long the last sync of its log took.
+        sync_ms: How long the last sync of the member's log took.
     """
 
     durable_epoch: int = 0
@@ -56,9 +59,9 @@ class MemberState(NamedTuple):
     sync_ms: int = 0
 
     @staticmethod
-    @lru_cache(maxsize=16)  # the members repeat themselves with every heartbeat
+    @lru_cache(maxsize=16)  # a member's heartbeats mostly repeat the same context
     def decode(context: bytes) -> "MemberState":
-        """Parse a heartbeat's context. A malformed one gives the defaults, on which the leader takes no action."""
+        """Parse a heartbeat's context. If it is malformed, return the defaults, on which the leader takes no action."""
         try:
             message = pb.MemberState.FromString(context)
             impairments = tuple(map(Impairment, message.impairments))

@@ -5,15 +5,16 @@ A member goes through these states, one configuration per step:
     added ──Join──▶ learner ──caught up──▶ voter ──RemoveMember──▶ leaving ──▶ removed
 
 A configuration lists its members by *acceptor id*: the node id (etcd's member ID) plus a *generation*, which counts
-replacements of the node's disk. An added member has an address but no disk yet. Joining permanently binds its acceptor
-id to the *storage id* that identifies the log on its disk, so that a node that has lost the log, and with it its votes,
-cannot return as the same acceptor. A leaving member is a learner that stays until the remaining voters no longer need
-its copy of the log.
+replacements of the node's disk. An added member has an address but no disk yet. When the member joins, its acceptor id
+is permanently bound to the *storage id* that identifies the log on its disk. So a node that has lost its log, and with
+it its votes, cannot return as the same acceptor. A leaving member is a learner that stays until the remaining voters no
+longer need its copy of the log.
 
 A change refers to a member by its node id. `reconfiguration.py` decides when a change is safe to make.
 
-A configuration's `epoch` is its sequence number, and its `version`, the *cluster version*, is the protocol version that
-all members support. The `promoting` field lists the learners that become voters automatically once they have caught up.
+A configuration's `epoch` is its sequence number. Its `version`, the *cluster version*, is the protocol version in use,
+which all members support. The `promoting` field lists the learners that become voters automatically once they have
+caught up.
 """
 
 import enum
@@ -38,7 +39,7 @@ CHANGE_IDS_MAX: Final = 16  # a configuration keeps the ids of this many recent 
 _ADDRESS_LENGTH_MAX: Final = 300
 
 NEXT_UNUSED_NODE_ID: Final = NodeId(0)
-"""Lets the cluster choose the id of a new member."""
+"""Pass this as `AddMember.node_id` to let the cluster choose the id of the new member."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,12 +56,12 @@ class Join:
     """Admit node `node_id`, whose log has the id `storage_id`. A node that is not a member yet is added first.
 
     Attributes:
-        is_learner: Do not promote the node. A member that already exists keeps its role.
+        is_learner: Do not promote the node. This is ignored if the member already exists.
         replace: Replace the existing member with this node id, whichever log it had.
-        replaced_storage_ids: Logs that the node found corrupt and discarded. If the existing member had one of them,
-            it is replaced even without `replace`.
-        was_member: The node belonged to the cluster before. If it is no member now, it must have been removed, so the
-            request is refused.
+        replaced_storage_ids: The ids of logs that the node found corrupt and discarded. If the existing member had one
+            of these logs, the member is replaced even without `replace`.
+        was_member: The node belonged to the cluster before. If it is not a member now, it must have been removed, so
+            the request is refused.
         version: Highest cluster version that the node supports.
     """
 
@@ -83,7 +84,7 @@ class PromoteMember:
 
 @dataclass(frozen=True, slots=True)
 class RemoveMember:
-    """Remove a learner, or make a voter leave."""
+    """Remove a member. A learner is dropped at once, and a voter first becomes a leaving learner."""
 
     node_id: NodeId
 
@@ -98,7 +99,10 @@ class UpdateMember:
 
 @dataclass(frozen=True, slots=True)
 class RaiseVersion:
-    """Raise the cluster version to `version`, unless it is that high already. Older releases can then never return."""
+    """Raise the cluster version to `version`, unless it is that high already.
+
+    Afterwards, no member can go back to a release that does not support this version.
+    """
 
     version: int
 
@@ -142,9 +146,11 @@ class Refusal:
 class MemberProgress:
     """The leader's view of a member.
 
-    `lag_slots` counts the decided slots that the member lacked by its last report. For an unreachable member, 0 means
-    unknown: it may never have reported to this leader. `version` is the highest cluster version that it supports, or 0
-    if it is unreachable. `impairment` is the worst of its impairments.
+    Attributes:
+        lag_slots: How many decided slots the member lacked, according to its last report. For an unreachable member, 0
+            means unknown, because the member may never have reported to this leader.
+        impairment: The worst of the member's impairments.
+        version: The highest cluster version that the member supports, or 0 if the member is unreachable.
     """
 
     acceptor_id: AcceptorId
@@ -227,7 +233,7 @@ def _unused_node_id(current: ClusterConfiguration) -> NodeId:
 
 
 def _add(current: ClusterConfiguration, change: AddMember) -> ClusterConfiguration | Refusal:
-    """Add a learner. A node id that was removed earlier returns with the next generation."""
+    """Add a learner. If its node id belonged to a removed member, it gets the next generation of that id."""
     node_id = change.node_id or _unused_node_id(current)
     if not 0 < node_id <= NODE_ID_MAX:
         return Refusal(RefusalReason.INVALID, f"node id {node_id} is not from 1 to {NODE_ID_MAX}")
@@ -279,7 +285,8 @@ def _join(current: ClusterConfiguration, join: Join) -> ClusterConfiguration | R
 
 def _replace_member(current: ClusterConfiguration, member: AcceptorId, join: Join) -> ClusterConfiguration | Refusal:
     """Drop `member` and add the joining node as its next generation, if the request justifies a replacement."""
-    # A voter's disk records that it has joined, so only an old copy of that disk would ask to join again.
+    # If the storage ids match, the joining node has the log of an existing voter. A voter's data directory records that
+    # it has joined, so the request must come from an old copy of that directory.
     if current.storage_ids.get(member) == join.storage_id:
         return Refusal(
             RefusalReason.ID_EXISTS,

@@ -3,24 +3,29 @@
 The leader's `Coordinator` makes one change at a time.
 
 The leader proposes a configuration only if a quorum of the new voters answers heartbeats and has not stalled. A
-configuration takes effect a fixed number of slots after the one in which it is decided, so the leader fills those slots
-with no-ops. The leader then waits until the configuration is *settled*: a quorum of its voters has put it into effect
-and synced the resulting state to disk. Before that, a power failure could return the voters to the old configuration,
-whose members would be needed again. Only a settled change is acknowledged or followed by another.
+configuration takes effect a fixed number of slots after the slot in which it is decided, so the leader fills the slots
+in between with no-ops. The leader then waits until the configuration is *settled*: a quorum of its voters has put it
+into effect and synced the resulting state to disk. Before that, a power failure could return the voters to the old
+configuration, whose members would be needed again. The leader acknowledges a change, and starts the next change, only
+once the configuration is settled.
 
-A refusal is final: the change is not made later. Three rules ensure this. Each copy of a request is addressed to one
-ballot, and the leader of that ballot remembers its refusals. The requester accepts a refusal only from the last leader
-that it asked. And before that leader refuses, it makes sure that no proposal of an earlier leader can still be chosen.
+A refusal is final: the refused change is never made later. Three rules ensure this:
 
-Everything that remains to be done is recorded in the configuration, so any leader can continue: it drops leaving
-members and promotes learners that have caught up.
+- Each copy of a request is addressed to one ballot, and the leader of that ballot remembers which requests it has
+  refused.
+- The requesting node accepts a refusal only from the last leader that it asked.
+- If the request was also sent to an earlier leader, that leader may have proposed the change. So before the last leader
+  refuses, it makes sure that no proposal of an earlier leader can still be chosen.
+
+Everything that remains to be done is recorded in the configuration, so any leader can continue a change: it drops
+leaving members and promotes learners that have caught up.
 
 The configuration also records the cluster version. Once the version has risen, no member can go back to the previous
 release. The version therefore rises only on request, or if every member has `finalizes_upgrades` set.
 
 A configuration's `storage_ids` maps each member that has started at least once to the id of its log on disk.
-`promoting` lists the learners that are to become voters, and `leaving` the former voters being removed. `change_ids`
-identifies the latest `CHANGE_IDS_MAX` requests that led to the configuration.
+`promoting` lists the learners that are to become voters, and `leaving` lists the former voters that are being removed.
+`change_ids` identifies the latest `CHANGE_IDS_MAX` requests that led to the configuration.
 """
 
 from collections.abc import Callable
@@ -124,7 +129,10 @@ class Membership:
 
     @property
     def next_change_id(self) -> str:
-        """The id under which configurations will list the next request. It is unique in the cluster."""
+        """The change id that the next `request` will get, which is unique in the cluster.
+
+        Once the change is made, the configuration lists this id in `change_ids`.
+        """
         return self._change_id(self._request_count + 1)
 
     def _change_id(self, request_id: int) -> str:
@@ -140,12 +148,17 @@ class Membership:
             return
         self.configuration = configuration
         self.has_work = True
-        if self._config.acceptor_id not in configuration.members:  # The leader's reply can no longer reach this node.
+        # If this node was removed, the leader's replies can no longer reach it. So complete the requests that the
+        # configuration lists as done.
+        if self._config.acceptor_id not in configuration.members:
             for change_id in configuration.change_ids:
                 self._complete(change_id, ChangeOutcome(configuration))
 
     def adopt_newest_configuration(self) -> None:
-        """Adopt the newest configuration in `Paxos`. Call this after it decides one or installs a snapshot."""
+        """Adopt the newest configuration in `Paxos`.
+
+        Call this after `Paxos` has decided a configuration, or after a snapshot was installed.
+        """
         newest = self._paxos.configurations()[-1].configuration
         self.learn(ClusterConfiguration.of(newest))
         self.has_work = True
@@ -169,7 +182,10 @@ class Membership:
         self.has_work = has_work or bool(self._requests) or self._has_output
 
     def pad_with_noops(self, now: float) -> None:
-        """Fill the slots that a change or a refusal waits for. Call this after `run`, and after the writes."""
+        """Propose no-ops in the slots that must be decided before a change takes effect or a refusal can be sent.
+
+        Call this after `run`, and after proposing the queued writes, which can fill those slots instead.
+        """
         self._coordinator.displace_earlier_proposals(now)
         self._paxos.pad_with_noops(now)
 
@@ -249,7 +265,8 @@ class Coordinator:
         self._paxos = paxos
         self._reply = reply
         self._requests: dict[str, _ReceivedRequest] = {}  # by change id
-        self._refusals: dict[str, Refusal] = {}  # so that a duplicate of a refused request cannot succeed
+        # By change id. They are kept so that a duplicate of a refused request cannot succeed.
+        self._refusals: dict[str, Refusal] = {}
         self._ballot = ZERO_BALLOT  # the ballot to which the requests, the refusals and `_earlier_proposals_end` belong
         self._earlier_proposals_end: float = inf  # earlier leaders proposed only below this slot; inf until known
 
@@ -264,7 +281,10 @@ class Coordinator:
             self._requests[message.change_id] = _ReceivedRequest(sender, message, arrived_at=now, repeated_at=now)
 
     def run(self, current: ClusterConfiguration, now: float) -> bool:
-        """Answer requests and propose the next configuration if possible. Return whether a leader has more to do."""
+        """As leader, answer requests, and propose the next configuration if possible.
+
+        Return whether any work remains for the leader.
+        """
         self._forget_earlier_ballot()
         progress = self._paxos.progress()
         if progress is None:  # this node is not the leader
@@ -297,14 +317,18 @@ class Coordinator:
             self._earlier_proposals_end = inf
 
     def _may_earlier_proposal_be_chosen(self) -> bool:
-        """Return whether a slot that an earlier leader may have proposed in is still undecided.
+        """Return whether a slot in which an earlier leader may have proposed a value is still undecided.
 
-        Phase 1 can miss a proposal that only a minority has accepted, and a later leader could still recover it.
+        This leader's phase 1 can miss a proposal that only a minority has accepted. Until the slot is decided, a later
+        leader could still recover that proposal.
         """
         return self._paxos.status().decided_end < self._earlier_proposals_end
 
     def _find_end_of_earlier_proposals(self) -> None:
-        """Set `_earlier_proposals_end` if it can be known yet. `displace_earlier_proposals` then fills the slots."""
+        """Set `_earlier_proposals_end`, once this leader is able to compute it.
+
+        `displace_earlier_proposals` then fills the slots below it with no-ops.
+        """
         if self._paxos.may_reconfigure:
             # This node has decided every slot that earlier leaders decided, and no leader proposes more than
             # `reconfig_delay_slots` beyond its decided slots.
@@ -312,7 +336,7 @@ class Coordinator:
             self._earlier_proposals_end = min(self._earlier_proposals_end, end)
 
     def displace_earlier_proposals(self, now: float) -> None:
-        """If a refusal is waiting, propose no-ops in the slots in which earlier leaders may have proposed."""
+        """Propose no-ops in the slots in which earlier leaders may have proposed, if a refusal waits for them."""
         if self._earlier_proposals_end < inf and self._paxos.may_reconfigure:
             slots = int(self._earlier_proposals_end) - self._paxos.status().decided_end
             for _ in range(min(self._paxos.proposal_capacity, slots)):
@@ -333,7 +357,7 @@ class Coordinator:
     def _continue_changes(self, current: ClusterConfiguration, progress: ClusterProgress, now: float) -> None:
         """Take the next step that needs no request: finish a removal or a promotion, or raise the cluster version."""
         if self._config.acceptor_id in current.leaving:
-            return  # this leader is handing over, and its successor continues
+            return  # this leader is about to hand over, and its successor will continue the change
         changes: list[Change] = [RemoveMember(node_id_of(member)) for member in current.leaving]
         changes += [PromoteMember(node_id_of(member)) for member in current.promoting]
         if all(_state(report).finalizes_upgrades for report in progress.reports.values()):
@@ -355,7 +379,8 @@ class Coordinator:
         """Answer a request, propose its change, or leave it waiting."""
         change_id = request.message.change_id
         if isinstance(request.message.change, ListMembers):
-            # The answer says which members are reachable, so a new leader first gives them time to reply.
+            # The answer says which members are reachable, so a new leader first gives the members time to reply to its
+            # heartbeats.
             has_heard_all = progress.reports.keys() >= current.storage_ids.keys()
             if has_heard_all or now - progress.leader_since >= progress.election_timeout_s / 2:
                 self._answer(request, current, progress, now)
@@ -366,7 +391,9 @@ class Coordinator:
             result = self._refusals.get(change_id) or self._evaluate(request, current, progress, now)
             if isinstance(result, Refusal):
                 if request.message.is_inherited and self._may_earlier_proposal_be_chosen():
-                    self._find_end_of_earlier_proposals()  # a refusal is final, so it waits for these slots
+                    # An earlier leader may have proposed this change. A refusal is final, so it must wait until that
+                    # leader's slots are decided.
+                    self._find_end_of_earlier_proposals()
                     return
                 self._remember_refusal(change_id, result)
                 self._answer(request, current, progress, now, refusal=result)
@@ -402,7 +429,9 @@ class Coordinator:
     ) -> ClusterConfiguration | Refusal | None:
         """Return the configuration to propose, `current` if there is nothing to do, a refusal, or None to wait."""
         message = request.message
-        if message.epoch < current.epoch - CHANGE_IDS_MAX:  # Too old to tell whether it is a duplicate.
+        # Refuse a request that is very old. If it was already carried out, its id may have dropped out of `change_ids`,
+        # and the change could be made twice.
+        if message.epoch < current.epoch - CHANGE_IDS_MAX:
             return Refusal(
                 RefusalReason.IN_PROGRESS, "many other changes overtook this one; check the member list and retry"
             )
@@ -410,12 +439,15 @@ class Coordinator:
             return self._refuse_if_other_change_pending(message.change_id)
 
         target = next_configuration(current, message.change, change_id=message.change_id)
-        # Only replies to heartbeats sent after the request count: an operator may have stopped a node just before.
+        # Count only replies to heartbeats that were sent after the request arrived. An operator may have stopped a node
+        # just before making the request.
         live = progress.replied_since(request.arrived_at)
         if isinstance(target, Refusal) or target is current:
-            return target if is_quorum(current, live) else None  # A deposed leader's configuration may be outdated.
+            # Answer only once a quorum has confirmed this leader. A deposed leader's configuration may be outdated.
+            return target if is_quorum(current, live) else None
 
-        # A node that joins with a new disk keeps its node id, but replaces its former acceptor id with a new one.
+        # A node that joins with a new disk keeps its node id, but gets a new acceptor id. Its old acceptor id is
+        # dropped, so check that no process is still running under that id.
         replaced = current.acceptor_id_of(message.change.node_id) if isinstance(message.change, Join) else None
         if replaced is not None and replaced not in target.members:
             if replaced in live:
@@ -434,7 +466,7 @@ class Coordinator:
         return None  # The missing heartbeat replies may still arrive.
 
     def _refuse_if_other_change_pending(self, change_id: str) -> Refusal | None:
-        """Refuse a request while another is in progress."""
+        """Return a refusal if a different requested change is in progress, or None if this request should wait."""
         if self._paxos.pending_configuration is None:
             return None
         change_ids = ClusterConfiguration.of(self._paxos.pending_configuration).change_ids
@@ -516,10 +548,11 @@ def _check_impairments(
     """Refuse `target` unless a quorum of its voters is live and can keep working.
 
     A voter whose state has stalled or whose disk is filling up works only for a while. The change must not make the
-    cluster depend on such a voter. A cluster that is already short of space may change, since that can be the remedy.
+    cluster depend on such a voter. There is one exception. If the current configuration already lacks a quorum with
+    enough disk space, disk space is ignored, because the change may be the remedy.
     """
-    # Judge the current configuration by all reports, so that the order in which the replies to the latest heartbeat
-    # arrive makes no difference.
+    # Judge the current configuration by the reports of all members, not only those in `live`. The result then does not
+    # depend on the order in which the replies to the latest heartbeat arrive.
     verdicts = {member: judge_report(report) for member, report in progress.reports.items()}
     able_to_lead = [member for member, verdict in verdicts.items() if verdict.may_lead]
     with_room = [member for member in able_to_lead if verdicts[member].has_room and member in progress.alive]
@@ -548,7 +581,8 @@ def _describe_impaired(members: list[AcceptorId], progress: ClusterProgress) -> 
 def _check_support(target: ClusterConfiguration, progress: ClusterProgress, live: list[AcceptorId]) -> Refusal | None:
     """Refuse a new cluster version unless every member that has ever started supports it.
 
-    The last report of a silent member proves nothing: it may have been stopped to go back to the previous release.
+    Every such member must be responding. The last report of a silent member proves nothing, because the operator may
+    have stopped the member to go back to the previous release.
     """
     started = target.storage_ids
     running = [member for member in started if member in live]

@@ -1,7 +1,8 @@
 """Applies decided slots in order, with a bounded amount of work per loop iteration.
 
-Slots that do not fit into an iteration's budget wait in a backlog, and the first of them may be suspended in the middle
-of a command. Consensus does not depend on the state machine (the store), so heartbeats and votes continue meanwhile.
+Each iteration has a budget of work units. Slots that do not fit into the budget wait in a backlog, and the first of
+them may be suspended in the middle of a command. Consensus does not depend on the state machine (the store), so
+heartbeats and votes continue meanwhile.
 """
 
 from collections import Counter, deque
@@ -54,7 +55,8 @@ class Applier:
 
     Attributes:
         has_backlog: Whether `apply` has left decided slots waiting.
-        backlog_ballot: The highest ballot of the batches that have had to wait.
+        backlog_ballot: The highest ballot of any batch that has waited in the backlog. With it, `LeaseManager` can tell
+            that a batch is fenced before the batches ahead of it are applied.
     """
 
     def __init__(
@@ -88,12 +90,16 @@ class Applier:
         self.has_backlog = False
         self.backlog_ballot = (0, 0)
         self._suspended: Resumable[None] | None = None  # the generator of a partly applied slot
-        self._ending_leases_by_slot: deque[list[int]] = deque()  # the leases that each waiting slot may end
+        # For each waiting slot, the leases that it may revoke or expire.
+        self._ending_leases_by_slot: deque[list[int]] = deque()
         self._ending_leases: Counter[int] = Counter()  # how often each lease id occurs in those lists
         self.load_configurations(configurations)
 
     def load_configurations(self, configurations: tuple[EffectiveConfiguration, ...]) -> None:
-        """Start from the store's configurations. `Paxos` may have newer ones, from slots not yet applied."""
+        """Reset the schedule of configurations to `configurations`, which are those in the store.
+
+        `Paxos` may know newer configurations, from slots that are not applied yet.
+        """
         # A decided configuration takes effect `reconfig_delay_slots` slots later.
         self._schedule = ConfigurationSchedule(
             configurations, reconfig_delay_slots=self._paxos.config.reconfig_delay_slots
@@ -149,10 +155,13 @@ class Applier:
             self._backlog_bytes += queued.size_bytes + _SLOT_OVERHEAD_BYTES
 
     def _apply_backlog(self) -> tuple[int, bool]:
-        """Work on the backlog until it is empty or this iteration's budget is spent, except during a checkpoint.
+        """Apply slots until the backlog is empty or this iteration's budget is spent.
+
+        Nothing is applied during a checkpoint.
 
         Returns:
-            The size in bytes of the batches that were completed, and whether they all only kept leases alive.
+            The total size in bytes of the batches that were completed, and whether those batches did nothing but renew
+            leases or advance the lease clock.
         """
         if self._store.phase is Phase.CHECKPOINTING:
             self._scan_new_backlog_slots()
@@ -231,7 +240,7 @@ class Applier:
 
 
 def _only_keeps_leases(batch: CommandBatch | None) -> bool:
-    """Return whether a slot does nothing but renew leases or, if its batch is empty, advance their clock."""
+    """Return whether a batch only renews leases, or is empty and so only advances the lease clock."""
     if batch is None:
         return False
     return all(entry.HasField("update_leases") and not entry.update_leases.expire for entry in batch.entries)

@@ -1,9 +1,9 @@
 """The wall-clock time that a leader writes into its batches, for `kvstore.state.mvcc.stamps`.
 
 The *cluster's time* is the latest time that a majority of the voters' clocks have reached. If three clocks show 10:00,
-10:01 and 17:00, the cluster's time is 10:01. A minority with wrong clocks, even if it includes the leader, can
-therefore move the time at most a second outside the range of the correct clocks. Nodes learn each other's clocks from
-their handshakes, which are refreshed each second.
+10:01 and 17:00, the cluster's time is 10:01. So as long as a majority of the clocks is correct, the time in the batches
+stays within a second of the range of the correct clocks, even if the leader's own clock is wrong. Nodes learn each
+other's clock readings from their handshakes, which are refreshed each second.
 
 A sole voter also writes its monotonic clock into each batch. After a restart, it uses that reading to find out how long
 it was down.
@@ -16,10 +16,14 @@ from kvproto.command_pb2 import Origin
 
 from kvstore.paxos.types import AcceptorId, Configuration
 
-# A node whose clock is this close to the cluster's time uses its own reading, which no network has delayed.
+# A node whose clock is this close to the cluster's time uses its own reading, because a peer's reading is delayed by
+# the network.
 _TOLERANCE_MS: Final = 1000
-_RESET_MS: Final = 60_000  # stamps that are less than this far ahead are not reset: the clocks will catch up
-_PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000  # 2026: an earlier reading is from a clock that was never set
+# The state's time is set back only if it is more than this far ahead of the clocks. If it is less far ahead, the clocks
+# will soon catch up with it.
+_RESET_MS: Final = 60_000
+# The start of 2026. An earlier reading comes from a clock that was never set.
+_PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000
 
 
 class ClusterClock:
@@ -59,15 +63,16 @@ class ClusterClock:
         self._offsets_ms[peer] = time_ms - self._monotonic_ms()
 
     def now_ms(self, configuration: Configuration) -> int:
-        """Return the cluster's Unix time, or the local one while fewer than a majority of the clocks are known."""
+        """Return the cluster's Unix time or, while fewer than a majority of the clocks are known, the local time."""
         time_ms, _upper_ms = self._read(configuration)
         return time_ms
 
     def stamp(self, origin: Origin, configuration: Configuration, *, latest_ms: int) -> None:
         """Write the cluster's time into `origin`, the header of a batch.
 
-        `latest_ms` is the time that the state has reached. If it is far ahead of the local clock and of a majority's
-        clocks, the batch also orders a *reset*, which sets the state's time back.
+        `latest_ms` is the state's time, which is the latest time that applied batches have recorded. It normally never
+        decreases. If it is far ahead of both the local clock and the clocks of a majority, the batch also orders a
+        *reset*, which sets the state's time back.
         """
         origin.time_ms, upper_ms = self._read(configuration)
         if upper_ms is not None and _PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - _RESET_MS:
@@ -78,11 +83,14 @@ class ClusterClock:
             origin.boot_id = self._boot_id
 
     def since_ms(self, origin: Origin) -> int:
-        """Return the time since an earlier process stamped a batch as sole voter, or less if that is uncertain.
+        """Return the time since the batch with the header `origin`, which this node proposed as sole voter.
 
-        Within one boot, the monotonic clock gives the exact answer. After a reboot only the wall clock is left, and it
-        may have been set forward. So if a lease holder can have survived the reboot, the result is capped at the
-        machine's uptime. It is also capped if the batch was stamped by a clock that had not been set.
+        The batch is from before the node's restart. If the time is uncertain, the result errs on the low side, so that
+        no lease expires early.
+
+        If the machine has not rebooted, the monotonic clock gives the exact answer. After a reboot only the wall clock
+        is left, and it may have been set forward. So if a lease holder can have survived the reboot, the result is
+        capped at the machine's uptime. The same cap applies if the batch was stamped by a clock that had not been set.
         """
         uptime_ms = self._monotonic_ms()
         if origin.boot_id == self._boot_id and origin.uptime_ms <= uptime_ms:
@@ -97,9 +105,10 @@ class ClusterClock:
         return None if upper_ms is None else time_ms
 
     def _read(self, configuration: Configuration) -> tuple[int, int | None]:
-        """Return the cluster's time, and an upper bound on the local clock and on the clocks of a majority.
+        """Return the cluster's time, and the time to which a reset would set the state back.
 
-        The bound is None while fewer than a majority of the clocks are known.
+        The second value is no earlier than the local clock, and no earlier than the clocks of some majority. It is None
+        while fewer than a majority of the clocks are known.
         """
         local_ms = self.local_ms()
         monotonic_ms = self._monotonic_ms()
@@ -114,6 +123,7 @@ class ClusterClock:
         reached_ms = readings[-majority]
         is_local_close = abs(local_ms - reached_ms) <= _TOLERANCE_MS
         time_ms = local_ms if is_local_close else max(0, reached_ms)
-        # The local clock must agree to a reset, because after a pause the peers' readings are stale.
+        # Include the local clock, so that a reset is never based on the peers' readings alone. Those readings are stale
+        # after this node has been paused.
         upper_ms = max(local_ms, readings[majority - 1])
         return time_ms, upper_ms

@@ -1,15 +1,22 @@
 """Short leases that the leader renews in its memory, so that their holders wait for no disk.
 
-1. **Delegate.** A logged renewal hands a short lease to the leader. The lease then has no deadline in the state, so no
-   expiry can end it, and the lease clock needs no ticks for it.
-2. **Renew.** The leader answers further renewals from memory, once a quorum has confirmed its ballot (`LeaseManager`).
-3. **Recall.** After two thirds of a lifetime without a renewal, the leader logs that the last third has begun.
-4. **Inherit.** A new leader logs a whole lifetime for each lease that an earlier leader may have renewed. Only a
-   renewal delegates the lease again, so a dead holder's lease gains from one election at most.
-5. **Fence.** A batch that follows one of a higher ballot delegates, recalls and inherits nothing (`LeaseTable`),
-   and its renewals are not answered.
+A lease's *lifetime* is its TTL plus a small margin for clock drift.
 
-"Client leases" in `docs/internals/protocol.md` has the argument that no lease ends early.
+1. **Delegate.** A renewal that goes through the log *delegates* a short lease to the leader. The lease then has no
+   deadline in the state. So it cannot expire, and the leader need not propose empty batches (*ticks*) to advance the
+   lease clock for it.
+2. **Renew.** The leader answers each further renewal from memory, once a quorum has confirmed that it still leads
+   (`LeaseManager`).
+3. **Recall.** If two thirds of a lifetime pass without a renewal, the leader logs a deadline that is one third of a
+   lifetime away.
+4. **Inherit.** A new leader does not know when its predecessor last renewed a delegated lease, so it logs a deadline
+   that is a whole lifetime away. Only a renewal delegates the lease again, so at most one election can extend the lease
+   of a dead holder.
+5. **Fence.** A batch is *fenced* if a batch in an earlier slot has a higher ballot, which shows that the fenced batch
+   comes from a deposed leader. A fenced batch cannot delegate, recall or inherit a lease (`LeaseTable`), and its
+   renewals are not answered.
+
+"Renewals in memory" in `docs/internals/protocol.md` has the argument that no lease expires early.
 """
 
 from collections import deque
@@ -27,13 +34,15 @@ from kvstore.replica.steps import ClientResponse, LeaseAgeResult
 from kvstore.state.leases import recall_age_ms
 from kvstore.state.reader import StoreReader
 
-_DELEGATED_MAX: Final = 65_536  # while the leader has this many leases in memory, it takes no more
-_RECALLS_MAX: Final = 4096  # per batch, and as many inherited leases
-_RECALL_INTERVAL_S: Final = 0.1  # each search for leases to recall passes over all, and may take a slot
+_DELEGATED_MAX: Final = 65_536  # while the leader has this many leases in memory, it delegates no more
+_RECALLS_MAX: Final = 4096  # the most leases that one batch recalls, and also the most that it inherits
+# The shortest time between two searches for leases to recall. Each search scans all delegated leases, and its result
+# may take up a slot.
+_RECALL_INTERVAL_S: Final = 0.1
 
 
 class _Times(NamedTuple):
-    """A delegated lease, on the leader's clock."""
+    """When a delegated lease was last renewed and when it is due for a recall, on the leader's clock."""
 
     renewed_at: float
     recall_at: float
@@ -43,8 +52,9 @@ class Delegation:
     """The leases that are delegated to this node in its current ballot.
 
     Args:
-        is_wanted: False if this node is to log all renewals. A store that is open only for moments must count the time
-            between them, which it can do only for a lease with a deadline.
+        is_wanted: False if this node is to delegate no leases, and so logs all renewals. An embedded store may be open
+            only briefly each time, and must count the time for which it was closed against its leases. That is possible
+            only for a lease that has a deadline.
     """
 
     def __init__(self, paxos: Paxos, store: StoreReader, *, is_wanted: bool) -> None:
@@ -58,13 +68,13 @@ class Delegation:
         self._leases: dict[int, _Times] = {}
         self._next_recall_at = inf
         self._unapplied: deque[ProposedBatch] = deque()
-        self._inherited_end = 0  # the slots below this one have left no lease to inherit
+        self._inherited_end = 0  # all leases that other leaders delegated below this slot have been inherited
 
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._leases
 
     def renew(self, lease_id: int, now: float) -> int | None:
-        """Restart a lease in memory and return its TTL, or return None if the state does not show it as delegated."""
+        """Renew a lease in memory and return its TTL, or return None if the state does not show it as delegated."""
         ttl_s = self._store.leases.delegated_ttl_s(lease_id)
         if ttl_s is not None:
             recall_at = now + recall_age_ms(ttl_s) / 1000
@@ -73,10 +83,15 @@ class Delegation:
         return ttl_s
 
     def age_ms(self, lease_id: int, now: float) -> int | None:
-        """Return the time since a lease was renewed, 0 if it is about to be inherited, and otherwise None."""
+        """Return the time since a lease was last renewed, or None if the lease is not delegated to this node.
+
+        While this leader has yet to inherit the leases of earlier leaders, return 0 instead of None, because an
+        inherited lease gets a whole lifetime.
+        """
         for proposal in self._unapplied:
             if proposal.decided_in is not None and lease_id in _command_of(proposal).renew:
-                return 0  # the node that asks may have applied this renewal first
+                # This renewal is decided but not applied here yet. The node that asks may have applied it already.
+                return 0
         if (times := self._leases.get(lease_id)) is None:
             return 0 if self._may_inherit else None
         return max(0, int((now - times.renewed_at) * 1000))
@@ -84,12 +99,15 @@ class Delegation:
     @property
     def due_at(self) -> float:
         """When `complete` may find leases to recall or inherit."""
-        if self._unapplied:  # the memory does not show yet what those batches renew
+        if self._unapplied:  # Wait until these batches are applied, because `_leases` does not show their renewals yet.
             return inf
         return -inf if self._may_inherit else self._next_recall_at
 
     def complete(self, command: UpdateLeases, now: float) -> None:
-        """Add this module's fields to a command that is about to be proposed, and then passed to `on_proposed`."""
+        """Set the `delegates`, `inherit` and `recall` fields of a command that is about to be proposed.
+
+        After proposing the command, pass its batch to `on_proposed`.
+        """
         if command.renew and self._is_wanted and len(self._leases) < _DELEGATED_MAX:
             command.delegates = True
         if now >= self.due_at:
@@ -101,7 +119,7 @@ class Delegation:
         self._unapplied.append(proposal)
 
     def on_applied(self, now: float) -> None:
-        """Take over the leases that this ballot's batches have delegated."""
+        """Start to renew in memory the leases that this leader's newly applied batches have delegated."""
         while self._unapplied:
             slot = self._unapplied[0].decided_in
             if slot is None or slot >= self._store.applied_end:
@@ -118,10 +136,11 @@ class Delegation:
         """The slot after the latest applied batch of any other ballot."""
         clock = self._store.leases.clock
         end = clock.other_ballots_end if clock.ballot == self._paxos.ballot else clock.batches_end
-        return min(end, self._store.applied_end)  # the clock also shows a batch that is only partly applied
+        # The lease clock also counts a batch that is only partly applied, so cap the result.
+        return min(end, self._store.applied_end)
 
     def _find_inherited(self) -> list[int]:
-        """Return leases that the state shows as delegated, but not to this node."""
+        """Return up to `_RECALLS_MAX` leases that the state shows as delegated, but that this node does not have."""
         lease_ids = list(islice((id_ for id_ in self._store.leases.delegated_ids() if id_ not in self), _RECALLS_MAX))
         if not lease_ids:
             self._inherited_end = self._other_ballots_end
@@ -134,7 +153,8 @@ class Delegation:
             del self._leases[lease_id]
         earliest = min((times.recall_at for times in self._leases.values()), default=inf)
         self._next_recall_at = max(earliest, now + _RECALL_INTERVAL_S)
-        return [id_ for id_ in due if self._store.leases.delegated_ttl_s(id_) is not None]  # the others were revoked
+        # Leave out the leases that have been revoked.
+        return [id_ for id_ in due if self._store.leases.delegated_ttl_s(id_) is not None]
 
 
 def _command_of(proposal: ProposedBatch) -> UpdateLeases:
@@ -142,10 +162,13 @@ def _command_of(proposal: ProposedBatch) -> UpdateLeases:
 
 
 class AgeQueries:
-    """This node's questions to the leader about the age of delegated leases. The results are appended to `responses`.
+    """This node's questions to the leader about how long ago delegated leases were renewed.
+
+    The results are appended to `responses`.
 
     Attributes:
-        pending: Each question's lease id, and when it was last sent, by request id. That is also its message id.
+        pending: Each question's lease id, and when the question was last sent, by request id. The request id also
+            serves as the message id.
     """
 
     def __init__(self, config: ReplicaConfig, responses: list[ClientResponse]) -> None:

@@ -1,20 +1,21 @@
 """Lease renewal and expiry.
 
-Every node sends its clients' renewals to the leader, which logs them in batches, together with the expiry of the leases
-that are due. Deadlines and the clock that they refer to are replicated state (`kvstore.state.leases`), so a new leader
-simply carries on. Once logged, a short lease is *delegated* to the leader, which then renews it in memory
-(`kvstore.replica.requests.delegation`).
+Every node sends its clients' renewals to the leader. The leader logs them in batches, together with the expiry of the
+leases that are due. The deadlines, and the *lease clock* that they refer to, are replicated state
+(`kvstore.state.leases`), so a new leader simply carries on. Once a renewal of a short lease has been logged, the lease
+is *delegated* to the leader, which from then on renews it in memory (`kvstore.replica.requests.delegation`).
 
 Renewals do not travel with the writes, because a holder must not lose its lease to another client's load. They skip the
-write queues, and are answered without waiting for the apply backlog unless a slot in it could change the answer.
+write queues. They are also answered without waiting for earlier slots to be applied, unless one of those slots could
+change the answer.
 
 Messages and slots cost far more than the renewals in them. Each node therefore sends renewals at most once per
 `RENEWAL_INTERVAL_S`, and the leader proposes them at most that often, however many holders there are. Two kinds of
-renewal do not wait: the first after a quiet interval, and an *urgent* renewal, whose client can do nothing until it has
-the answer.
+renewal do not wait: the first renewal after an interval without any, and an *urgent* renewal, whose client can do
+nothing until it has the answer.
 
-Only batches advance the lease clock. While a lease has a deadline, an idle leader therefore proposes an empty batch at
-intervals, which is called a *tick*.
+Only batches advance the lease clock. While a lease has a deadline, an idle leader therefore proposes an empty batch,
+called a *tick*, at intervals.
 """
 
 from collections import deque
@@ -40,17 +41,21 @@ from kvstore.state.leases import TICK_MS, ballot_of
 from kvstore.state.reader import StoreReader
 
 RENEWAL_INTERVAL_S: Final = 0.1
-"""Less than the margin that `lifetime_ms` adds to the shortest TTL, so that this wait makes no timely renewal late."""
+"""The longest time that a renewal waits, on its node and again on the leader, to be batched with other renewals.
+
+This is less than the margin that `lifetime_ms` adds to the shortest TTL, so the wait cannot make a timely renewal late.
+"""
 
 _NO_LEASE: Final = -1  # the TTL reported for a lease that does not exist
-# The most leases in one message. A batch that has this many leases takes no further message.
+# The most leases in one message. The leader also adds no further message to a batch that renews this many leases.
 _RENEWALS_MAX: Final = 4096
 _EXPIRIES_MAX: Final = 256  # per batch
-# An election that comes this long after the last batch counts as an outage, which has held up renewals.
+# If an election comes more than this long after the last batch, there has been an *outage*, which has held up renewals.
 _OUTAGE_MS: Final = TICK_MS + 100
-_GRACE_S: Final = 1.0  # how long no lease expires after such an election
-# A grace period does not cover a lease that is overdue by more than one outage and its grace period can cause. If it
-# did, a series of leaders that each last less than a grace period would end no lease.
+_GRACE_S: Final = 1.0  # the grace period after an outage, in which holders can renew before leases expire
+# A lease that is more than this far past its deadline expires even during a grace period. One outage and its grace
+# period cannot make a lease more overdue than that. Without this limit, no lease would ever expire under a series of
+# leaders that each last less than a grace period.
 _OVERDUE_MAX_MS: Final = 2000
 
 
@@ -68,18 +73,20 @@ class _Renewal:
     """One client request to renew leases. `ttls_s` holds the answers so far, by lease id."""
 
     lease_ids: tuple[int, ...]
-    first_message_id: int  # earlier messages were sent before the client asked, so their replies do not count
+    # Messages with lower ids were sent before the client asked, so their replies do not answer this request.
+    first_message_id: int
     ttls_s: dict[int, int] = field(default_factory=dict)
 
 
 class Renewals:
-    """The renewals that this node's clients wait for, of at most `pending_requests_max` leases in total.
+    """The renewals that this node's clients wait for. Together they may cover at most `pending_requests_max` leases.
 
     The results are appended to `responses`.
     """
 
     def __init__(self, config: ReplicaConfig, responses: list[ClientResponse]) -> None:
-        self.sent: LeaderRequests[set[int]] = LeaderRequests(config, requeue=self._requeue)  # the unanswered lease ids
+        # The content of each message is the set of its lease ids that have no answer yet.
+        self.sent: LeaderRequests[set[int]] = LeaderRequests(config, requeue=self._requeue)
         self._pending_max = config.pending_requests_max
         self._next_request_id = 1
         self._pending: dict[int, _Renewal] = {}  # by request id
@@ -136,7 +143,8 @@ class Renewals:
     def on_reply(self, reply: RenewLeasesReply) -> None:
         """Respond to the requests that the leader's reply answers, or retry if the reply is a rejection.
 
-        A reply counts even if its message has been retried, because under a slow leader every message is retried.
+        A reply counts even if its message has timed out and been retried. Under a slow leader every message times out,
+        so otherwise no renewal would ever be answered.
         """
         if not reply.ttls_s:
             self.sent.retry(reply.message_id)
@@ -152,7 +160,8 @@ class Renewals:
                     self._stop_waiting(lease_id, request_id)
                     answered[request_id] = renewal
         for request_id, renewal in answered.items():
-            self.cancel(request_id)  # the leases that the reply omits must not hold up the others
+            # Respond with the TTLs that are known, without waiting for the leases that the reply omits.
+            self.cancel(request_id)
             self._responses.append(LeasesRenewed(request_id, renewal.ttls_s))
 
     def _stop_waiting(self, lease_id: int, request_id: int) -> None:
@@ -165,7 +174,7 @@ class Renewals:
     def _requeue(self, lease_ids: set[int]) -> None:
         """Queue the leases of a retried message again, except for leases that no request waits for."""
         self._queued |= dict.fromkeys(sorted(lease_ids & self._waiting.keys()))
-        self._has_urgent = bool(self._queued)  # a retry has waited long enough
+        self._has_urgent = bool(self._queued)  # a retried renewal has waited long enough, so send it at once
 
 
 @dataclass(slots=True)
@@ -180,11 +189,13 @@ class _ReceivedRenewal:
 class LeaseManager:
     """Sends this node's `renewals` to the leader and, on the leader, proposes renewals, expiries and clock ticks.
 
-    Only one such batch is in flight at a time. A leader that is cut off from its quorum and from the holders thus
-    cannot pile up expiries that a later leader would have to adopt. A batch with expiries also carries the queued
-    renewals, even if they are not due. The renewals are applied before the expiries.
+    The leader has only one batch of renewals, expiries or a tick in flight at a time. Otherwise a leader that is cut
+    off from its quorum and from the holders would pile up expiries, which a later leader would have to adopt. A batch
+    with expiries also carries the queued renewals, even if they are not due. The renewals are applied before the
+    expiries.
 
-    The renewal of a lease in `delegation` is not proposed. It only waits for a quorum to confirm the leader's ballot.
+    The renewal of a lease that is delegated to this leader (see `Delegation`) is not proposed. It only waits for a
+    quorum to confirm that this node still leads.
     """
 
     def __init__(
@@ -254,11 +265,14 @@ class LeaseManager:
             self._send(sender, self._tell_age(message, now))
 
     def is_confirming(self, read_id: ReadId) -> bool:
-        """Return whether a renewal, and not a read, waits for this confirmation."""
+        """Return whether the confirmation with `read_id` was requested for a renewal, rather than for a read."""
         return read_id in self._confirming
 
     def on_confirmation(self, read_id: ReadId, *, confirmed: bool, index: Slot) -> None:
-        """Record the result of `Paxos.confirm_ballot`. If it has failed, the renewal goes to the next leader."""
+        """Record the result of `Paxos.confirm_ballot`.
+
+        If the confirmation has failed, the renewal is dropped, and its node sends it again to the next leader.
+        """
         renewal = self._confirming.pop(read_id)
         if confirmed:
             self._confirmed.append((index, renewal))
@@ -266,7 +280,10 @@ class LeaseManager:
             self._confirming_count -= len(renewal.lease_ids)
 
     def on_leadership_changed(self, now: float) -> None:
-        """Drop the undecided renewals, which every node sends again. After an outage, start a grace period."""
+        """Drop the renewals that are not decided yet, and start a grace period if there has been an outage.
+
+        Every node sends its unanswered renewals again to the new leader.
+        """
         self._in_flight = None
         self._delegation.reset()
         if not self._paxos.is_leader:
@@ -277,12 +294,14 @@ class LeaseManager:
         was_alone = self._stopwatch.started_ms == -inf and self._stopwatch.downtime is not None
         is_outage = now * 1000 - self._stopwatch.started_ms > _OUTAGE_MS and not was_alone
         self._grace_end = now + _GRACE_S if is_outage else -inf
-        if self._store.leases.count:  # refresh the earliest deadline, which bounds the first interval of a new leader
+        # Calling `due` refreshes the earliest deadline. That deadline determines `tick_ms`, which limits how far a new
+        # leader's first batch advances the lease clock.
+        if self._store.leases.count:
             self._store.leases.due(0, count_max=1)
 
     @property
     def is_behind_downtime(self) -> bool:
-        """Whether a sole voter has yet to end the leases that ran out while it was down."""
+        """Whether a sole voter has yet to expire the leases that ran out while it was down."""
         downtime = self._stopwatch.downtime
         leases = self._store.leases
         if downtime is None:
@@ -297,7 +316,7 @@ class LeaseManager:
         return is_uncounted or leases.earliest_expiry_ms <= leases.clock.now_ms
 
     def next_proposal_at(self) -> float:
-        """Return when a leader that has room for a proposal must call `propose_due`."""
+        """Return when the leader must call `propose_due`, provided that Paxos can take another proposal."""
         if self._in_flight is not None:
             return inf
         renew_at = _batch_due_at(self._queued_count, has_urgent=self._has_urgent, previous_at=self._renewed_at)
@@ -306,7 +325,10 @@ class LeaseManager:
         return min(renew_at, self._next_tick_at(), self._next_expiry_at(), self._delegation.due_at)
 
     def propose_due(self, now: float) -> None:
-        """Propose the queued renewals and whatever else is due or, if the clock needs a tick, an empty batch."""
+        """Propose the queued renewals, along with the expiries, recalls and inheritances that are due.
+
+        If there are none, but the lease clock needs a tick, propose an empty batch.
+        """
         received: list[_ReceivedRenewal] = []
         renew: dict[int, None] = {}
         while self._queued and len(renew) < _RENEWALS_MAX:
@@ -323,7 +345,9 @@ class LeaseManager:
             clock_ms = self._store.leases.clock.now_ms + self._stopwatch.elapsed_ms(now)
             grace_ms = _OVERDUE_MAX_MS if now < self._grace_end else 0
             expire = self._store.leases.due(clock_ms - grace_ms, count_max=_EXPIRIES_MAX)
-        elif now >= self._next_tick_at():  # refresh the earliest deadline, whose lease may have been delegated
+        # Calling `due` refreshes the earliest deadline, which may have belonged to a lease that has since been
+        # delegated.
+        elif now >= self._next_tick_at():
             self._store.leases.due(0, count_max=1)
         command = UpdateLeases(renew=renew, expire=expire)
         self._delegation.complete(command, now)
@@ -344,7 +368,8 @@ class LeaseManager:
             slot = batch.decided_in
             if slot is not None:
                 self._in_flight = None
-                # A fenced batch renews no delegated lease. Every node sends its renewals again to the real leader.
+                # Do not answer if a higher ballot has fenced the batch, because a fenced batch renews no delegated
+                # lease. Every node will send its renewals again to the real leader.
                 if ballot_of(batch.batch) >= max(self._store.leases.clock.ballot, self._applier.backlog_ballot):
                     unanswered = self._reply(received, is_applied=slot < self._store.applied_end)
                     self._decided.append((slot, unanswered))
@@ -357,7 +382,10 @@ class LeaseManager:
             self._reply(unanswered, is_applied=True)
 
     def _admit(self, sender: AcceptorId, message: RenewLeases, now: float) -> bool:
-        """Have the ballot confirmed for the delegated leases, and queue the others. Return False if overloaded."""
+        """Start to renew the leases of a message, on the leader. Return False if the leader is overloaded.
+
+        The delegated leases wait for a quorum to confirm the ballot. The other leases are queued for the log.
+        """
         if delegated := tuple(lease_id for lease_id in message.lease_ids if lease_id in self._delegation):
             if self._confirming_count >= self._config.pending_requests_max:
                 return False
@@ -367,8 +395,13 @@ class LeaseManager:
         return not logged or self._enqueue(sender, replace(message, lease_ids=logged))
 
     def _renew_confirmed(self, now: float) -> None:
-        """Renew leases in memory. Queue for the log those that were recalled meanwhile, or that the log may end."""
-        # A follower can decide a revocation, and answer its client, while this node still has it in flight.
+        """Renew in memory the delegated leases for which a quorum has confirmed the ballot.
+
+        A renewal is queued for the log instead if the lease was recalled meanwhile, or if a slot that is not applied
+        yet may revoke or expire the lease.
+        """
+        # Check the proposals in flight too. A follower can decide a revocation, and answer its client, before this
+        # leader learns that the revocation is decided.
         revoked = {id_ for proposal in self._proposals.in_flight.values() for id_ in leases_ended_by(proposal.batch)}
         for index, renewal in self._confirmed:
             self._confirming_count -= len(renewal.lease_ids)
@@ -397,9 +430,10 @@ class LeaseManager:
         return True
 
     def _take_repeated(self, lease_ids: Container[int]) -> list[_ReceivedRenewal]:
-        """Dequeue and return all further renewals of `lease_ids`, so that one batch answers them all.
+        """Dequeue and return all other queued renewals of `lease_ids`, so that one batch answers them all.
 
-        Otherwise retries would crowd out new renewals while slots are slow to be decided.
+        While slots are slow to be decided, nodes retry their renewals. Without this, those retries would fill the queue
+        and crowd out new renewals.
         """
         taken = []
         for renewal in self._queued:
@@ -417,7 +451,8 @@ class LeaseManager:
 
     def _next_expiry_at(self) -> float:
         """Return the local time at which to propose the next expiry, or inf if none can be proposed yet."""
-        if self._applier.has_backlog or not self._store.leases.needs_ticks:  # the backlog may hold the same expiries
+        # Wait for a backlog to be applied, because it may already contain the same expiries.
+        if self._applier.has_backlog or not self._store.leases.needs_ticks:
             return inf
         wait_ms = self._store.leases.earliest_expiry_ms - self._store.leases.clock.now_ms + 1  # 1 for rounding
         due_at = (self._stopwatch.started_ms + wait_ms) / 1000
@@ -427,8 +462,8 @@ class LeaseManager:
     def _reply(self, received: list[_ReceivedRenewal], *, is_applied: bool) -> list[_ReceivedRenewal]:
         """Reply for each lease whose outcome is certain, and return the renewals that still have unanswered leases.
 
-        Until the renewals' slot is applied, the outcome is certain only for an existing lease that no slot in the
-        backlog may end.
+        `is_applied` says whether the renewals' slot has been applied. Until then, the outcome is certain only if the
+        lease exists and no slot in the backlog may revoke or expire it.
         """
         for renewal in received:
             ttls_s = {}

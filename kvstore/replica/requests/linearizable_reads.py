@@ -37,12 +37,14 @@ class LinearizableReads:
     def __init__(self, config: ReplicaConfig) -> None:
         self._pending_requests_max = config.pending_requests_max
         self._next_request_id = 1
-        self._pending: dict[int, int] = {}  # each read's first attempt, by request id, in order of arrival
+        # For each read, by request id and in order of arrival: the number of the first attempt after the read arrived.
+        self._pending: dict[int, int] = {}
         self._next_attempt = config.first_message_id
         self._latest_attempt = 0  # the number of the newest attempt, or 0 once it has failed or timed out
         self._confirmed_attempt = 0  # the highest attempt confirmed so far
         self.sent_at = inf
-        self._confirming: dict[ReadId, int | RemoteReader] = {}  # a leader's own attempts, and those of its followers
+        # On the leader: who waits for each confirmation, either the number of a local attempt or a follower's request.
+        self._confirming: dict[ReadId, int | RemoteReader] = {}
         self._awaiting_apply: list[tuple[Slot, int]] = []  # the (read index, attempt) pairs of confirmed attempts
 
     def add(self) -> int:
@@ -60,7 +62,11 @@ class LinearizableReads:
 
     @property
     def needs_attempt(self) -> bool:
-        """Whether a read is neither confirmed nor covered by the latest attempt."""
+        """Whether a new attempt is needed.
+
+        That is the case if some read is not confirmed, and the latest attempt has failed or began before that read
+        arrived.
+        """
         if not self._pending:
             return False
         needed_by_newest_read = next(reversed(self._pending.values()))
@@ -74,7 +80,7 @@ class LinearizableReads:
         return self._latest_attempt
 
     def retry(self) -> None:
-        """Stop relying on the latest attempt. Its answer still counts if it comes."""
+        """Give up waiting for the latest attempt, so that a new attempt is made. A late answer to it still counts."""
         self._latest_attempt = 0
         self.sent_at = inf
 
@@ -98,7 +104,7 @@ class LinearizableReads:
                 self.sent_at = inf
 
     def take_ready_to_serve(self, applied_end: Slot) -> list[int]:
-        """Remove and return the ids of the reads that have a read index of at most `applied_end`."""
+        """Remove and return the ids of the confirmed reads whose read index is at most `applied_end`."""
         if not self._awaiting_apply:
             return []
         applied_attempts = [attempt for index, attempt in self._awaiting_apply if index <= applied_end]

@@ -2,9 +2,9 @@
 
 A follower sends only while its link to the leader is up, backs off after a rejection, and retries on timeout.
 
-To *confirm* a read, the leader checks that it still leads, and names the log position (the read index) that must be
-applied before the read is served. A *forward* is a batch of writes that a follower sends to the leader. The replica's
-loop calls `dispatch` to send requests, and `take_responses` to collect the answers.
+To *confirm* a read, the leader checks that it still leads, and reports the log position (the read index) up to which a
+node must apply before it serves the read. A *forward* is a batch of writes that a follower sends to the leader. The
+replica's loop calls `dispatch` to send requests, and `take_responses` to collect the answers.
 """
 
 from collections.abc import Callable
@@ -26,7 +26,7 @@ from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.state.reader import StoreReader
 
-_SLOW_LINK_TIMEOUTS: Final = 30  # how many times longer a forward may take on a link that is busy
+_SLOW_LINK_TIMEOUTS: Final = 30  # the factor by which a slow link lengthens the timeout of a forward
 
 
 class Router:
@@ -100,7 +100,10 @@ class Router:
         self._reads.track_confirmation(read_id, RemoteReader(sender, message.message_id))
 
     def on_slow_transfer(self, peer: AcceptorId, now: float) -> None:
-        """Note that only part of a message to or from `peer` has arrived. If `peer` leads, retry forwards later."""
+        """Note that a large message to or from `peer` is still being transferred.
+
+        If `peer` is the leader, the link to it is slow, so the forwarded writes get a longer timeout.
+        """
         if peer == self._paxos.leader:
             self._slow_link_until = now + self._config.forwarded_write_timeout_s
 
@@ -116,7 +119,10 @@ class Router:
         self._leases.on_leadership_changed(now)
 
     def redirect_writes(self) -> None:
-        """Requeue only the writes, without using the store. A write that is applied meanwhile is not sent again."""
+        """Requeue the unanswered writes, but not reads or renewals. This does not use the store.
+
+        A write that is applied while it waits in the queue is not sent again.
+        """
         self._backoff_until = -inf
         self._proposals.requeue_writes_in_flight()
 
@@ -143,7 +149,8 @@ class Router:
 
         if self._renewals.has_queued and self._renewals.send_at <= now:
             self._dispatch_renewals(now)
-        if self._leases.ages.pending:  # heartbeats wake the node often enough for their retries
+        # Retries of these queries need no timer, because heartbeats wake the node often enough.
+        if self._leases.ages.pending:
             self._dispatch_age_queries(now)
         if self._reads.needs_attempt:
             self._dispatch_reads(now)
@@ -153,7 +160,7 @@ class Router:
             self._forward(is_due=self._next_forward_at() <= now, now=now)
 
     def take_responses(self, now: float) -> list[ClientResponse]:
-        """Return the results of the applied writes, and the reads and renewals that no longer wait for a slot."""
+        """Return the responses that are ready: results of applied writes, and answers to reads and lease requests."""
         self._leases.send_replies(now)
         responses = self._writes.responses
         for request_id in self._reads.take_ready_to_serve(Slot(self._store.applied_end)):
@@ -264,7 +271,7 @@ class Router:
         return max(retry_at, postponed_until)
 
     def _retry_forwards(self, now: float) -> None:
-        """Retry overdue forwards. Use a much longer timeout while the link is slow or this node is catching up."""
+        """Retry the overdue forwards. The timeout is much longer while the link is slow or this node is catching up."""
         timeout_s = self._config.forwarded_write_timeout_s
         if now < self._writes.forwards.next_retry_at(timeout_s):
             return
@@ -284,7 +291,7 @@ class Router:
             self._send(leader, ReadIndex(attempt, self._paxos.latest_promise))
 
     def _forward(self, *, is_due: bool, now: float) -> None:
-        """Reject the forwards from other nodes. Then, if `is_due`, forward the local writes to the leader."""
+        """As follower, reject the forwards that other nodes sent here. If `is_due`, forward the local writes too."""
         queue = self._writes.queue
         if queue.forwarded_count:
             for forwarded in queue.take_received_forwards():
@@ -301,7 +308,10 @@ class Router:
             self._send(leader, Forward(message_id, outgoing.batch))
 
     def _next_forward_at(self) -> float:
-        """Return until when the queued writes wait for their batch to grow. `Proposals` describes the policy."""
+        """Return when to forward the queued writes, which until then wait for their batch to grow.
+
+        `Proposals` describes the batching policy.
+        """
         queue = self._writes.queue
         in_flight = self._writes.pending_count - queue.request_count
         return queue.due_at(in_flight=in_flight, round_trip_s=self._paxos.round_trip_timeout_s)

@@ -19,17 +19,19 @@ from kvstore.state.reader import StoreReader
 _LATE_MAX_MS: Final = 600
 """Between two decisions, all proposed batches together advance the lease clock by at most `tick_ms` plus this margin.
 
-A longer gap between batches means a stall or an outage, during which no holder could renew its lease.
+A longer gap between batches means a stall or an outage. No holder could renew its lease during that time, so the rest
+of the gap is not counted.
 
-A holder that renews after a third of the shortest TTL has at least 1.5 s left, so no single gap ends its lease.
+With the shortest TTL, a gap thus counts as at most 1 s. A holder that renews every third of that TTL always has at
+least 1.5 s left, so no single gap makes its lease expire.
 """
 
 
 class Downtime(NamedTuple):
     """The time for which a sole voter was down.
 
-    The downtime advances the lease clock in full. Otherwise leases would never expire in a store that is open only for
-    moments.
+    Unlike other gaps between batches, the downtime advances the lease clock in full. Otherwise leases would never
+    expire in an embedded store that is open only briefly each time.
 
     Attributes:
         batches_end: The slot after the last batch that the voter proposed before it stopped.
@@ -70,7 +72,8 @@ class Stopwatch:
     def stamp(self, origin: Origin, now: float) -> None:
         """Record the elapsed time in a batch that is about to be proposed, and restart the stopwatch.
 
-        `origin` is the batch's header. Its `decided_end` says where in the log the measured interval began.
+        `origin` is the batch's header. Its `decided_end` tells the lease clock that all slots below it were proposed
+        before the measured interval began.
         """
         origin.elapsed_ms = self.elapsed_ms(now)
         origin.decided_end = self._decided_end
@@ -84,8 +87,9 @@ class Stopwatch:
             if self.downtime and item.slot < self.downtime.batches_end:
                 continue  # replayed from this node's own log
             if item.proposal_id is not None or not isinstance(item.value, Payload):
-                # The slot holds no other node's batch. Moving `_decided_end` past it keeps the measured interval valid
-                # even if this node proposes its next batch in another ballot.
+                # The slot holds this node's own batch, a no-op or a configuration, so the stopwatch keeps running. Move
+                # `_decided_end` past the slot, so that the lease clock accepts the measured interval even if this node
+                # proposes its next batch in another ballot.
                 if item.slot == self._decided_end:
                     self._decided_end += 1
             # The slot holds another node's batch. If there is no leader, this node is only replaying its log, and the

@@ -15,10 +15,11 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvstore.paxos.types import AcceptorId
 from kvstore.state.transactions.put_batch import count_requests
 
-# A small batch stops waiting for more writes this long after the previous batch. A busy cluster in one region takes its
-# batches sooner anyway.
+# A small batch stops waiting for more writes this long after the previous batch was taken. In a busy cluster within one
+# region, batches become due sooner than this anyway.
 _BATCH_INTERVAL_S: Final = 0.025
-# The most small batches per round trip, which is half of the slots that may be in flight.
+# If round trips are long, small batches wait longer, so that at most this many are taken per round trip. That is half
+# of the slots that may be in flight.
 _BATCHES_PER_ROUND_TRIP: Final = 8
 
 
@@ -28,7 +29,8 @@ class Write:
     Attributes:
         attempts: How often the write was proposed or forwarded. Each attempt may be applied at any later time.
         is_in_flight: Whether its latest attempt has been neither applied nor given up as lost.
-        is_wanted: False once it has been answered, cancelled or submitted again. It is then sent no more.
+        is_wanted: False once the write has been answered or cancelled, or its client has submitted it again as a new
+            `Write`. This object is then not sent any more.
     """
 
     __slots__ = ("attempts", "entry", "is_in_flight", "is_wanted", "request_count", "size_bytes")
@@ -72,7 +74,8 @@ class WriteQueue:
     """A FIFO queue that is drained in batches of at most `requests_max` requests and `bytes_max` bytes.
 
     Attributes:
-        request_count: The queued requests, including unwanted ones until they are skipped or purged.
+        request_count: The number of queued requests. An item whose `is_wanted` has become false still counts until
+            `take` skips it or `purge` removes it.
         forwarded_count: How many of the queued requests were forwarded by followers.
     """
 
@@ -103,7 +106,8 @@ class WriteQueue:
         in flight. Otherwise it may grow for a limited time. The result is inf if the queue is empty.
 
         Args:
-            is_log_syncing: If true, a batch that is taken now would only wait for the next sync, so it may grow.
+            is_log_syncing: If true, the batch may keep growing even if as many requests are queued as are in flight. A
+                batch that was taken now would only wait for the next sync anyway.
         """
         if not self.request_count:
             return inf
@@ -122,7 +126,8 @@ class WriteQueue:
         proposal = ProposedBatch(CommandBatch(), [])
         items = self._items
         size_bytes = 0
-        # `extend` would copy each entry three times, by encoding and decoding it.
+        # Entries are added with `add().CopyFrom`, because `extend` would copy each entry three times, by encoding and
+        # decoding it.
         add_entry = proposal.batch.entries.add
 
         while items:
@@ -151,7 +156,7 @@ class WriteQueue:
         return proposal if proposal.request_count else None
 
     def take_received_forwards(self) -> list[ReceivedForward]:
-        """Dequeue all forwards, for a node that is not the leader to reject."""
+        """Dequeue and return all forwards. A node that is not the leader calls this to reject them."""
         forwards = [item for item in self._items if isinstance(item, ReceivedForward)]
         for forward in forwards:
             forward.is_wanted = False

@@ -1,12 +1,12 @@
 """Tracks writes until they are applied: queuing, batching, proposing or forwarding, resending, and collecting results.
 
-Every client write belongs to a retry session, so the state machine applies it once however often it is proposed. Writes
-without a result are therefore simply resent when the leader changes, the link to the leader is restored, or a *forward*
-(a batch that a follower sends to the leader to propose) is rejected or times out.
+Every client write belongs to a retry session, so the state machine applies it once however often it is proposed. A
+write without a result can therefore simply be resent. That happens when the leader changes, when the link to the leader
+is restored, and when a *forward* (a batch that a follower sends to the leader to propose) is rejected or times out.
 
-For clients that have no session, such as etcd's, the node opens its *own session* through the log, on first use. If the
-state machine expires that session, the writes that were certainly not applied move to a new session. A session is
-*attached* to a node while that node accepts its writes.
+Some clients, such as etcd's, have no session. For their writes, the node opens its *own session* through the log, on
+first use. If the state machine expires that session, the writes that were certainly not applied move to a new session.
+A session is *attached* to a node while that node accepts its writes.
 
 A node responds when it applies a write itself, regardless of which node proposed it. Responses thus survive leader
 changes, and clients read their own writes on that node.
@@ -63,17 +63,23 @@ class WriteTracker:
 
         # The node's own session
         self._session = 0  # 0 while none is open
-        self._own_sessions: set[int] = set()  # includes expired ones, whose writes still get results
-        self._own_open_request_id = 0  # the id of the latest request to open the own session
+        # All of the node's own sessions. Expired sessions are included, because their writes still get results.
+        self._own_sessions: set[int] = set()
+        self._own_open_request_id = 0  # the id of the latest request to open such a session
         self._next_sequence = 1
-        # An ordered set of the writes that wait for the session to open or to have room.
+        # An ordered set of the writes that have no sequence number yet. They wait for the session to open, or for
+        # earlier writes to get their results.
         self._unnumbered: OrderedDict[Write, None] = OrderedDict()
         self._sessionless_count = 0  # the unanswered requests from `add`, numbered or not
 
     # Writes without a session
 
     def add(self, entry: Entry) -> Write:
-        """Queue a write in the node's session. The response is `WriteApplied`. Raises `Overloaded` at the limit."""
+        """Queue a write in the node's own session. The response is `WriteApplied`.
+
+        Raises:
+            Overloaded: If more than `sessionless_writes_max` requests would be pending.
+        """
         write = Write(entry)
         if self._sessionless_count + write.request_count > self._config.sessionless_writes_max:
             raise Overloaded
@@ -86,7 +92,7 @@ class WriteTracker:
         return write
 
     def cancel(self, write: Write) -> bool:
-        """Drop a write that `add` returned, and return whether it is certain never to be proposed."""
+        """Cancel a write that `add` returned. Return True if it was never sent, and so cannot be applied."""
         if write in self._unnumbered:
             del self._unnumbered[write]
             write.is_wanted = False
@@ -100,7 +106,10 @@ class WriteTracker:
         return not write.attempts
 
     def _try_to_number(self, write: Write) -> bool:
-        """Give a write its sequence number and queue it, unless the node's session is full or has yet to be opened."""
+        """Give a write its sequence number in the node's own session, and queue it.
+
+        Return False instead if that session has yet to be opened, or if too many writes are pending.
+        """
         if not self._session:
             if self._own_open_request_id not in self._opening:
                 self._own_open_request_id = self.open_session()
@@ -185,7 +194,10 @@ class WriteTracker:
             self.queue.add(write)
 
     def withdraw(self, session: int, sequence: int) -> bool:
-        """Cancel a write only if it was never sent, and return whether it was cancelled. Otherwise it gets a result."""
+        """Cancel a write if it was never sent, and return whether it was cancelled.
+
+        A write that has already been sent is left alone, and gets its result as usual.
+        """
         pending = self._pending.get(session, {})
         if sequence not in pending or pending[sequence].attempts:
             return False
@@ -201,9 +213,10 @@ class WriteTracker:
             self.abandoned.add(write.entry)
 
     def _after_cancelling(self) -> None:
-        """Queue the waiting writes that now fit, and purge the queue if it holds mostly cancelled writes.
+        """Queue the unnumbered writes that now fit, and purge the queue if it holds mostly cancelled writes.
 
-        Without a leader nothing drains the queue, so the writes of clients that time out would pile up.
+        The purge is needed because nothing drains the queue while there is no leader. The writes of clients that time
+        out would otherwise pile up.
         """
         self._number_waiting_writes()
         queued_locally = self.queue.request_count - self.queue.forwarded_count
@@ -272,8 +285,9 @@ class WriteTracker:
             if session in self._own_sessions:
                 outcome = self._complete(pending.pop(sequence), result)
                 self._complete_sessionless(write, outcome)
-            # The client may have sent the same puts through another node, grouped differently. The pending entry then
-            # waits until it is applied itself.
+            # The client may also have sent the same puts through another node, grouped into different entries. If the
+            # applied entry has another number of requests, it is such a copy, and the pending write keeps waiting until
+            # its own entry is applied.
             elif write.request_count == count_requests(entry):
                 outcome = self._complete(pending.pop(sequence), result)
                 by_session.setdefault(session, []).append((sequence, outcome))
@@ -288,11 +302,15 @@ class WriteTracker:
         write.is_in_flight = False
         self._forget(write)
         if write.attempts > 1 and isinstance(result, Rejection) and result.session_expired:
-            return replace(result, outcome_unknown=True)  # an earlier copy may have preceded the expiry
+            # An earlier attempt may have been applied before the session expired.
+            return replace(result, outcome_unknown=True)
         return result
 
     def _complete_sessionless(self, write: Write, result: Result) -> None:
-        """Respond to a write of the node's own session, or retry it in a new session if that is needed and safe."""
+        """Respond to a write of the node's own session.
+
+        If the session has expired, and the write was certainly not applied, retry the write in a new session instead.
+        """
         if isinstance(result, Rejection) and result.session_expired:
             if write.entry.session == self._session:
                 self._session = 0
@@ -305,7 +323,10 @@ class WriteTracker:
         self.responses.append(WriteApplied(write, result))
 
     def _complete_open_session(self, request: OpenRetrySession, session: int) -> None:
-        """Start to use a newly opened session, or report it to its client. Ignore the requests of other processes."""
+        """Start to use a newly opened session, or report it to its client.
+
+        A request that another node or an earlier process of this node made is ignored.
+        """
         is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation
         if not is_ours or request.number not in self._opening:
             return
@@ -328,10 +349,11 @@ def _awaits_result(write: Write) -> bool:
 class Proposals:
     """The leader's proposals in flight, and its batching policy.
 
-    An idle leader proposes immediately. A busy one waits until as many requests are queued as are in flight, or until
-    a batch is full. A steady load thus spreads evenly over a few slots. Slots take long to decide if nodes are far
-    apart or disks are slow. Waiting for the earlier slots would then double a write's latency, so the wait also has a
-    time limit (`WriteQueue.due_at`).
+    An idle leader proposes immediately. A busy leader waits until as many requests are queued as are in flight, or
+    until a batch is full. A steady load thus spreads evenly over a few slots.
+
+    The wait also has a time limit (`WriteQueue.due_at`). If nodes are far apart or disks are slow, slots take long to
+    decide, and waiting for the earlier slots would double a write's latency.
     """
 
     def __init__(
@@ -357,7 +379,10 @@ class Proposals:
         self.in_flight: dict[ProposalId, ProposedBatch] = {}
 
     def next_proposal_at(self) -> float:
-        """Return until when the queued writes wait for their batch to grow, or for `Quota.delay_after_s`."""
+        """Return when to propose the next batch.
+
+        Until then, the queued writes wait for their batch to grow, or for the delay from `Quota.delay_after_s`.
+        """
         if not self._paxos.proposal_capacity:
             return inf
         in_flight = sum(proposal.request_count for proposal in self.in_flight.values())
@@ -380,7 +405,7 @@ class Proposals:
             self._delayed_until = now + delay_s if delay_s else -inf
 
     def propose(self, proposal: ProposedBatch, now: float) -> None:
-        """Propose a batch in the next slot. Paxos must have room for another proposal in flight."""
+        """Propose a batch in the next slot. Call this only if `Paxos.proposal_capacity` allows another proposal."""
         origin = proposal.batch.origin
         config = self._config
         # These fields identify the proposer. They also make the batch's bytes unique, as `Paxos.propose` requires.
@@ -393,14 +418,15 @@ class Proposals:
         self.stopwatch.stamp(origin, now)
         self._stamp_time(origin)
 
-        # All leaders agree on a slot's configuration, so the rules change at one slot and never change back.
+        # The batch is applied under the rules of this cluster version. The version comes from the slot's configuration,
+        # on which all leaders agree, so the rules change at one slot and never change back.
         proposal.batch.version = ClusterConfiguration.of(self._paxos.proposal_configuration).version
         value = proposal.batch.SerializeToString()
         proposal_id = self._paxos.propose(value, now, awaited_by=proposal.forwarded_by)
         self.in_flight[proposal_id] = proposal
 
     def propose_entries(self, entries: Sequence[Entry], now: float) -> ProposedBatch:
-        """Like `propose`, but for entries of the leader's own, which go ahead of the queued writes."""
+        """Propose entries that the leader itself has created, at once and ahead of the queued writes. See `propose`."""
         # With an empty `local`, the entries are not resent if they are lost.
         proposal = ProposedBatch(CommandBatch(entries=entries), local=[])
         self.propose(proposal, now)

@@ -1,13 +1,14 @@
 """Automatic compaction. `revision_to_compact` holds the policy, and `AutoCompactor` gathers its inputs.
 
-History has *expired* once it is older than `HistoryRetention` requires. A *budget* is the room that a quota leaves for
-history. `Maintainer` polls the compactor.
+History has *expired* once `HistoryRetention` no longer requires it to be kept. A *budget* is the number of bytes that a
+quota leaves for history. `Maintainer` polls the compactor.
 
-The leader chooses the revision, and proposes an ordinary compaction. No write waits for a compaction: history that
-exceeds its budget stays until the compaction is applied (`kvstore.replica.storage.quota`).
+The leader chooses the revision, and proposes an ordinary compaction. Writes do not wait for that compaction, so the
+history may exceed its budget until the compaction is applied (`kvstore.replica.storage.quota`).
 
-Deleted keys are history like any other, so a large delete in a full store discards all history before the delete. There
-is no other way to free the space, because a compaction always discards the oldest revisions first.
+A compaction always discards the oldest revisions first, and the values of deleted keys are history like any other. So a
+large delete in a full store leads to a compaction that discards all history before the delete. There is no other way to
+free the space of the deleted values.
 """
 
 from collections import deque
@@ -19,7 +20,8 @@ from kvstore.replica.config import HistoryRetention
 from kvstore.replica.storage.quota import HistoryLimit, Quota
 from kvstore.state.reader import StoreReader
 
-_STEPS: Final = 8  # history is compacted in steps of 1/_STEPS of its age, length or size
+# History is compacted in steps of 1/_STEPS of its limit, whether the limit is an age, a number of revisions or a size.
+_STEPS: Final = 8
 _REVISIONS_STEP_MIN: Final = 1000  # fewest revisions between two compactions, if retention is by revisions
 
 
@@ -27,13 +29,15 @@ def revision_to_compact(*, compacted: int, expired: int, quiet: HistoryLimit, bu
     """Return the oldest revision to keep, which is `compacted` if nothing is to be discarded.
 
     Args:
-        expired: The oldest revision that the retention asks for.
-        quiet: History within this limit is kept even if it has expired. A limit of 0 bytes turns this off.
+        compacted: The revision of the latest compaction.
+        expired: The history below this revision has expired.
+        quiet: History within this limit is kept even if it has expired (`HistoryRetention.quiet_bytes`). A limit of 0
+            bytes turns this off.
         budgets: History beyond one of these limits is discarded even if it has not expired.
     """
 
     def to_fit(limit: HistoryLimit) -> int:
-        """Return the revision that brings the history one step below `limit`, or `compacted` if it already fits."""
+        """Return the revision that shrinks the history to 7/8 of `limit`, or `compacted` if it already fits."""
         if limit.history.kept_bytes(compacted) <= limit.bytes_max:
             return compacted
         return limit.history.revision_keeping(limit.bytes_max * (1 - 1 / _STEPS))
@@ -71,7 +75,10 @@ class CounterSampler:
         self.next_deadline = -inf
 
     def resume(self, *, paused_s: float) -> None:
-        """Leave out a pause from the samples' ages, and have the next `poll` repeat the last result."""
+        """Continue after a pause of `paused_s`, which does not count towards the age of the samples.
+
+        The next `poll` returns the last result again, unless it has a newer result.
+        """
         self._samples = deque(_Sample(taken_at + paused_s, value) for taken_at, value in self._samples)
         if self._last_returned is not None:
             self._samples.appendleft(_Sample(-inf, self._last_returned))
@@ -79,7 +86,11 @@ class CounterSampler:
         self.next_deadline = -inf
 
     def poll(self, now: float, *, counter: int) -> int | None:
-        """Sample `counter` if due, and return the newest sample that has reached `age_s` since the last call."""
+        """Take a sample of `counter` if one is due, and return the counter's value from at least `age_s` ago.
+
+        The result is the newest of the samples that have become `age_s` old since the last call, or None if there are
+        none.
+        """
         if now < self.next_deadline:
             return None
         samples = self._samples
@@ -115,7 +126,10 @@ class AutoCompactor:
         self.early_count = 0
 
     def recall(self, now: float, *, time_ms: int) -> None:
-        """Take the ages of the existing revisions from their stamps. `time_ms` is the Unix time at `now`."""
+        """Learn how old the existing revisions are, from the times that are stored with them.
+
+        `time_ms` is the Unix time at `now`.
+        """
 
         def revision_before(age_s: float) -> int | None:
             revision = self._store.stamps.revision_at(time_ms - int(age_s * 1000))
@@ -125,7 +139,10 @@ class AutoCompactor:
             self._sampler.recall(now, revision_before)
 
     def resume(self, *, paused_s: float) -> None:
-        """Continue under a new leader. Repeat the last compaction, which the old leader may not have proposed."""
+        """Continue after a change of leader. `paused_s` is how long there was no leader.
+
+        `poll` may then return its last revision again, because the old leader may not have proposed that compaction.
+        """
         self._proposed_revision = 0
         if self._sampler is not None:
             self._sampler.resume(paused_s=paused_s)

@@ -1,12 +1,13 @@
 """Corruption check: replicas compare their state hashes (digests) at the same slots.
 
-Equal logs produce equal states, so a replica whose hash differs from that of a majority of voters is corrupt and must
-stop serving. If all voters report and no hash has a majority, each voter raises its CORRUPT alarm.
+Equal logs produce equal states, so a replica whose hash differs from the hash of a majority of voters is corrupt and
+must stop serving. If all voters report and no hash has a majority, each voter raises its CORRUPT alarm.
 
-A check runs every `CHECK_INTERVAL_SLOTS` slots and at every slot that activates a CORRUPT alarm. An alarm can be
-outdated: an operator may have repaired its cause, or the replica may have replaced its corrupt state before the
-activation was committed. A replica with an alarm therefore activates the alarm again to trigger a check, and clears the
-alarm if the local hash matches the majority's.
+A check runs every `CHECK_INTERVAL_SLOTS` slots, and at every slot that activates a CORRUPT alarm.
+
+An alarm can be outdated: an operator may have repaired its cause, or the replica may have replaced its corrupt state
+before the alarm's activation was decided. A replica that has an alarm therefore proposes the activation again, only to
+trigger a check. If its hash then matches the majority's hash, it clears the alarm.
 """
 
 from collections.abc import Callable, Collection
@@ -117,7 +118,8 @@ class CorruptionCheck:
         self._write = write
         self._digests = DigestTable(acceptor_id)
         self._alarm = AlarmMember(memberID=node_id_of(acceptor_id), alarm=CORRUPT)
-        # The slot of the check that the last activation triggered. An earlier check cannot clear the alarm.
+        # The slot of the check that the latest activation of a CORRUPT alarm triggered. An earlier check cannot clear
+        # this node's alarm.
         self._alarm_slot = Slot(0)
         self._last_split_slot: Slot | None = None  # the last check that raised the alarm for lack of a majority
         self._last_cleared_slot: Slot | None = None  # the last check that cleared the alarm
@@ -159,12 +161,15 @@ class CorruptionCheck:
         self._evaluate()
 
     def receive(self, sender: AcceptorId, digest: StateDigest) -> None:
-        """Record a peer's hash. Raises `StateCorrupt` if the local one differs from the majority's."""
+        """Record a peer's hash. Raises `StateCorrupt` if the local hash differs from the majority's."""
         self._digests.add_remote(sender, digest)
         self._evaluate()
 
     def recheck(self, now: float) -> None:
-        """Trigger another check, with exponential backoff, while this node's alarm is active. Call at `recheck_at`."""
+        """Trigger another check if this node's alarm is still active. Call this at `recheck_at`.
+
+        The interval between these checks doubles each time.
+        """
         if not self._has_alarm:
             self.recheck_at = inf
             self._backoff_s = _RECHECK_MIN_S

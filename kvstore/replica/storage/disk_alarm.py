@@ -1,7 +1,8 @@
 """Raises the NOSPACE alarm when disks are nearly full, to keep the remaining space for deletes and compaction.
 
-Each voter reports in its heartbeat replies whether its disk has room. The leader proposes a `DiskAlarm` entry that
-lists the voters without room. An entry with an empty list ends the alarm. `Maintainer` runs the check periodically.
+Each voter reports in its heartbeat replies whether it has enough free disk space. The leader proposes a `DiskAlarm`
+entry that lists the voters that do not. An entry with an empty list clears the alarm. `Maintainer` runs the check
+periodically.
 """
 
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from kvstore.state.reader import StoreReader
 
 
 class DiskAlarmProposer:
-    """Raises the alarm while no quorum of live voters has room, and ends the alarm once a quorum has room again.
+    """Raises the alarm while no quorum of live voters has enough free disk space, and clears it once a quorum has.
 
     `submit` queues an entry for the log. The entry may be lost, so it is repeated until the store shows its effect.
     """
@@ -37,7 +38,8 @@ class DiskAlarmProposer:
         live_voters = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
         out_of_disk = [voter for voter in live_voters if voter in verdicts and not verdicts[voter].has_room]
 
-        # A new leader has yet to hear from some voters. It acts only if their state makes no difference.
+        # A new leader has yet to hear from some voters. It changes the alarm only if their reports could not alter the
+        # outcome.
         with_room = [voter for voter in live_voters if voter not in out_of_disk]
         known_with_room = [voter for voter in with_room if voter in progress.reports]
         if len(known_with_room) >= configuration.quorum_size:
@@ -49,7 +51,7 @@ class DiskAlarmProposer:
         self._submit_if_needed(member_ids, now)
 
     def _submit_if_needed(self, member_ids: list[int], now: float) -> None:
-        """Submit the members that are out of disk, unless the store has this list or it was submitted recently."""
+        """Submit a `DiskAlarm` with `member_ids`, unless the store has this list or it was submitted recently."""
         if member_ids == self._store.alarms.members_out_of_disk:
             return
         if member_ids != self._submitted or now >= self._resubmit_at:

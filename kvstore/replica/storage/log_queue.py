@@ -1,9 +1,11 @@
 """Queues all reads and writes of a running node's acceptor log, because the log cannot be used during a sync.
 
 One sync runs at a time, outside the node's loop. Records that arrive during a sync stay in memory, and share the next
-sync. The node goes on deciding and applying slots with its peers' votes, so a stalled disk holds up only its own
-promises and votes, until the queue is full. `kvstore.state.slots.unlogged` says how the applied slots survive a crash
-meanwhile.
+sync. Meanwhile the node goes on deciding and applying slots with its peers' votes. So until the queue is full, a
+stalled disk holds up only the node's own promises and votes.
+
+The node may thus apply a slot that its log does not have on disk yet. `kvstore.state.slots.unlogged` explains how such
+a slot survives a crash.
 """
 
 from collections.abc import Callable, Hashable, Iterator
@@ -19,7 +21,7 @@ from kvstore.replica.steps import AppendLog, MembershipChanged, ReadLog, Step, S
 from kvstore.state.slots.unlogged import Unlogged
 
 _RECORD_OVERHEAD_BYTES: Final = 1024
-"""Approximate memory of a record apart from its value, with the messages that wait for it."""
+"""Approximate memory of a record apart from its value, including the messages that wait for the record's sync."""
 
 
 class LogQueue:
@@ -67,7 +69,10 @@ class LogQueue:
         self._reads.pop(reader, None)
 
     def find_unlogged(self, new_slots: range) -> Unlogged:
-        """Return the latest unsynced record of each of `new_slots`, to be saved in the same commit as the state."""
+        """Return the records of `new_slots` that the log has not synced yet, to be saved in the state's next commit.
+
+        If a slot has several such records, only the latest is returned.
+        """
         records = (*self._syncing_records, *self._records)
         latest = {record.slot: record for record in records if not isinstance(record, PromiseRecord)}
         encoded = [(slot, self._encode_record(record)) for slot, record in latest.items() if slot in new_slots]
@@ -98,7 +103,7 @@ class LogQueue:
     def take_steps(self, now: float) -> Iterator[Step]:
         """Yield the queued work, followed by a sync if the work includes a write. Call this only if `has_steps`."""
         needs_sync = self._has_writes
-        if self._records:  # first, because the other steps may refer to these slots
+        if self._records:  # append first, because the other steps may refer to these slots
             write = LogWrite(self._queued_write_id, tuple(self._records))
             self._records = []
             self._records_bytes = 0
@@ -124,7 +129,10 @@ class LogQueue:
             yield SyncLog()
 
     def on_synced(self, now: float) -> None:
-        """Release the promises and votes that the sync has made durable, but not those that were queued meanwhile."""
+        """Let Paxos send the promises and votes that the sync has made durable.
+
+        Records that were queued during the sync wait for the next sync.
+        """
         self.syncing_since = inf
         self._syncing_records = ()
         self._paxos.on_persisted(self._committed_write_id, now)

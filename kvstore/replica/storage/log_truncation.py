@@ -31,7 +31,7 @@ class _Pin(NamedTuple):
 
 
 class LogRetention:
-    """Computes `first_slot`, which is the oldest slot that the log must retain and never decreases.
+    """Computes `first_slot`, the oldest slot that the log must retain. It never decreases.
 
     At start-up the log holds the applied slots in [`first_slot`, `applied_end`). Only their total size, `log_bytes`, is
     known, so they are assumed to be equally large.
@@ -71,9 +71,10 @@ class LogRetention:
             self._retained_bytes -= oldest.size_bytes
 
     def pin(self, owner: object, slot: Slot, *, extra_bytes_max: int) -> None:
-        """Retain the log from `slot` on for a peer that is fetching a snapshot ending there.
+        """Retain the log from `slot` on, for a peer that is fetching a snapshot of the slots below `slot`.
 
-        The pinned slots are truncated anyway if the log would exceed its size limit by more than `extra_bytes_max`.
+        The pinned slots are truncated anyway if the log would exceed its size limit by more than `extra_bytes_max`, or
+        would grow beyond `_PINNED_FACTOR` times either of its limits.
         """
         allowed_bytes = min(extra_bytes_max, (_PINNED_FACTOR - 1) * self._bytes_max)
         self._pins[owner] = _Pin(slot, max(0, allowed_bytes))
@@ -91,7 +92,7 @@ class LogRetention:
         self._open_segment_start = applied_end
 
     def _exceeds_limits(self, applied_end: Slot) -> bool:
-        """Return whether the log is too large, given the pins on its oldest segment."""
+        """Return whether the log is too large. The limits are higher while the oldest segment is pinned."""
         slots_max = self._slots_max
         bytes_max = self._bytes_max
         pins = [pin for pin in self._pins.values() if self.first_slot <= pin.slot < self._segments[0].end]

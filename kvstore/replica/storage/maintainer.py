@@ -1,9 +1,14 @@
 """The maintenance stage of the replica's loop, and the maintenance commands that a leader proposes.
 
-The leader expires unused sessions and compacts history. It times both with its own clock and proposes them as log
-entries, so that all replicas agree whatever their clocks say. Followers keep the same timers, so that elections do not
-postpone the tasks. Time without a leader does not count, because clients cannot retry during it. A starting node takes
-the age of the history from the revisions' stamps, so that restarts do not postpone compaction either.
+The leader expires unused sessions and compacts history. It times both tasks with its own clock and proposes them as log
+entries, so that all replicas agree whatever their clocks say. Followers keep the same timers, so that an election does
+not postpone the tasks.
+
+The timers stop while there is no leader. Sessions exist so that clients can retry, and clients cannot retry during that
+time.
+
+A starting node learns how old its history is from the times that are stored with the revisions, so that a restart does
+not postpone compaction either.
 """
 
 from collections.abc import Callable, Iterator
@@ -37,7 +42,8 @@ class Maintainer:
     Args:
         submit: Queues a write.
         time_ms: Returns the cluster's Unix time, or None while that is unknown.
-        replay_end: For the only voter, the slot after the last batch of its previous run; otherwise 0.
+        replay_end: If this node is the only voter, the slot after the last batch that it proposed before its restart.
+            Otherwise 0. No compaction or session expiry is proposed until the slots below it are applied.
 
     Attributes:
         propose_at: When to call `propose_due`.
@@ -67,12 +73,14 @@ class Maintainer:
         self._quota = quota
         self._time_ms = time_ms
         self.compactor = AutoCompactor(config.history, store, quota)
-        self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)  # finds `applied_end` as of one TTL ago
+        # Finds `applied_end` as it was one session TTL ago.
+        self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
 
         self._has_recalled = False  # whether the compactor has read the ages of the existing revisions
         self._has_leader = False
         self._leadership_changed_at = 0.0
-        self._next_history_bytes = inf  # the history size at which `propose_due` runs ahead of its timer
+        # Once the history reaches this size, `propose_due` runs at once instead of waiting for its timer.
+        self._next_history_bytes = inf
         self._replay_end = replay_end
         self._is_replaying = store.applied_end < replay_end  # compaction and expiry wait for the replay
         self.propose_at = -inf
@@ -97,7 +105,8 @@ class Maintainer:
                 self._log_queue.truncate(first_slot)
             scheduler.run_due(now, is_leader=self._paxos.is_leader)  # collects garbage and commits
 
-        # Nothing is applied during a checkpoint, so none begins while an earlier sync is still waiting for the disk.
+        # Do not begin a checkpoint while a sync of the log from an earlier iteration is still waiting for the disk. The
+        # checkpoint would wait for the same disk, and nothing is applied during a checkpoint.
         if scheduler.needs_checkpoint and self._log_queue.syncing_since >= now:
             yield CheckpointState(scheduler.begin_checkpoint(now))
 
@@ -108,7 +117,7 @@ class Maintainer:
     def _persist_configuration(self, newest: EffectiveConfiguration) -> None:
         """Have the state checkpointed once `newest` has taken effect, and then report its epoch to the leader.
 
-        The leader holds back the next membership change until a quorum has done so.
+        The leader holds back the next membership change until a quorum has reported that epoch.
         """
         if self._store.durable_end >= newest.from_slot:
             publish(self._paxos, durable_epoch=newest.configuration.epoch)
@@ -130,7 +139,10 @@ class Maintainer:
             self._compact(now)
 
     def _has_history_grown(self) -> bool:
-        """Return whether to check the history's budget at once, because writes could outrun the timer."""
+        """Return whether the history has grown so much that its budget must be checked at once.
+
+        Fast writes could otherwise exceed the budget by far before the timer of `propose_due` fires.
+        """
         return self._store.key_index.history_in_database.total_bytes >= self._next_history_bytes
 
     def _expire_sessions(self, now: float) -> None:
@@ -152,7 +164,10 @@ class Maintainer:
             self._submit(Entry(principal=INTERNAL_PRINCIPAL, compaction=CompactionRequest(revision=revision)))
 
     def next_deadline(self) -> float:
-        """Return when there is work. Heartbeats and election timers wake the node often enough for `propose_at`."""
+        """Return when the loop next has to run for maintenance.
+
+        A future `propose_at` is left out, because heartbeats and election timers wake the node often enough for it.
+        """
         if self.propose_at == -inf:
             return -inf
         if self._store.phase is Phase.CHECKPOINTING:
@@ -180,7 +195,7 @@ class Maintainer:
     def on_leadership_changed(self, change: LeadershipChanged, now: float) -> None:
         """Pause the timers while there is no leader, and resume them when there is a leader again.
 
-        A new leader proposes its maintenance at once, because an embedded store may be open for only a moment.
+        A new leader proposes its maintenance at once, because an embedded store may be open only briefly.
         """
         paused_s = 0.0 if self._has_leader else now - self._leadership_changed_at
         self._has_leader = change.leader is not None

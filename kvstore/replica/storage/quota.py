@@ -1,21 +1,25 @@
 """Enforces the storage quotas on the leader, which limits how many bytes each batch may add.
 
-The database's quota counts the bytes of the rows that are kept, not SQLite's pages, whose fill depends on the order of
-past writes. Two kinds of rows do not count against the quota, until all rows together take twice the quota:
+The database's quota counts the bytes of the rows that are kept. It does not count SQLite's pages, because how full
+those are depends on the order of past writes. Two kinds of rows do not count against the quota, as long as all rows
+together take less than twice the quota:
 
-- *Garbage*: rows that are compacted but not yet deleted. Garbage collection can therefore give way to writes, and pause
-  for a *transfer*, which is a backup or a snapshot that is being sent.
-- History that *yields* to the quota, which means that it is compacted early if writes need the room. Such history can
-  therefore stay until a write has really taken its place.
+- *Garbage*: rows that are compacted but not yet deleted. Because garbage does not count, garbage collection can give
+  way to writes. It can also pause for a *transfer*, which is a backup or a snapshot that is being sent.
+- History that *yields* to the quota, which means that it is compacted early if writes need the space. Because such
+  history does not count, it can be kept until a write has really taken its place.
 
-The room between the quota and twice the quota is the *reserve*. The `Pressure` says how much of the reserve is taken,
-and so how urgent garbage collection is.
+The space between the quota and twice the quota is the *reserve*. `Pressure` says how much of the reserve is taken, and
+so how urgent garbage collection is.
 
-The key index's quota bounds memory, so its reserve lies below the quota, and history is discarded earlier.
+The key index has a quota too. That quota bounds memory, so its reserve lies below the quota instead of above it. The
+index's reserve is a quarter of the memory that the current keys leave free. History that yields is compacted once it
+reaches into that reserve.
 
-Replicas collect garbage at their own pace and may have different quotas, so they cannot each check a quota when they
-apply a command. Instead, the leader writes its remaining room into each batch. `kvstore.state.alarms` charges the
-commands to that room, with the same result on every replica.
+Replicas collect garbage at their own pace and may have different quotas. If each replica checked its own quota when it
+applied a command, they could get different results. Instead, the leader writes into each batch how many bytes the batch
+may add (`quota_room`). `kvstore.state.alarms` charges the commands against that number, with the same result on every
+replica.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -34,36 +38,42 @@ from kvstore.state.mvcc.history_size import HistorySize
 from kvstore.state.store import StoreMaintainer
 from kvstore.state.transactions.put_batch import split_entry
 
-_AMPLE_ROOM_BYTES: Final = 256 << 20  # with this much room, batches carry no limit, which saves time
-# History may always take this share of a quota. Discarding so little would prevent an undo and free almost nothing.
+# While at least this many bytes are free under the quota, batches carry no limit, which saves time.
+_AMPLE_ROOM_BYTES: Final = 256 << 20
+# History may always take this fraction of a quota. Discarding so little history would free almost nothing, and would
+# keep users from undoing recent changes.
 _HISTORY_SHARE_MIN: Final = 1 / 64
-_SLOWED_BYTES_PER_S: Final = 4 << 20  # about a tenth of the rate at which a small machine sends a snapshot
-# The current keys leave some room under the index's quota. History must keep this share of that room free.
+# The rate to which writes are slowed at `Pressure.SAVE_ROOM`. It is about a tenth of the rate at which a small machine
+# sends a snapshot.
+_SLOWED_BYTES_PER_S: Final = 4 << 20
+# Of the memory that the current keys leave free under the key index's quota, history must leave this fraction unused.
 _INDEX_RESERVE_SHARE: Final = 1 / 4
 
 
 class Pressure(IntEnum):
     """How much of the reserve is taken by garbage, in eighths. Writes are refused once the reserve is full.
 
-    Under heavy writing, garbage settles at `KEEP_PACE`. The room from there to `ABORT_TRANSFERS` is for the writes
-    during a backup or a snapshot, which pauses garbage collection.
+    Under a heavy write load, the garbage levels off at `KEEP_PACE`. The part of the reserve from there to
+    `ABORT_TRANSFERS` is for the writes that arrive during a transfer (a backup or a snapshot), because a transfer
+    pauses garbage collection.
     """
 
     NONE = 0
     KEEP_PACE = 1
-    """Collection deletes more than is written, and writes wait for that."""
+    """Garbage collection must delete more bytes than are written, and writes wait until it has."""
     SAVE_ROOM = 2
-    """Writes are slowed so that a running transfer can finish, and a new transfer waits for collection."""
+    """Writes are slowed so that a running transfer can finish. A new transfer first waits for garbage collection."""
     ABORT_TRANSFERS = 6
-    """A leader collects even during a transfer, which then fails."""
+    """A leader collects garbage even during a transfer, which makes the transfer fail."""
 
 
 def _pressure(*, garbage_bytes: int, room_bytes: float, reserve_bytes: float) -> Pressure:
-    """Return the pressure on a quota that refuses writes after another `room_bytes`."""
+    """Return the pressure on one quota. `room_bytes` is how much more can be written before writes are refused."""
     room_bytes = max(room_bytes, 0)
     if not garbage_bytes or room_bytes >= reserve_bytes:
         return Pressure.NONE
-    reserve_bytes = min(reserve_bytes, room_bytes + garbage_bytes)  # collection cannot free more
+    # Garbage collection can free at most `garbage_bytes`, so leave out the part of the reserve that other rows take.
+    reserve_bytes = min(reserve_bytes, room_bytes + garbage_bytes)
     eighths = 8 * (1 - room_bytes / reserve_bytes)
     return max(level for level in Pressure if level <= eighths)
 
@@ -88,18 +98,18 @@ class Quota:
         self._database_bytes = config.quota_bytes or inf  # the database's quota
         self._index_bytes = config.index_quota_bytes or inf  # the key index's quota
         share = _HISTORY_SHARE_MIN if config.history.yields_to_quota else inf
-        # The bytes of history that never yield to each quota.
+        # For each quota, how many bytes of history are never compacted early.
         self._database_history_min = share * self._database_bytes
         self._index_history_min = share * self._index_bytes
         self.history_bytes_min = min(self._database_history_min, self._index_history_min)
 
     def required_bytes(self) -> int:
-        """Return the database's size in use, without the history that would yield to writes."""
+        """Return the size in use of the database, not counting the history that would be compacted early for writes."""
         protected_history_bytes = min(self._store.history_bytes(), self._database_history_min)
         return self._store.live_bytes() + int(protected_history_bytes)
 
     def _index_room_bytes(self) -> float:
-        """Return the room left under the key index's quota, which is negative if the quota is exceeded."""
+        """Return the free bytes under the key index's quota. The result is negative if the quota is exceeded."""
         return self._index_bytes - self._store.index_size_in_use_bytes()
 
     def _index_history_bytes(self) -> int:
@@ -109,9 +119,11 @@ class Quota:
     def history_budgets(self) -> list[HistoryLimit]:
         """Return the limits on the history's size in the database and in the key index.
 
-        History may take all the room that the current keys leave in the database, and 3/4 of that room in the index.
+        In the database, history may take all the space that the current keys leave free under the quota. In the key
+        index, it may take 3/4 of the memory that they leave free.
 
-        There is no limit during NOSPACE. Writes are refused anyway, and the operator may want to undo what caused it.
+        There are no limits while the NOSPACE alarm is active. Writes are refused anyway, and the operator may need the
+        history to undo the writes that caused the alarm.
         """
         if self._has_alarm():
             return []
@@ -144,9 +156,10 @@ class Quota:
         return max(on_database, on_index)
 
     def delay_after_s(self, batch: CommandBatch) -> float:
-        """Return how long the next batch must wait after this one, so that writes do not outrun a transfer.
+        """Return how long the next batch must wait after this one, so that a running transfer has time to finish.
 
-        The delay does not depend on the transfer's speed, or a slow receiver could stop all writes.
+        Garbage collection is paused during a transfer, so fast writes would fill the reserve. The delay does not depend
+        on the transfer's speed, because a slow receiver could then stop all writes.
         """
         if not self._store.is_garbage_collection_paused or self.pressure() < Pressure.SAVE_ROOM:
             return 0.0
@@ -160,11 +173,16 @@ class Quota:
         return any(alarm.alarm == NOSPACE for alarm in self._store.alarms.all())
 
     def limit(self, batch: CommandBatch, *, unapplied: Collection[CommandBatch]) -> None:
-        """Set `batch.quota_room` if a quota is near. The `unapplied` batches, proposed earlier, take room first."""
+        """If a quota is nearly reached, set `batch.quota_room`, which limits how many bytes the batch may add.
+
+        `unapplied` are the batches that were proposed earlier and are not applied yet. The bytes that they will add are
+        subtracted first.
+        """
         config = self._config
         store = self._store
         is_out_of_space = store.alarms.active and self._has_alarm()
-        # A follower can apply and acknowledge the end of the alarm before the leader has applied it.
+        # Do not reject the batch if an unapplied batch may clear the alarm. A follower can apply that batch, and tell
+        # its client that the alarm is cleared, before the leader has applied it.
         if is_out_of_space and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
@@ -172,7 +190,7 @@ class Quota:
         index = store.key_index
         stored_bytes = self._stored_bytes()
         if index.memory_bytes > self._index_bytes and self._index_room_bytes() < 0:
-            batch.quota_room.SetInParent()  # a room of 0 bytes
+            batch.quota_room.SetInParent()  # the batch may add 0 bytes
             can_yield = self._index_history_bytes() > self._index_history_min
         elif self._database_bytes - stored_bytes < _AMPLE_ROOM_BYTES:
             room_bytes = self._database_bytes - self.required_bytes()
@@ -180,24 +198,28 @@ class Quota:
             if usable_bytes >= _AMPLE_ROOM_BYTES:
                 return
             batch.quota_room.size_bytes = max(0, int(usable_bytes) - self._added_bytes(unapplied))
-            # Rewrites in flight take room only until they are applied, and the old values have become history.
+            # This uses `room_bytes`, from which the unapplied batches are not subtracted. A write that overwrites a key
+            # takes extra space only until it is applied, because the old value then becomes history that can yield.
             can_yield = min(store.history_bytes(), room_bytes) > self._database_history_min
         else:
             return
 
-        # Only an operator can end the alarm, so do not raise it while compaction or collection may still free room.
+        # Only an operator can clear the alarm, so do not raise it while compaction or garbage collection may still free
+        # space.
         if config.raises_quota_alarm and not (can_yield or store.has_garbage):
             batch.quota_room.member_id = node_id_of(config.acceptor_id)  # a write that does not fit raises the alarm
 
     def _added_bytes(self, unapplied: Collection[CommandBatch]) -> int:
-        """Estimate what batches will add, leaving out the entries that will be denied for lack of permission.
+        """Estimate how many bytes these batches will add, leaving out the entries that lack permission.
 
-        A node that has yet to learn of a revocation still forwards such entries.
+        Such entries reach the leader because a node that has yet to learn that a permission was revoked still forwards
+        them.
         """
         auth = self._store.auth
         index = self._store.key_index
         entries: Iterable[Entry] = (entry for pending in unapplied for entry in pending.entries)
-        # A follower can apply a new permission, and accept a write that needs it, before the leader has applied it.
+        # Count all entries if an unapplied batch may change permissions. A follower can apply a new permission, and
+        # accept a write that needs it, before the leader has applied the permission.
         if auth.is_enabled and not any(map(_may_change_permissions, unapplied)):
             entries = _without_denied(entries, auth)
         return sum(added_bytes(entry, index) for entry in entries)
@@ -222,10 +244,11 @@ def _may_end_alarm(batch: CommandBatch) -> bool:
 
 
 def _reject_without_logging_values(batch: CommandBatch) -> None:
-    """Give a batch no room and strip its values, so that retries during NOSPACE do not fill the logs.
+    """Let a batch add 0 bytes and strip its values, so that writes retried during NOSPACE do not fill the logs.
 
-    Full logs would leave no room for deletes. The writes must still go through the log, because a retry may have a
-    cached response. A room of 0 makes sure that all other stripped writes are rejected even if the alarm ends first.
+    If the logs filled the disks, even deletes could not be logged. The writes must still go through the log, because a
+    retry of a write that was applied earlier must get its cached response. The limit of 0 bytes ensures that every
+    other stripped write is rejected, even if the alarm is cleared before the batch is applied.
     """
     batch.quota_room.SetInParent()
     for entry in batch.entries:

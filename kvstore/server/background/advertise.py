@@ -1,7 +1,12 @@
 """Announces that a node is ready, and keeps its name and addresses up to date in the member list.
 
-The node also warns if its peers dial the wrong address or cannot reach it, if a copy of a member calls it, or if anyone
-can use its client port. `tasks.py` starts the coroutines here once the node serves clients.
+This module also logs a warning in each of these cases:
+
+- The peers dial this node at the wrong address, or cannot reach it.
+- A process calls this node and claims to be a member, but may be a copy of that member.
+- Anyone can use the client port without a certificate or a login.
+
+`tasks.py` starts the coroutines here once the node serves clients.
 """
 
 import asyncio
@@ -41,12 +46,13 @@ _WAITING_REPORT_S: Final = 5.0
 async def announce_ready(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
     """Publish this node's name and URLs in the member list and then, as etcd does, log that the node is ready.
 
-    A joining voter also waits for its promotion. Until the node is ready, log periodically what it is waiting for.
+    A node that joins as a voter starts as a learner, and is ready only once it has been promoted. Until the node is
+    ready, log periodically what it is waiting for.
     """
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
-    def is_joining() -> bool:  # a joining member is listed without a name
+    def is_joining() -> bool:  # while this is true, the member list shows the node without a name
         return acceptor_id in node.configuration().promoting or acceptor_id in node.status().pending_voters
 
     def report() -> None:
@@ -76,7 +82,10 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
 
 
 async def warn_of_open_ports(config: ServerConfig, node: Node) -> None:
-    """Warn if other machines need neither a certificate nor a login. The node must have caught up to know that."""
+    """Warn if other machines can use the client port with neither a certificate nor a login.
+
+    Call this only after the node has caught up. Before that, its state may not show whether authentication is enabled.
+    """
     if node.store.auth.is_enabled:
         return
     addresses = await run_in_own_thread(config.exposed_addresses_without_client_certificates)
@@ -89,7 +98,10 @@ async def warn_of_open_ports(config: ServerConfig, node: Node) -> None:
 
 
 def notify_systemd_if_led(node: Node) -> None:
-    """Report readiness once there is a leader, as etcd does, so that `systemctl restart` waits for a quorum."""
+    """Tell systemd that the node is ready, if the cluster has a leader.
+
+    Reporting readiness only then, as etcd does, makes `systemctl restart` wait for a quorum.
+    """
     if node.replica.status().leader is None:
         return
     address = os.environ.pop("NOTIFY_SOCKET", None)  # removed, so that systemd is told only once
@@ -112,7 +124,7 @@ def _client_command(config: ServerConfig) -> str:
         endpoint = f"127.0.0.1:{address.port}" if is_wildcard(address.host) else str(address)
         return shlex.join(["kv-client", "--endpoints", endpoint, "status"])
 
-    # The certificate is valid for the advertised name, which need not be the one that the node listens on.
+    # Use the advertised host name, for which the certificate is valid. The node may listen under another name.
     first_url = config.advertise_client.split(",")[0]
     _scheme, _, host_and_port = first_url.rpartition("://")
     endpoint = f"https://{host_and_port}"
@@ -169,8 +181,9 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
     """
     address = str(config.advertise_peer)
     is_wildcard_host = is_wildcard(config.peers[config.node_id].host)
-    # Update the address if --advertise-peer or --peer-addresses sets it. Also do so if this node is the only member
-    # and nodes that join later could not dial it: it has a wildcard host, or it started on the default address.
+    # Update the address if --advertise-peer or --peer-addresses sets it. Also update it if this node is the only
+    # member, and nodes that join later could not dial its listed address. That is the case if the node has a wildcard
+    # host, or was first started on the default address.
     addresses = list(node.configuration().addresses.values())
     is_alone_and_unreachable = len(addresses) == 1 and (is_wildcard_host or addresses == [str(DEFAULT_PEER)])
     should_update = config.node_id in config.peer_addresses or is_alone_and_unreachable
@@ -192,8 +205,9 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
                 logger.info("updated this node's peer address", extra={"address": address, "previous": listed_address})
                 return
             if listed_address in map(str, config.peer_addresses.values()):
-                # Another node has moved to this one's old address, and each may be waiting for the other to give its
-                # own up. No two members may be listed alike, so spell the new address differently for the moment.
+                # Another node has moved to this node's old address. If the two have swapped addresses, each waits for
+                # the other to release its old address, because no two members may have the same address string. To
+                # break that deadlock, temporarily register the new address with a leading zero in the port.
                 respelled = f"{config.advertise_peer.host}:0{config.advertise_peer.port}"
                 await node.change_members(UpdateMember(config.node_id, respelled))
             logger.warning("cannot update this node's peer address; will retry", extra={"reason": refusal.message})
@@ -214,7 +228,7 @@ def _warn_of_other_address(config: ServerConfig, configuration: ClusterConfigura
 
 
 async def warn_while_unreachable(config: ServerConfig, node: Node, transport: PeerTransport) -> None:
-    """Log a warning for as long as a peer turns this node away because it cannot connect back."""
+    """Log a warning for as long as a peer rejects this node because the peer cannot connect back to it."""
     while True:
         peers = transport.unconfirmed_by
         await asyncio.sleep(PERSISTENT_S)
@@ -238,7 +252,7 @@ async def warn_while_unreachable(config: ServerConfig, node: Node, transport: Pe
 
 
 async def warn_of_copies(config: ServerConfig, transport: PeerTransport) -> None:
-    """Log a warning for as long as a process calls in the name of a member, but does not answer at its address."""
+    """Log a warning for as long as a calling process claims to be a member, but is not at that member's address."""
     while True:
         callers = transport.unconfirmed_callers.persistent(time.monotonic())
         for caller in callers:
@@ -252,7 +266,7 @@ async def warn_of_copies(config: ServerConfig, transport: PeerTransport) -> None
 
 
 def _advise_on_move(config: ServerConfig, node_id: int, address: str) -> str:
-    """Return how to tell the other members that a node is at `address` now."""
+    """Return advice for the operator on how to tell the other members that a node has moved to `address`."""
     if config.uses_etcd_flags:
         return f"run 'etcdctl member update {node_id:x} --peer-urls={config.peer_scheme}://{address}'"
     return (

@@ -1,4 +1,4 @@
-"""Reacts to low disk space: a running node reports an impairment, and a starting node waits for room.
+"""Reacts to low disk space: a running node reports an impairment, and a starting node waits for free space.
 
 `DiskSpace`, from `kvstore.acceptor_log.space`, measures the free space and decides whether it is enough.
 """
@@ -35,7 +35,7 @@ async def report_low_space(space: DiskSpace, node: Node) -> None:
 
 
 async def wait_for_space(space: DiskSpace, config: ServerConfig, tls: NodeTls) -> None:
-    """Wait until the node has room to open its databases.
+    """Wait until the node has enough free disk space to open its databases.
 
     While waiting, open the client port only to serve metrics, and to show the reason in health probes and the console.
     """
@@ -53,7 +53,8 @@ async def wait_for_space(space: DiskSpace, config: ServerConfig, tls: NodeTls) -
             set_reason(STEPPED_ASIDE + reason)
             await asyncio.sleep(_POLL_INTERVAL_S)
             previous, reason = reason, space.reason_not_to_start(monotonic_clock())
-            # No file is open, so the volume can be unmounted, as for a resize. The empty mount point then has room.
+            # The node has no open files yet, so an operator can unmount the volume, for example to resize it. The empty
+            # mount point may then have enough free space, but the node must not start there without its data.
             if had_data and not holds_store(config.data_dir):
                 reason = _DATA_IS_GONE
                 if previous != reason:

@@ -1,8 +1,9 @@
-"""Keeps a program that never ends its read of `state.db` from filling the disk.
+"""Keeps the disk from filling up when another program leaves a read transaction open on `state.db`.
 
 SQLite cannot reuse its write-ahead log (WAL) while a read transaction is open, so the WAL keeps growing. Once the WAL
 is larger than both the database and `WAL_BYTES_MAX`, the node switches to a copy of the database and leaves the old
-files to the reader. Copying pauses the node for a time that grows with the database, so a leader hands over first.
+files to the reader. Copying pauses the node for a time that grows with the database, so a leader first hands over its
+leadership.
 """
 
 import asyncio
@@ -23,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 WAL_BYTES_MAX: Final = 64 << 20
 _CHECK_INTERVAL_S: Final = 1.0
-_RETRY_S: Final = 30.0  # the pause after a copy has failed or did not fit
+_RETRY_S: Final = 30.0  # the pause after a copy has failed, or could not be made for lack of disk space
 
 
 async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace) -> None:
@@ -58,7 +59,8 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
         previous_bytes = wal_bytes
         if not is_growing or wal_bytes < max(WAL_BYTES_MAX, store.used_pages_bytes()):
             continue
-        if not store.is_checkpoint_blocked:  # the WAL also grows while checkpoints wait for a stalled disk
+        # The WAL also grows while checkpoints wait for a stalled disk. Move to a copy only if a reader is the cause.
+        if not store.is_checkpoint_blocked:
             continue
 
         problem: str | None = "there is no room for a copy"

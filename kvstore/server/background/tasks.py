@@ -39,7 +39,7 @@ def background_tasks(
     audit: AuditLog,
     fail: Callable[[BaseException], None],
 ) -> dict[str, Work]:
-    """Return the tasks by name, for `Supervisor.running`. `fail` ends the node."""
+    """Return the tasks by name, for `Supervisor.running`. A task calls `fail` to make the node exit."""
     node = running.node
     directory = storage.log.directory
     acceptor_id = storage.log.acceptor_id
@@ -73,7 +73,8 @@ async def _fail_without_files(
 
     The acceptor log also checks for its files at each write, but an idle node does not write.
     """
-    # Failing also repairs a deleted socket: the clients of an embedded node restart the node, which binds it again.
+    # Check the socket of an embedded node too. If the socket was deleted, the node exits, its clients restart it, and
+    # the new process creates the socket again.
     sockets = [Path(embedded_socket.host.removeprefix(unix.SCHEME))] if embedded_socket else []
     while True:  # polls, because there is no portable event for a deletion
         missing = directory.find_missing(directory.state, *sockets)

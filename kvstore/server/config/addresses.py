@@ -39,7 +39,7 @@ class Address:
 
     @classmethod
     def parse(cls, text: str, *, flag: str) -> "Address":
-        """Parse `HOST:PORT` or `[IPV6]:PORT`, or raise a `ConfigError` that names `flag`."""
+        """Parse `HOST:PORT` or `[IPV6]:PORT`, or raise a `ConfigError` whose message includes `flag`."""
         match = _HOST_AND_PORT.fullmatch(text.strip())
         if match and 0 < int(match["port"]) < 65536:
             return cls(match["host"], int(match["port"]))
@@ -61,7 +61,7 @@ class Address:
 
     @property
     def is_unix(self) -> bool:
-        """Whether this is a Unix socket. It never uses TLS: its file's mode restricts it to the node's user."""
+        """Whether this is a Unix socket. It needs no TLS, because its file mode admits only the node's user."""
         return self.port == 0
 
     @property
@@ -93,7 +93,10 @@ def pairs_on_one_host(pairs: Iterable[tuple[Address, Address]]) -> list[tuple[Ad
 
 
 def resolve_promptly(addresses: Iterable[Address], timeout_s: float = _LOOKUP_TIMEOUT_S) -> dict[str, set[str]]:
-    """Return the IP addresses of each host. A lookup that fails or hangs, as for a lost peer, gives an empty set."""
+    """Return the IP addresses of each host, waiting at most `timeout_s`.
+
+    If a lookup fails or hangs, as it may for a peer that no longer exists, that host gets an empty set.
+    """
     hosts = {address.host for address in addresses}
     lookups = {host: start_in_own_thread(_resolve, host) for host in hosts}
     done, _ = futures.wait(lookups.values(), timeout=timeout_s)
@@ -105,8 +108,9 @@ def find_shared_addresses(
 ) -> list[Address]:
     """Return the sorted addresses of `name` if the name may stand for several nodes, and otherwise an empty list.
 
-    Such a *shared name* resolves to several IP addresses of one family, and this node's `listeners` do not cover all of
-    them. IPv4 is checked before IPv6, because nodes bind and dial IPv4 first. This function resolves names.
+    A name may stand for several nodes if it resolves to several IP addresses of one family (IPv4 or IPv6), and this
+    node's `listeners` do not listen on all of those addresses. It is then called a *shared name*. IPv4 is checked
+    before IPv6, because nodes bind and dial IPv4 first. This function resolves names.
     """
     if name.host == "localhost":
         return []
@@ -159,14 +163,15 @@ def _resolve(host: str) -> set[str]:
 
 
 def parse_client_urls(text: str, *, flag: str, tls: TlsConfig | None) -> dict[Address, bool]:
-    """Map each comma-separated address to whether its optional scheme is `https`.
+    """Parse comma-separated addresses or URLs, and map each address to whether it was given with `https://`.
 
     Args:
         flag: The flag's name, for error messages.
         tls: The client port's TLS settings, or None for plaintext.
 
     Raises:
-        ConfigError: If an address is malformed, is `https` although `tls` is None, or is to serve both schemes.
+        ConfigError: If an address is malformed, if it has `https://` although `tls` is None, or if a `--listen-*` flag
+            lists the same address with both schemes.
     """
     if not text:
         return {}

@@ -4,11 +4,14 @@ The full form of a list is `1=a:2380,2=b:2380,3=c:2380`. Throughout this module,
 another flag gives it, and otherwise None. A *remedy* is a corrected set of flags that an error suggests. A *shared
 name* is a host name that resolves to the addresses of several nodes.
 
-`--peers` may leave out the ids, and may leave out this node. Misreading such a list cannot form a wrong cluster of
-several nodes: a bootstrap needs every listed node to hold the same list, and no two nodes have the same *other* nodes.
+`--peers` may leave out the ids, and may leave out this node, so this module must infer what the list means. A wrong
+inference cannot create a wrong cluster of several nodes, because a bootstrap needs every listed node to hold the same
+list. For example, suppose that each node lists only the other nodes, and this module mistakes those lists for complete
+lists. Every node then has a different list, so no cluster forms.
 
-Only a list of one node needs nobody's agreement. That list must therefore give the node's id, and is never inferred or
-proposed in a remedy: if that remedy were followed on every node of a cluster, each node would found its own cluster.
+A list of one node has no such protection, because that node needs nobody's agreement to found a cluster. Such a list
+must therefore give the node's id, and is never inferred. Nor is it ever suggested in a remedy: if the operator followed
+that remedy on every node of a cluster, each node would found its own cluster.
 """
 
 import itertools
@@ -73,7 +76,8 @@ def resolve_peers(text: str, *, node_id: NodeId | None, own: Address | None) -> 
         own: The address at which peers reach this node, if another flag gives it.
 
     Raises:
-        ConfigError: If the list is malformed, incomplete or ambiguous. It has a remedy for each likely meaning.
+        ConfigError: If the list is malformed, incomplete or ambiguous. The error suggests a corrected list for each
+            thing that the user is likely to have meant.
     """
     entries = _split(text)
     has_ids = any("=" in entry for entry in entries)
@@ -111,13 +115,14 @@ def remedy_for_shared_name(
     The addresses in `shared` are sorted, so that all nodes arrive at the same list.
 
     Args:
-        own: The address at which peers reach this node, if a flag gives it. There is no remedy unless `shared` has it.
+        own: The address at which peers reach this node, if a flag gives it. If it is given but matches no address in
+            `shared`, the result is None.
         etcd_scheme: The scheme of the peer URLs, if the remedy is for `kvstore-etcd`.
     """
     peers = {NodeId(number): address for number, address in enumerate(shared, 1)}
     if own is None:
         own_ids = [number for number, address in peers.items() if is_on_this_machine(address.host)]
-        if not own_ids:  # behind NAT, no address is on this machine
+        if not own_ids:  # behind NAT, none of the addresses belongs to this machine
             own_ids = [node_id]
     else:
         aliases = _find_aliases(own, shared)
@@ -127,7 +132,7 @@ def remedy_for_shared_name(
     if node_id not in own_ids:
         node_id = own_ids[0]
 
-    condition = "If the cluster has one node at each of them"
+    condition = "If the cluster has one node at each of these addresses"
     if etcd_scheme:
         members = ",".join(f"node{number}={etcd_scheme}://{address}" for number, address in peers.items())
         return Remedy(condition, {"name": f"node{node_id}", "initial_cluster": members})
@@ -135,7 +140,10 @@ def remedy_for_shared_name(
 
 
 def default_client_port(peers: Mapping[NodeId, Address], node_id: NodeId) -> int:
-    """Return a node's peer port minus 1, or its standard client port if peers on one host have consecutive ports.
+    """Return a node's default client port, which is usually its peer port minus 1.
+
+    If two peers on one host have consecutive ports, that rule would give one node the other's peer port. The result is
+    then the node's standard client port: 2379 for node 1, 2389 for node 2, and so on.
 
     Raises:
         ConfigError: If there is no such port.
@@ -147,12 +155,19 @@ def default_client_port(peers: Mapping[NodeId, Address], node_id: NodeId) -> int
     else:
         port = peers[node_id].port - 1
     if not port:
-        raise ConfigError(f"--listen-client is required for node {node_id} with peer port {peers[node_id].port}")
+        raise ConfigError(
+            f"--listen-client is required for node {node_id} with peer port {peers[node_id].port}, because no default "
+            "client port can be derived"
+        )
     return port
 
 
 def standard_client_ports(peers: Iterable[Address], node_id: NodeId) -> Iterator[int]:
-    """Yield the ports 2379, 2389 and so on that none of `peers` has, starting with the `node_id`th."""
+    """Yield the standard client ports 2379, 2389 and so on, beginning with the port for node `node_id`.
+
+    Ports that one of `peers` uses are left out. Of the remaining ports, the first is for node 1, the second for node 2,
+    and so on.
+    """
     peer_ports = {address.port for address in peers}
     free_ports = (port for port in _STANDARD_CLIENT_PORTS if port not in peer_ports)
     return itertools.islice(free_ports, node_id - 1, None)
@@ -181,7 +196,7 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
         remedies = [_remedy_with_this_node(as_others, node_id)]
         if node_id in listed and len(listed) > 1:
             remedies.append(Remedy("If it lists all nodes", {"peers": format_peers(listed)}))
-        problem = f"--peers has no ids, and does not show which address is that of node {node_id}"
+        problem = f"--peers has no ids, and does not show which address belongs to node {node_id}"
         if len(listed) <= 1:
             problem += f"; {_LIST_ADVICE}"
         raise ConfigError(problem, *remedies)
@@ -191,7 +206,7 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
     aliases = _find_aliases(own, listed.values())
     others = [address for address in listed.values() if address not in aliases]
     if not others:
-        raise ConfigError(f"--peers has no ids, and no address but this node's own, {own}; {_LIST_ADVICE}")
+        raise ConfigError(f"--peers has no ids, and lists no address except this node's, {own}; {_LIST_ADVICE}")
     if len(others) == len(listed):
         return _add_this_node(_number_others(others, node_id), node_id, own)
     if node_id in listed and listed[node_id] not in others:
@@ -206,7 +221,7 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
 
 
 def _refuse_shared_name(entry: Address, node_id: NodeId, own: Address | None) -> None:
-    """Raise `ConfigError` if the only entry is a name with several addresses, one of which may be this node's."""
+    """Raise `ConfigError` if the only entry of `--peers` is a shared name that may include this node's address."""
     shared = find_shared_addresses(entry)
     remedy = remedy_for_shared_name(shared, node_id, own)
     if remedy is not None:
@@ -226,7 +241,8 @@ def _add_this_node(others: dict[NodeId, Address], node_id: NodeId, own: Address 
             f"--id {node_id} is not in --peers, which lists nodes {', '.join(map(str, others))}",
             _remedy_with_this_node(others, node_id),
         )
-    # All nodes must arrive at the same text, even if one flag says 127.0.0.1 and the other localhost.
+    # If another listed node is on this node's host, use that node's spelling of the host. All nodes must arrive at the
+    # same list, even if one flag says 127.0.0.1 and another says localhost.
     neighbours = pairs_on_one_host((other, own) for other in others.values())
     host = next((other.host for other, _ in neighbours), own.host)
     peers = others | {node_id: Address(host, own.port)}
@@ -236,7 +252,7 @@ def _add_this_node(others: dict[NodeId, Address], node_id: NodeId, own: Address 
 def _remedy_with_this_node(others: Mapping[NodeId, Address], node_id: NodeId) -> Remedy:
     """Return a remedy that adds this node to `others`, with a guessed address or a placeholder."""
     guess = _guess_address(others, node_id)
-    where = f"this node is at {guess}" if guess else "with this node's address for HOST:PORT"
+    where = f"this node is at {guess}" if guess else "you replace HOST:PORT with this node's address"
     peers = format_peers({**others, node_id: guess or "HOST:PORT"})
     return Remedy(f"If it lists only the other nodes, and {where}", {"peers": peers})
 
@@ -285,9 +301,13 @@ def _guess_host(others: Mapping[NodeId, Address], node_id: NodeId) -> str | None
 
 
 def _extrapolate(numbers: Mapping[NodeId, int], node_id: NodeId) -> int | None:
-    """Return the number of `node_id`, if the other nodes' `numbers` grow in equal steps with the id."""
+    """Predict a port or host number for `node_id` from the other nodes' `numbers`.
+
+    For example, `{1: 2380, 2: 2390}` gives 2400 for node 3. Return None unless the numbers change in equal steps.
+    """
     first, last = min(numbers), max(numbers)
-    if first == last:  # a single number shows its step only by ending in the id, as 5002 does for node 2
+    # With only one other node, assume a step of 1 if its number ends in its id, such as port 5002 for node 2.
+    if first == last:
         ends_in_id = numbers[first] % 10 == first
         return numbers[first] - first + node_id if ends_in_id else None
 
@@ -298,7 +318,11 @@ def _extrapolate(numbers: Mapping[NodeId, int], node_id: NodeId) -> int | None:
 
 
 def _correct_spelling(text: str, node_id: NodeId | None, own: Address | None) -> tuple[Remedy, ...]:
-    """Return the remedies for a list with URLs, names, ids from 0, other separators, or only hosts or ports."""
+    """Return remedies that correct a malformed `--peers`, if its meaning can be guessed.
+
+    The recognized mistakes are URLs in place of addresses, names in place of ids, ids that start at 0, separators other
+    than commas, and entries that have only a host or only a port.
+    """
     guesses = [_guess_entry(entry) for entry in re.split(r"[,;\s]+", text) if entry]
     numbers = [number for number, _ in guesses if number is not None]
     addresses = [address for _, address in guesses if address is not None]

@@ -38,21 +38,21 @@ __all__ = ["Address", "ConfigError", "ServerConfig"]
 QUOTA_BYTES = 8 << 30
 REQUEST_BYTES_LIMIT = 32 << 20  # half of the largest message between peers
 RETENTION_HELP = (
-    "MVCC history to keep: a duration such as 30m in periodic mode (a bare number means hours), or a number of "
-    "revisions. 0 disables auto-compaction."
+    "How much history of the keys to keep. In periodic mode, give a duration such as 30m (a bare number means "
+    "hours). In revision mode, give a number of revisions. 0 disables auto-compaction."
 )
 WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_HELP = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
 
 _DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}
-# By default, this much history is kept however old it is. That is at most 275,000 rows, which add less than a second to
-# a start.
+# With the default retention, up to this much history is kept however old it is. That is at most 275,000 rows, which add
+# less than a second to a node's start-up time.
 _QUIET_HISTORY_MIB = 32
 _SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
 
 def parse_duration(text: str, *, flag: str) -> float:
-    """Convert a Go-style duration such as `1h30m` to seconds, or raise a `ConfigError` that names `flag`."""
+    """Convert a Go-style duration such as `1h30m` to seconds, or raise a `ConfigError` that mentions `flag`."""
     if text == "0":
         return 0.0
     parts = re.findall(r"(\d+(?:\.\d+)?)(h|ms|m|s|us|ns)", text)
@@ -86,7 +86,7 @@ def _parse_quota(size_bytes: int, **_: str) -> int | None:
 
 
 def _parse_threshold(text: str, *, flag: str) -> float:
-    """Parse a duration in seconds, where 0 means "never" and becomes inf."""
+    """Convert a duration to seconds. A duration of 0 means "never", and becomes inf."""
     return parse_duration(text, flag=flag) or math.inf
 
 
@@ -118,39 +118,41 @@ class ServerConfig:
     node_id: NodeId = setting(
         None, "Id of this node, starting at 1. Required with --peers or --join.", name="id", type=int, metavar="N"
     )
-    peers: dict[NodeId, Address] = setting(  # only this node, if the flag is omitted
+    peers: dict[NodeId, Address] = setting(  # holds only this node if --peers is omitted
         None,
-        "Addresses at which the initial members of a new cluster reach each other. Give all of them the same list. "
-        "Without ids, it is numbered from 1; a single node needs its id. "
-        "It may omit this node if --listen-peer gives its address. Later starts "
-        "need it, or --listen-peer, only for this node's ports; they use the stored addresses of the others.  "
-        "[default: 1=127.0.0.1:2380, unless the node has a peer address]",
+        "Addresses at which the initial members of a new cluster reach each other. Give every node the same list. If "
+        "you leave out the ids, the entries are numbered from 1, but a list of one node must have its id. The list "
+        "may omit this node if --listen-peer gives its address. After the first start, the node uses the stored "
+        "addresses of the other members. It still needs this flag, or --listen-peer, for its own ports.  [default: "
+        "1=127.0.0.1:2380, unless another flag gives this node a peer address]",
         metavar="[ID=]HOST:PORT,…",
     )
     join: tuple[Address, ...] = setting(
         None,
-        "Client endpoints of a running cluster to join. The node fetches a snapshot and votes once it has caught up. "
-        "The same command restarts it. If the cluster has authentication but no TLS, also pass --peer-addresses.",
+        "Client endpoints of a running cluster to join. The node fetches a snapshot, and votes once it has caught "
+        "up. You can restart the node with the same command. If the cluster has authentication but no TLS, also pass "
+        "--peer-addresses with the id and peer address of a running member.",
         metavar="HOST:PORT,…",
     )
     learner: bool = setting(False, "Join as a read replica, which does not vote until it is promoted.")
     replace: bool = setting(
         False,
-        "With an empty data directory, take the place of the failed member with this --id. Its old directory can "
-        "never be used again. Needs an absolute --data-dir.",
+        "Start with an empty data directory, and take the place of the failed member with this --id. That member's "
+        "old data directory can never be used again. Needs an absolute --data-dir.",
     )
     auto_join: bool = setting(
         False,
-        "For orchestrators. If no node in --peers has data, they form a new cluster. Otherwise a node without data "
-        "joins the existing cluster, or replaces the failed member with its --id. Keep --peers complete: an outdated "
-        "list can create a second cluster. A removed node idles instead of exiting, and joins again at its next start. "
-        "Needs an absolute --data-dir.",
+        "Choose automatically between founding and joining a cluster, for orchestrators such as Kubernetes. If no "
+        "node in --peers has data, the nodes form a new cluster. Otherwise a node without data joins the existing "
+        "cluster, or replaces the failed member with its --id. Keep --peers complete: an outdated list can create a "
+        "second cluster. A node that is removed from the cluster idles instead of exiting, and joins again at its "
+        "next start. Needs an absolute --data-dir.",
     )
     listen_client: Address = setting(
         None,
-        "Addresses to listen on for clients: HOST:PORT, or unix://PATH for a socket that only this user can open.  "
-        "[default: this node's peer address, with the port minus 1; if --peers has consecutive ports, 2379 for node 1, "
-        "2389 for node 2 and so on; without --id, the host is 127.0.0.1]",
+        "Addresses to listen on for clients: HOST:PORT, or unix://PATH for a socket that only this user can open. If "
+        "--peers has consecutive ports on one host, the default port is 2379 for node 1, 2389 for node 2 and so on. "
+        "Without --id, the default host is 127.0.0.1.  [default: this node's peer address, with the port minus 1]",
         metavar="ADDRESS,…",
     )
     listen_peer: Address | None = setting(
@@ -161,21 +163,21 @@ class ServerConfig:
     )
     given_advertise_peer: str | None = setting(
         None,
-        "Address at which peers reach this node. If it changes, tell the others with 'kv-client member update'.  "
-        "[default: --listen-peer, unless --peers is given]",
+        "Address at which peers reach this node. If it changes, tell the other members with 'kv-client member "
+        "update'.  [default: this node's entry in --peers, or else --listen-peer]",
         name="advertise_peer",
         metavar="HOST:PORT",
     )
     peer_addresses: dict[NodeId, Address] = setting(
         None,
-        "New peer addresses of members that have moved, until the member list has them. This node's entry acts as "
-        "--advertise-peer.",
+        "New peer addresses of members that have moved. They override the member list, and are needed only until "
+        "that list has been updated. An entry for this node acts as --advertise-peer.",
         metavar="ID=HOST:PORT,…",
     )
     advertise_client: str = setting(
         None,
-        "Client URLs in the member list. A host such as 0.0.0.0 is replaced by this machine's address.  "
-        "[default: from --listen-client]",
+        "URLs that the member list gives to clients for this node. A wildcard host such as 0.0.0.0 is replaced by "
+        "this machine's address.  [default: from --listen-client]",
         metavar="URL,…",
     )
     listen_metrics: tuple[Address, ...] = setting(
@@ -190,16 +192,16 @@ class ServerConfig:
 
     # Consensus
     heartbeat_ms: int = setting(100, "Heartbeat interval in milliseconds.")
-    election_timeout_ms: int = setting(1000, "Election timeout in milliseconds. At least 3 heartbeats.")
+    election_timeout_ms: int = setting(1000, "Election timeout in milliseconds. At least 3 times --heartbeat-ms.")
     leader_priority: int = setting(
         1,
-        "Leadership settles on the healthy, caught-up voter with the highest value. With 0, this node leads only while "
-        "no other voter can.",
+        "How strongly this node is preferred as the leader. The leadership moves to the healthy, caught-up voter "
+        "with the highest priority. With 0, this node leads only while no other voter can.",
         type=click.IntRange(min=0, max=2**32 - 1),
     )
     log_retention_slots: int = setting(
         LOG_SLOTS_MAX,
-        "Number of decided log slots kept so that lagging followers can catch up without a snapshot.",
+        "Number of decided slots (log entries) to keep, so that lagging followers can catch up without a snapshot.",
         type=click.IntRange(min=100),
     )
     log_retention_mib: int = setting(
@@ -209,35 +211,38 @@ class ServerConfig:
     # Storage
     auto_compaction_mode: str = setting(
         "periodic",
-        "Compact MVCC history by age or by number of revisions.",
+        "Whether --auto-compaction-retention is an age (periodic) or a number of revisions (revision).",
         type=click.Choice(list(_DEFAULT_RETENTION_BY_MODE)),
         programs="both",
     )
     auto_compaction: HistoryRetention = setting(
         None,
-        f"{RETENTION_HELP} By default, more is kept while all of it fits in {_QUIET_HISTORY_MIB} MiB, and less when a "
-        "quota runs out.  "
-        f"[default: {_DEFAULT_RETENTION_BY_MODE['periodic']}, or {_DEFAULT_RETENTION_BY_MODE['revision']} revisions]",
+        f"{RETENTION_HELP} Without this flag, older history is kept too as long as all history fits in "
+        f"{_QUIET_HISTORY_MIB} MiB, and less is kept when a quota runs out.  [default: "
+        f"{_DEFAULT_RETENTION_BY_MODE['periodic']}, or {_DEFAULT_RETENTION_BY_MODE['revision']} revisions]",
         name="auto_compaction_retention",
         metavar="DURATION|N",
     )
     quota_bytes: int | None = setting(
         QUOTA_BYTES,
-        "Bytes of keys, values, history and leases above which writes that add data are rejected (NOSPACE alarm). "
-        f"The data volume needs {VOLUME_ADVICE}. 0 disables the quota.",
+        "Quota in bytes for keys, values, history and leases. Above it, the NOSPACE alarm is raised and writes that "
+        f"add data are rejected. The data volume needs {VOLUME_ADVICE}. 0 disables the quota.",
         name="quota_backend_bytes",
         parse=_parse_quota,
     )
     index_quota_bytes: int | None = setting(
         2 << 30,  # enough for about 8 million keys of 50 bytes
-        "Memory of the key index (210 bytes per key plus its length) that raises the NOSPACE alarm. 0: no quota.",
+        "Quota in bytes for the in-memory index of the keys, in which each key takes 210 bytes plus its length. "
+        "Above it, the NOSPACE alarm is raised. 0 disables the quota.",
         name="quota_index_bytes",
         parse=_parse_quota,
         programs="both",
     )
     disk_free_min_bytes: int = setting(
         64,
-        "Free disk space in MiB below which the node steps aside. NOSPACE is raised while no quorum has this much.",
+        "Minimum free disk space in MiB. With less, the node hands over its leadership and reports that it is not "
+        "ready, if the other nodes can do without it. The NOSPACE alarm is raised while no majority of the voters "
+        "has this much.",
         name="disk_free_min_mib",
         parse=lambda mib, **_: max(0, mib) << 20,
     )
@@ -252,7 +257,7 @@ class ServerConfig:
     )
     client_memory_max_bytes: int = setting(
         MEMORY_BYTES_MAX,
-        "Memory that all clients together may make this node hold. At the limit, they are slowed down.",
+        "Limit on the memory that this node uses for all clients together. At the limit, clients are slowed down.",
         name="max_client_memory_bytes",
         type=click.IntRange(min=16 << 20),
         programs="both",
@@ -281,8 +286,8 @@ class ServerConfig:
     )
     host_whitelist: str = setting(
         "",
-        "Names under which browsers may call the API without TLS, or * for any. IP addresses, localhost and the "
-        "advertised names always work. Other clients are not checked.",
+        "Additional host names under which browsers may call the API without TLS, or * for any name. IP addresses, "
+        "localhost and the advertised names always work. Clients other than browsers are not checked.",
         metavar="HOST,…",
         show_default=False,
         programs="both",
@@ -299,7 +304,7 @@ class ServerConfig:
     )
     slow_request_s: float = setting(
         "300ms",
-        "Log requests that take longer than this, with the time per stage. 0: never.",
+        "Log requests that take longer than this, with the time spent in each stage. 0 disables this warning.",
         name="warning_unary_request_duration",
         metavar="DURATION",
         parse=_parse_threshold,
@@ -307,7 +312,7 @@ class ServerConfig:
     )
     slow_apply_s: float = setting(
         "100ms",
-        "Log when applying decided writes blocks the node for longer than this. 0: never.",
+        "Log when applying decided writes blocks the node for longer than this. 0 disables this warning.",
         name="warning_apply_duration",
         metavar="DURATION",
         parse=_parse_threshold,
@@ -318,7 +323,9 @@ class ServerConfig:
         "Lowest level to log to standard error.",
         type=click.Choice(["debug", "info", "warning", "error"], case_sensitive=False),
     )
-    log_format: LogFormat = setting("text", "key=value text or JSON lines.", type=click.Choice(["text", "json"]))
+    log_format: LogFormat = setting(
+        "text", "Log as key=value text, or as JSON lines.", type=click.Choice(["text", "json"])
+    )
 
     # For programs that start a node
     embedded_socket: Address | None = setting(
@@ -334,16 +341,16 @@ class ServerConfig:
 
     # Derived from the settings, or set by `kvstore-etcd`
     may_bootstrap: bool  # if true, a node without a cluster forms one with `peers`; if false, it joins one
-    # If true, the node refuses to start empty: it may have peers that --peers does not list, and would found a second
-    # cluster.
+    # If true, the node refuses to start with an empty data directory. It may have belonged to a cluster with members
+    # that --peers does not list, and starting empty would then found a second cluster.
     needs_data: bool
     client_tls: TlsConfig | None
     peer_tls: TlsConfig | None
     plaintext_addresses: frozenset[Address]  # client and metrics addresses exempt from `client_tls`
     listen_peer_flag: str  # the flag that `listen_peer` came from
     name: str = ""  # member name; "node<id>" if empty
-    extra_listen_client: tuple[Address, ...] = ()  # the addresses after the first
-    extra_listen_peer: tuple[Address, ...] = ()  # the addresses after the first
+    extra_listen_client: tuple[Address, ...] = ()  # the client addresses other than `listen_client`
+    extra_listen_peer: tuple[Address, ...] = ()  # the peer addresses other than `listen_peer`
     cluster_token: str = ""  # must be equal on all nodes
 
     @property
@@ -382,11 +389,11 @@ class ServerConfig:
 
     @property
     def finalizes_upgrades(self) -> bool:
-        """Whether to raise the cluster version without a request. An embedded node has no operator to ask for it."""
+        """Whether the node raises the cluster version by itself. An embedded node does, since it has no operator."""
         return self.embedded_socket is not None and not self.hold_cluster_version
 
     def find_local_client_port(self) -> int:
-        """Return a plaintext client port that shares its host with this node's peer port, or 0 if there is none."""
+        """Return a client port without TLS that is on the same host as this node's peer port, or 0 if there is none."""
         if self.listen_peer is None or self.client_tls is not None:
             return 0
         peer = DEFAULT_PEER if is_wildcard(self.listen_peer.host) else self.listen_peer
@@ -458,12 +465,14 @@ def _check_membership_flags(given: SimpleNamespace) -> None:
     if given.learner and not joins_explicitly:
         raise ConfigError("--learner needs --join: all initial members of a cluster are voters")
     if given.auto_join and (not has_peers or joins_explicitly):
-        raise ConfigError("--auto-join needs --peers with every node, and takes the place of --join and --replace")
+        raise ConfigError("--auto-join needs --peers with all nodes, and cannot be combined with --join or --replace")
     if may_replace and not os.path.isabs(given.data_dir or ""):
         flag = "--auto-join" if given.auto_join else "--replace"
-        raise ConfigError(  # without a remedy, because the working directory may already be the wrong one
-            f"{flag} needs --data-dir with an absolute path. Otherwise a node that is started from another folder "
-            "would find no data and replace itself, which retires its real directory for good"
+        # Do not suggest an absolute path: it would be derived from the working directory, which may already be wrong.
+        raise ConfigError(
+            f"{flag} needs --data-dir with an absolute path. With a relative path, a node that is started from "
+            "another working directory would find no data and join as its own replacement. Its real data directory "
+            "could then never be used again"
         )
 
 
@@ -529,7 +538,7 @@ def _parse_moved_peers(given: SimpleNamespace) -> dict[NodeId, Address]:
 
 
 def _listen_peer_flag(given: SimpleNamespace, *, has_moved: bool) -> str:
-    """Return the flag that sets the address of the peer listener, so that an error can name it."""
+    """Return the flag that sets the address of the peer listener, for use in error messages."""
     if given.listen_peer:
         return "--listen-peer"
     if given.given_advertise_peer:
@@ -540,7 +549,11 @@ def _listen_peer_flag(given: SimpleNamespace, *, has_moved: bool) -> str:
 
 
 def _check_start_without_peers(given: SimpleNamespace, *, has_address: bool) -> None:
-    """Raise `ConfigError` unless the node runs alone, or knows both its cluster and its own peer address."""
+    """Check the flags of a node that has no `--peers`, and raise `ConfigError` if it cannot start.
+
+    The node can start if it may found a cluster by itself. Otherwise it needs its own peer address (`has_address`), and
+    either `--join` or a data directory from an earlier run.
+    """
     if given.may_bootstrap:
         return
     is_restart = read_node_id(given.data_dir) is not None
@@ -551,8 +564,8 @@ def _check_start_without_peers(given: SimpleNamespace, *, has_address: bool) -> 
     if given.join:
         raise ConfigError("--join needs --listen-peer HOST:PORT, at which the other nodes reach this one")
     raise ConfigError(
-        f"node {given.node_id} takes its ports from its flags at every start; pass the --peers or --listen-peer "
-        "that it ran with before"
+        f"node {given.node_id} needs its peer address at every start, and no flag gives it; pass the --peers or "
+        "--listen-peer that it ran with before"
     )
 
 
@@ -590,20 +603,24 @@ def _resolve_urls(given: SimpleNamespace, tls: TlsConfig | None) -> None:
 
 
 def _check_has_no_peers(data_dir: Path) -> None:
-    """Raise `ConfigError` if the directory belongs to a cluster of several members, which needs a peer port."""
+    """Raise `ConfigError` if `data_dir` belongs to a cluster of several members, whose nodes need a peer port."""
     meta = try_read_meta(data_dir / "acceptor.db", immutable=True)
     if meta is None or meta.cluster_info is None:
         return
     members = meta.cluster_info.configuration.members
     if len(members) > 1:
         raise ConfigError(
-            f"{data_dir} belongs to node {meta.identity.node_id} of a cluster of {len(members)}; "
-            "pass its --id, and --peers or --listen-peer"
+            f"{data_dir} belongs to node {meta.identity.node_id} of a cluster of {len(members)} members; pass that "
+            "node's --id, and either --peers or --listen-peer"
         )
 
 
 def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
-    """Parse `--auto-compaction-retention`. Only the default adapts to the history's size and to the quotas."""
+    """Parse `--auto-compaction-retention`.
+
+    A value that the user gives is followed exactly. Only the default keeps more history while the history is small, and
+    less when a quota runs out.
+    """
     if not retention:
         default = _parse_retention(mode, _DEFAULT_RETENTION_BY_MODE[mode])
         return replace(default, quiet_bytes=_QUIET_HISTORY_MIB << 20, yields_to_quota=True)

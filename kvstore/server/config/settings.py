@@ -18,7 +18,7 @@ from kvstore.system.options import ListOption
 
 
 class Remedy(NamedTuple):
-    """A way to start the node successfully. `kv-server` prints it as a whole command.
+    """A change that would let the node start, suggested in an error. `kv-server` prints it as a complete command.
 
     Attributes:
         condition: When the remedy applies, as the start of a sentence: "If the node has lost its data".
@@ -41,7 +41,7 @@ class Remedy(NamedTuple):
         return arguments
 
     def as_command(self) -> str:
-        """Return the condition and this process's command line, with the remedy's flags in place of the given ones."""
+        """Return "CONDITION, run: COMMAND". The command is this process's command line with `flags` applied."""
         replaced_flags = set(map(flag_of, self.flags))
         kept_arguments = []
         is_replaced = False  # whether the current argument is a replaced flag, or the value of such a flag
@@ -114,7 +114,7 @@ def setting(
     if option.get("metavar", "").endswith(",…"):
         option["cls"] = ListOption
     if type(default) is int:
-        option.setdefault("metavar", "N")  # instead of INTEGER RANGE
+        option.setdefault("metavar", "N")  # click would show INTEGER RANGE in --help
     if default is False:
         option.setdefault("is_flag", True)
     option = {"default": default, "help": description} | option

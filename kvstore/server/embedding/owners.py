@@ -1,16 +1,16 @@
 """Ties a node's lifetime to the processes that use it.
 
 A process that uses a node is an *owner* of the node's directory, and holds a shared lock on the file `owners.lock`. The
-kernel releases the lock however the owner ends, and a forked child shares it. The lock is not on the directory itself,
-because any user who may list a directory can lock it.
+kernel releases the lock when the owner exits, even if the owner is killed. A forked child shares the lock. The lock is
+not on the directory itself, because any user who may list a directory can lock it.
 
 The node waits for an exclusive lock on the same file, which it gets when the last owner has gone. It then stops, and
 keeps the lock until it has exited. A new owner therefore either arrives in time to keep the node running, or waits
 until it can start a new node.
 
-An owner of an embedded node can also *dismiss* the node (ask it to stop), in order to start another. The owner appends
-`DISMISSED` to the node's configuration file. It does not send a signal, because a process id means nothing in another
-container.
+An owner of an embedded node can also *dismiss* the node (ask it to stop), in order to start a new node. The owner
+appends `DISMISSED` to the node's configuration file. It does not send a signal, because the node may run in another
+container, where process ids mean something else.
 """
 
 import fcntl
@@ -61,7 +61,8 @@ def remove_unused_lock(path: Path) -> None:
     """Delete the owners' lock file from a directory. Raise `OSError` if it is missing or in use."""
     with open(path / OWNERS_LOCK, "r+b", opener=open_own) as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # If the open file has already been deleted, its name may now belong to a newer lock file.
+        # Another process may have deleted the file since it was opened here. The path may then refer to a newer lock
+        # file, which must not be deleted.
         if os.fstat(file.fileno()).st_nlink:
             (path / OWNERS_LOCK).unlink()
 

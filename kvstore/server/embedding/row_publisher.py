@@ -23,10 +23,11 @@ from kvstore.system.platform import monotonic_clock
 logger = logging.getLogger(__name__)
 
 VALID_S: Final = 0.5
-"""How long clients go on reading after the node has last shown that it works."""
+"""How long clients may keep reading locally after the node has last shown, by a linearizable read, that it works."""
 
 _INTERVAL_S: Final = 0.1  # how often the table is published
-# While writes keep coming, checkpoint only this rarely. A checkpoint per second would slow single puts by 5 %.
+# While writes keep coming, request a checkpoint only once in this many intervals. A checkpoint per second would slow
+# single puts by 5 %.
 _INTERVALS_PER_CHECKPOINT: Final = 20
 _KEYS_PER_STEP: Final = 256  # `_fill` yields to the event loop after this many keys
 
@@ -41,12 +42,14 @@ class RowPublisher:
         self._table_name = table_name(directory.stat())
         self._table: RowTableWriter | None = None
         self._checkpointed_end = 0  # the rows below this number are known to be in the database's main file
-        # The slots and rows that the last requested checkpoint must contain.
+        # The last requested checkpoint must contain all slots and all rows below these two bounds.
         self._requested_slot_end = 0
         self._requested_rows_end = 0
 
-        node.membership_listeners.add(self._withdraw)  # before anything is sent to a new member
-        node.add_apply_listener(self._on_applied)  # before any response
+        # Membership listeners run before anything is sent to a new member, so the table is withdrawn in time.
+        node.membership_listeners.add(self._withdraw)
+        # Apply listeners run before any response, so the table is withdrawn before a client learns that auth is on.
+        node.add_apply_listener(self._on_applied)
         serving.listeners.add(self._on_serving_updated)
 
     def _on_serving_updated(self) -> None:
@@ -83,7 +86,8 @@ class RowPublisher:
                             return
                         await self._fill(table)
 
-                    # Clients read only the database's main file. Bring the rows there once the writes pause.
+                    # Clients read only the database's main file, not its WAL. A checkpoint moves new rows to the main
+                    # file, so request one when the writes pause, and occasionally while they continue.
                     have_writes_paused = self._rows_end() == previous_end
                     is_due = have_writes_paused or interval % _INTERVALS_PER_CHECKPOINT == 0
                     previous_end = self._rows_end()
@@ -95,12 +99,13 @@ class RowPublisher:
             self._withdraw()
 
     def _rows_end(self) -> int:
-        """Return the exclusive end of the row numbers so far. Each change of a key adds one row."""
+        """Return the number of the newest row plus 1. Each change of a key adds one row."""
         return self._store.key_change_count + 1
 
     def _create_table(self) -> RowTableWriter | None:
         """Create an empty table, to which the store adds each new row. Return None if shared memory is unavailable."""
-        # Each new table must be filled with all keys again, so give a replacement more room to grow than the first.
+        # Each new table must be filled with all keys again. To make that rare, give every table after the first more
+        # spare capacity.
         growth = 2 if self._table is None else 4
         try:
             self._table = RowTableWriter(
@@ -125,7 +130,7 @@ class RowPublisher:
 
     def _request_checkpoint(self) -> None:
         """Ask for a checkpoint of all rows written so far, unless the node is impaired."""
-        if not self._node.health.impairments:  # its disk may be slow or nearly full
+        if not self._node.health.impairments:  # an impaired node's disk may be slow or nearly full
             self._requested_slot_end = self._store.applied_end
             self._requested_rows_end = self._rows_end()
             self._node.inbox.post(lambda _now: self._node.replica.request_checkpoint())

@@ -14,9 +14,9 @@ cell's value therefore only grows.
 
 The table is *published* while the node holds a write lock on it. The kernel releases the lock if the node dies.
 
-The memory is a memfd that is sealed against shrinking, and users open it through `/proc`. Unlike a file in the
-directory, it cannot be damaged, truncated, left behind or put on a full disk, so no access to it raises SIGBUS. Only
-64-bit Linux has a table.
+The memory is a memfd (an anonymous file in memory) that is sealed against shrinking, and users open it through `/proc`.
+Unlike a file in the data directory, a memfd cannot be damaged, truncated, left behind or put on a full disk, so
+accessing the mapped table never raises SIGBUS. The table exists only on 64-bit Linux.
 """
 
 import ctypes
@@ -41,16 +41,18 @@ _WORD_BYTES: Final = 8
 ROW_MASK: Final = (1 << 48) - 1
 _TAG_MASK: Final = 0xFFFF << 48
 _CAPACITY_MIN: Final = 1 << 15
-_HAS_ATOMIC_WORDS: Final = struct.calcsize("P") == _WORD_BYTES  # a 32-bit process could load half of a new cell
+_HAS_ATOMIC_WORDS: Final = struct.calcsize("P") == _WORD_BYTES  # a 32-bit process could read a half-updated cell
 
-# Python lacks these names, and `os.memfd_create`, if it was built for an old C library.
+# These constants are spelled out because a Python that was built for an old C library lacks them. Such a Python also
+# lacks `os.memfd_create`.
 _CLOSE_ON_EXEC_AND_ALLOW_SEALING: Final = 3
 _F_ADD_SEALS: Final = 1033
 _F_SEAL_SHRINK: Final = 2
 
-# The argument of `F_GETLK`, and the start of its result while the node holds its lock. Linux's `struct flock` starts
-# with the lock's type, and zeros mean the whole file. `os.lockf` would report a held lock by an exception, which takes
-# longer than all the rest of a read.
+# Readers test the node's lock with `F_GETLK`. They pass `_ANY_READ_LOCK`, and the result starts with `_WRITE_LOCK_TYPE`
+# if the node holds its lock. Linux's `struct flock` starts with the lock's type, and zeros in its other fields mean the
+# whole file. `os.lockf` is not used because it reports a held lock by raising an exception, which takes longer than all
+# the rest of a read.
 _ANY_READ_LOCK: Final = struct.pack("h30x", fcntl.F_RDLCK)
 _WRITE_LOCK_TYPE: Final = struct.pack("h", fcntl.F_WRLCK)
 
@@ -73,16 +75,18 @@ def _find_cell(words: memoryview, key: bytes) -> tuple[int, int, int]:
 
 
 class RowTableWriter:
-    """The node's side of a table with room for at least `capacity` keys. Raises `OSError` if it cannot be created.
+    """The node's side of a table that holds at least `capacity` keys. Raises `OSError` if it cannot be created.
 
     Attributes:
-        is_withdrawn: Whether users can no longer read through this table. That is final, and later calls do nothing.
+        is_withdrawn: Whether users can no longer read through this table. A withdrawal is permanent, and all methods do
+            nothing afterwards.
     """
 
     def __init__(self, name: str, *, capacity: int, txn_operations_max: int) -> None:
         self._free_cells = max(capacity, _CAPACITY_MIN)
         cell_count = 2 * self._free_cells
-        # A search may run past the last cell instead of wrapping around. Pages that it does not reach take no memory.
+        # A search does not wrap around, so add overflow cells after the last cell that a hash can select. Pages that no
+        # search reaches take no memory.
         size_bytes = (_FIRST_CELL + cell_count + self._free_cells) * _WORD_BYTES
         with ExitStack() as resources:
             self._fd = _create_memfd(name)
@@ -111,10 +115,11 @@ class RowTableWriter:
             self._words[index] = new_cell
 
     def publish(self, *, valid_until: float, checkpointed_end: int) -> None:
-        """Let users read through the table, which must have all keys.
+        """Let users read through the table. All keys must have been added to it.
 
         Args:
-            valid_until: When users stop reading through the table unless it is published again, on `monotonic_clock`.
+            valid_until: The time on `monotonic_clock` at which users stop using the table, unless it is published again
+                before then.
             checkpointed_end: The rows below this id are in the main file of `state.db`.
         """
         if not self.is_withdrawn:
@@ -128,7 +133,7 @@ class RowTableWriter:
             self.is_withdrawn = True
             self._free_cells = 0
             self._words[_VALID_UNTIL_MS] = 0
-            self._resources.close()  # which releases the lock
+            self._resources.close()  # closing the file descriptor releases the lock
 
 
 def _create_memfd(name: str) -> int:
@@ -147,17 +152,18 @@ class RowTableReader:
     """A user's side of a published table. It takes ownership of `fd`. Raises `OSError` if the table is not published.
 
     Attributes:
-        words: The table. Read a cell at the index that `find_cell` has returned.
-        resources: Closed when this object is garbage-collected. If the application has already closed the table's
-            descriptor, nothing is closed, because the descriptor numbers may now belong to other files.
+        words: The table as an array of 64-bit words. To read a key's cell, use the index that `find_cell` returns.
+        resources: The file descriptor and the memory mapping, which are closed when this object is garbage-collected.
+            If the application has already closed the table's descriptor, nothing is closed, because the descriptor
+            numbers may now belong to other files.
     """
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self.resources = ExitStack()
         self.resources.callback(os.close, fd)
-        # Mark this descriptor with a random file offset, which nothing else uses. The finalizer can then tell it from a
-        # later descriptor with the same number, even one of the same table.
+        # The application may close this descriptor, and its number may then be reused, even for the same table. Mark
+        # the descriptor with a random file offset, which nothing else uses, so that the finalizer can recognize it.
         offset = os.lseek(fd, secrets.randbits(60), os.SEEK_SET)
         weakref.finalize(self, _close_if_own, self.resources, fd, offset).atexit = False
         if not self.is_published():
@@ -177,7 +183,7 @@ class RowTableReader:
         return index, cell
 
     def is_published(self) -> bool:
-        """Return whether the node lives, has published the table and has not withdrawn it. This takes no lock."""
+        """Return whether the node is alive, has published the table and has not withdrawn it. This takes no lock."""
         try:
             return fcntl.fcntl(self._fd, fcntl.F_GETLK, _ANY_READ_LOCK).startswith(_WRITE_LOCK_TYPE)
         except OSError:  # the program has closed the descriptor
@@ -202,18 +208,20 @@ def _close_if_own(resources: ExitStack, fd: int, offset: int) -> None:
 
 
 def open_table(pid: int, name: str, *, confirm: Callable[[], bool] = lambda: True) -> RowTableReader | None:
-    """Return the table that a process of this user has published, or None if it has none or `/proc` does not show it.
+    """Open the table `name` that process `pid` has published.
+
+    Return None if the process has no such table, if the table belongs to another user, or if `/proc` does not show it.
 
     Args:
-        confirm: Returns whether `pid` is still the node. It is called only once a table has been found, and before
-            the table is opened. Any process can give a memfd the name of a table.
+        confirm: Returns whether `pid` is still the node's process. This check is needed because any process can give a
+            memfd the name of a table. It is called only after a table has been found, and before the table is opened.
     """
     if not _HAS_ATOMIC_WORDS:
         return None
     descriptors = f"/proc/{pid}/fd"
     with suppress(OSError):
         for number in os.listdir(descriptors):
-            with suppress(FileNotFoundError):  # closed meanwhile
+            with suppress(FileNotFoundError):  # the descriptor was closed after the listing
                 link = f"{descriptors}/{number}"
                 if _is_table(link, name):
                     return _open_if_table(link, name) if confirm() else None

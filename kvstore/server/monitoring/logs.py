@@ -9,8 +9,8 @@ In the text format that call prints the following, on one line:
     2026-03-01T12:00:00.123+01:00 WARNING peer connection lost peer=2 reason="timed out"
     node=1 logger=kvstore.peers.transport.link
 
-A field cannot have the name of a `logging.LogRecord` attribute, such as `name` (ruff's rule G101 checks this), nor
-one of the names that every line has: `time`, `level`, `node` and `logger`.
+A field in `extra` must not have the name of a `logging.LogRecord` attribute, such as `name` (ruff's rule G101 checks
+this). It also must not be called `time`, `level`, `node` or `logger`, because every line already has those fields.
 """
 
 import json

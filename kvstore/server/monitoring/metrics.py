@@ -48,11 +48,11 @@ class NodeState(enum.Enum):
     LEARNER = "learner"
     VOTER = "voter"
     STEPPED_ASIDE = "stepped_aside"  # impaired and not needed for a quorum, or waiting for disk space
-    QUARANTINED = "quarantined"  # serving no clients, and about to rebuild its corrupt database
+    QUARANTINED = "quarantined"  # its database is corrupt, so it serves no clients and will rebuild it
 
 
 class ServerMetrics(Collector):
-    """The metrics that exist from the moment the client port opens, even if the node never finishes starting.
+    """The metrics that exist as soon as the client port opens, even if the node never finishes starting.
 
     Args:
         timers: The durations of log syncs, of applying entries and of state database commits.
@@ -98,17 +98,24 @@ class ServerMetrics(Collector):
         )
 
         for name, description, histogram in (
-            ("etcd_disk_wal_fsync_duration_seconds", "Time to sync the log.", timers.log_sync),
-            ("etcd_disk_backend_commit_duration_seconds", "Time to commit the state database.", timers.state_commit),
+            ("etcd_disk_wal_fsync_duration_seconds", "Time to sync the acceptor log to disk.", timers.log_sync),
+            (
+                "etcd_disk_backend_commit_duration_seconds",
+                "Time of each commit or checkpoint of the state database.",
+                timers.state_commit,
+            ),
             ("kvstore_apply_duration_seconds", "Time spent applying log entries without a pause.", timers.apply),
-            ("kvstore_event_loop_lag_seconds", "Delay of a periodic timer on the event loop.", self._loop_lag),
+            ("kvstore_event_loop_lag_seconds", "How late the event loop runs a periodic timer.", self._loop_lag),
         ):
             yield HistogramMetricFamily(name, description, histogram.buckets(), histogram.sum_s)
         yield from DroppedLines().collect()
 
 
 class NoNodeMetrics(Collector):
-    """Stands in for `NodeMetrics` until the `Node` exists. `state` says whether it is starting or lacks disk space."""
+    """Stands in for `NodeMetrics` until the `Node` exists.
+
+    `state` says whether the node is starting or is waiting for free disk space.
+    """
 
     def __init__(self, state: NodeState) -> None:
         self._state = state
@@ -162,7 +169,11 @@ class NodeMetrics(Collector):
 
         for name, description, value in (
             ("etcd_server_leader_changes_seen", "Elections whose winner this node has seen.", node.leader_changes),
-            ("etcd_server_proposals_failed", "Writes refused or abandoned before their result.", node.failed_writes),
+            (
+                "etcd_server_proposals_failed",
+                "Writes that were refused, or given up before they had a result.",
+                node.failed_writes,
+            ),
             ("kvstore_early_compactions", "Compactions proposed to stay below a quota.", replica.compactor.early_count),
             ("kvstore_log_commits", "Log commits, each synced to disk.", log_stats.commits),
             ("kvstore_peer_messages_dropped", "Incoming peer messages dropped under overload.", dropped_messages),
@@ -198,7 +209,7 @@ def _state_metrics(state: NodeState, node: Node | None) -> Iterator[Metric]:
     impairments = {kind.name.lower(): kind in active_impairments for kind in Impairment if kind is not Impairment.NONE}
     yield _gauge_by("reason", "kvstore_impaired", "1 while the node has this impairment.", impairments)
     yield from _gauges(
-        ("kvstore_voting", "1 if this node is a voter that has a leader and accepts its proposals.", is_voting),
+        ("kvstore_voting", "1 if this node is a voter, has a leader, and can vote on new writes.", is_voting),
         ("etcd_server_has_leader", "1 if this node knows a leader.", has_leader),
         ("etcd_server_is_leader", "1 if this node is the leader.", is_leader),
         ("etcd_server_is_learner", "1 if this node is a member without a vote.", is_learner),
@@ -242,12 +253,20 @@ def _peer_tls_mode(config: ServerConfig) -> str:
 def _store_metrics(store: StoreReader, quota: Quota) -> Iterator[Metric]:
     yield from _gauges(
         ("etcd_mvcc_db_total_size_in_bytes", "Size of the state database.", store.size_bytes()),
-        ("etcd_mvcc_db_total_size_in_use_in_bytes", "Size that counts toward the quota.", store.size_in_use_bytes()),
+        (
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Size of the data that counts toward the state database's quota.",
+            store.size_in_use_bytes(),
+        ),
         ("etcd_debugging_mvcc_current_revision", "Current revision.", store.revision),
         ("etcd_debugging_mvcc_compact_revision", "Revision of the last compaction.", store.compacted_revision),
         ("etcd_debugging_mvcc_keys_total", "Keys at the current revision.", store.key_index.key_count),
         ("kvstore_history_size_bytes", "Estimated size of old values and deletions.", store.history_bytes()),
-        ("kvstore_required_size_bytes", "Size in use without history that yields to writes.", quota.required_bytes()),
+        (
+            "kvstore_required_size_bytes",
+            "Size in use, minus the history that would be compacted early if writes needed the space.",
+            quota.required_bytes(),
+        ),
         ("kvstore_index_size_bytes", "Estimated memory of the key index.", store.key_index.memory_bytes),
         ("kvstore_leases", "Active leases.", store.leases.count),
         ("kvstore_auth_enabled", "1 if authentication is enabled.", store.auth.is_enabled),
@@ -263,7 +282,10 @@ def _store_metrics(store: StoreReader, quota: Quota) -> Iterator[Metric]:
 
 
 def _replication_metrics(replica: Replica) -> Iterator[Metric]:
-    """Yield each peer's lag and the cluster's failure tolerance. Only the leader has these, from heartbeat replies."""
+    """Yield each peer's lag and the cluster's failure tolerance.
+
+    The values come from replies to heartbeats, so only the leader yields them.
+    """
     if (progress := replica.progress()) is None:
         return
     now = monotonic_clock()
@@ -289,13 +311,20 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
             lag_slots = status.decided_end - report.decided_end
         lags[peer] = max(0, lag_slots)
     yield _gauge_by("peer", "kvstore_peer_lag_entries", "Committed log entries that a peer lacks.", lags)
-    yield _gauge_by("peer", "kvstore_peer_last_reply_age_seconds", "Age of the last heartbeat answered.", reply_ages_s)
+    yield _gauge_by(
+        "peer",
+        "kvstore_peer_last_reply_age_seconds",
+        "Age of the latest heartbeat that a peer has answered.",
+        reply_ages_s,
+    )
 
     working = {member for member, verdict in live_verdicts(progress, now).items() if verdict.votes}
     # During a membership change, both the old and the new voters need a quorum.
     configurations = [entry.configuration for entry in replica.configurations()]
     tolerance = min(len(working.intersection(config.voters)) - config.quorum_size for config in configurations)
-    yield GaugeMetricFamily("kvstore_cluster_failure_tolerance", "Further voters that may fail.", tolerance)
+    yield GaugeMetricFamily(
+        "kvstore_cluster_failure_tolerance", "How many more voters can fail before the quorum is lost.", tolerance
+    )
 
 
 def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
@@ -313,8 +342,8 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
             round_trips[peer] = link.round_trips
 
     for name, description, label, values in (
-        ("etcd_network_peer_sent_bytes", "Bytes sent to a peer, without snapshots.", "To", sent),
-        ("etcd_network_peer_received_bytes", "Bytes received from a peer, without snapshots.", "From", received),
+        ("etcd_network_peer_sent_bytes", "Bytes sent to a peer, excluding snapshots.", "To", sent),
+        ("etcd_network_peer_received_bytes", "Bytes received from a peer, excluding snapshots.", "From", received),
         ("etcd_network_peer_sent_failures", "Failed connections and dropped messages to a peer.", "To", failures),
     ):
         counter = CounterMetricFamily(name, description, labels=[label])
@@ -329,13 +358,18 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
 
 
 def _link_metric(node_id: int, transport: PeerTransport) -> Metric:
-    """Return which peers this node can send votes to. The label `member` lets an alert find a link's other end."""
+    """Return a gauge that shows, for each peer, whether this node's consensus connection to it is open.
+
+    The label `member` is this node's id. It lets an alert rule check whether the peer exports this gauge too, which
+    shows that the peer is running.
+    """
     links = [link for link in transport.links if link.channel is Channel.CONSENSUS]
     connected = {node_id_of(link.peer) for link in links if link.is_up}
     family = GaugeMetricFamily(
         "kvstore_peer_connected", "1 while this node's connection to a peer is open.", labels=["member", "peer"]
     )
-    for peer in sorted({node_id_of(link.peer) for link in links}):  # a node and its replacement share an id
+    # Use a set, because a node and its replacement have separate links but the same node id.
+    for peer in sorted({node_id_of(link.peer) for link in links}):
         family.add_metric([str(node_id), str(peer)], peer in connected)
     return family
 
@@ -343,7 +377,7 @@ def _link_metric(node_id: int, transport: PeerTransport) -> Metric:
 def _unconfirmed_caller_metric(transport: PeerTransport) -> Metric:
     family = GaugeMetricFamily(
         "kvstore_peer_unconfirmed",
-        "1 while a process keeps calling as a peer, but does not answer at that peer's address.",
+        "1 while a process keeps connecting and claims to be a peer, but does not answer at that peer's address.",
         labels=["peer", "address", "origin"],
     )
     callers = transport.unconfirmed_callers.persistent(time.monotonic())

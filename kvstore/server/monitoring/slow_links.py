@@ -1,7 +1,8 @@
 """A background task that warns the operator when the leader is slow to reach a quorum.
 
-Slow links do not cause a handover. The leader cannot tell whether its own links, the whole network or overload are to
-blame, and an election would have to cross the same links, with every value that is in flight.
+Slow links do not make the leader hand over its leadership, for two reasons. The leader cannot tell whether the cause is
+its own links, the whole network or overload. And an election would have to send every value that is in flight over the
+same slow links.
 """
 
 import asyncio

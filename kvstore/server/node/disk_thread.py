@@ -29,8 +29,9 @@ class DiskThread:
         assert not self._is_busy, "the previous job has not ended"
         self._is_busy = True
         self._jobs.put((job, on_done))
-        # Hand over the GIL until the job waits for the disk. Otherwise the job would begin only when the loop next
-        # waits, which makes a single put 4 % slower on a disk whose sync takes 2 ms.
+        # Block until the thread has picked up the job. That hands the GIL to the thread, which keeps it until the job
+        # waits for the disk. Otherwise the job would begin only when the event loop next waits, which makes a single
+        # put 4 % slower on a disk whose sync takes 2 ms.
         self._begun.get()
 
     def close(self) -> None:

@@ -13,11 +13,11 @@ _TIMER_RESOLUTION_S = 0.001  # uvloop rounds a shorter delay to zero, which woul
 class Inbox:
     """Holds the input for the node loop's next iteration, and wakes the loop. Use it only on the event loop's thread.
 
-    Client requests are only counted here, because the replica has its own queues for them.
+    The inbox counts client requests but does not hold them, because the replica has its own queues for them.
 
     Attributes:
         actions: Peer messages and other events, as functions that the loop calls with the current time.
-        has_work: Whether `wake` has been called since the loop last cleared this.
+        has_work: Whether `wake` has been called since the loop last cleared this flag.
         request_count: Number of client requests so far. It shows the loop whether requests are still arriving.
         dropped_messages: Number of peer messages dropped because the inbox was full.
     """
@@ -35,7 +35,7 @@ class Inbox:
         self._timer_deadline = math.inf  # when `_timer` fires, or inf if no timer is pending
 
     def post(self, action: Callable[[float], None]) -> None:
-        """Call `action` with the current time before the next iteration."""
+        """Queue `action`. The loop calls it with the current time before the replica's next iteration."""
         self.actions.append(action)
         self.wake()
 
@@ -57,7 +57,8 @@ class Inbox:
     def _set_timer(self) -> None:
         """Arrange for the loop to wake at `_deadline`.
 
-        Call this only when the deadline moves earlier. If it moves later, the old timer fires and sets a new timer.
+        Call this only when the deadline moves earlier. If the deadline moves later, the old timer fires early and calls
+        this method again, which sets a new timer.
         """
         if self._timer is not None:
             self._timer.cancel()

@@ -1,16 +1,19 @@
 """The node loop: performs the network and log I/O for `Replica`, which holds Paxos and the state machine.
 
 One task owns the replica. Peer messages and link events wait in an inbox while an iteration runs, so no lock is needed.
-In each iteration, like raft's Ready cycle, the replica yields *steps* (send, append to the log, respond), which the
-loop performs in that order. Any exception is fatal, because a replica in an unknown state must not vote.
+In each iteration, as in the Ready cycle of etcd's raft library, the replica yields *steps* (send, append to the log,
+respond), which the loop performs in that order. Any exception is fatal, because a replica in an unknown state must not
+vote.
 
 A put takes several iterations of `_run_iterations`. `Send` carries it to the peers, `AppendLog` and `SyncLog` make this
 node's vote durable, and the peers' votes arrive through `receive`. The replica then applies the put, and `Respond`
 passes the result through `Node` to the handler or the session stream that waits for it.
 
-Both databases are committed in this task, but their syncs and checkpoints run on two threads, whose results come back
-through the inbox. Messages go to the sockets at once, and the task yields to the request handlers after responding, so
-that neither messages nor responses wait for the rest of the iteration.
+The loop's task commits both databases (the acceptor log and the state). Their syncs and checkpoints run on two threads,
+whose results come back through the inbox.
+
+Neither messages nor responses wait for the rest of an iteration. Messages are written to the sockets at once, and after
+a `Respond` step the task yields so that the request handlers can send the responses.
 """
 
 import asyncio
@@ -55,9 +58,9 @@ from kvstore.system.platform import monotonic_clock
 logger = logging.getLogger(__name__)
 
 _APPLY_PAUSE_S = 0.001  # pause between the parts of a slot that is slow to apply, so other threads get the GIL
-_GATHER_PASSES_MAX = 16  # event loop passes spent collecting client requests for one iteration
+_GATHER_PASSES_MAX = 16  # The most passes of the event loop that one iteration spends collecting client requests.
 _GATHER_REQUESTS_MAX = 512  # collecting also stops after this many new requests
-_INBOX_MAX = 65536  # queued peer messages and events
+_INBOX_MAX = 65536  # with more queued actions than this, peer messages are dropped
 
 
 class NodeLoop:
@@ -68,7 +71,8 @@ class NodeLoop:
         log: The replica's acceptor log.
         transport: Carries messages to other nodes.
         release_disk_reserve: Called when the disk is full; returns whether it freed any space.
-        on_snapshot_offer: Called with a peer whose log lacks slots that this node needs.
+        on_snapshot_offer: Called with a peer from which this node should fetch a snapshot, because that peer's log no
+            longer has the slots that this node needs.
     """
 
     def __init__(
@@ -111,7 +115,9 @@ class NodeLoop:
         self._state_thread = self._disk_threads.enter_context(closing(DiskThread("checkpoint")))
         await self._run_iterations()
         self.wait_for_disk_threads()
-        await asyncio.sleep(0)  # lets the threads report their last jobs, whose failure must not pass for a clean stop
+        # Let the threads report their last jobs. If a job has failed, the loop below raises its error, so that this
+        # does not look like a clean stop.
+        await asyncio.sleep(0)
         while self._inbox.actions:
             action = self._inbox.actions.popleft()
             action(monotonic_clock())
@@ -131,10 +137,13 @@ class NodeLoop:
             if store.phase is Phase.IN_SLOT and not replica.is_quarantined:
                 await asyncio.sleep(_APPLY_PAUSE_S)
                 await yield_to_requests()
-            elif not inbox.has_work:  # otherwise other tasks have just run, and there is no need to yield to them
+            # Wait only if there is no work. If there is work, other tasks have just run, so the loop need not yield to
+            # them either.
+            elif not inbox.has_work:
                 await inbox.wait(min(replica.next_deadline(), thrifty.deadline))
 
-            if inbox.request_count > handled_request_count + 1:  # a single new request is not delayed for batching
+            # Wait for more requests to batch only if at least two are new. A single request is not delayed.
+            if inbox.request_count > handled_request_count + 1:
                 await self._gather_requests()
             handled_request_count = inbox.request_count
 
@@ -159,7 +168,7 @@ class NodeLoop:
                         self._perform_rare_step(step)
 
             if now >= thrifty.deadline:
-                self._send(())  # only the messages that were delayed
+                self._send(())  # sends only the delayed messages that are now due
             if store.applied_end != self._notified_applied_end and not replica.is_quarantined:
                 self._notify_applied()
             if replica.health.status is not node.health:
@@ -246,7 +255,8 @@ class NodeLoop:
             self._notified_applied_end = applied_end
             try:
                 self._notify_apply_listeners()
-            except StateCorrupt as error:  # watches read the new events here
+            # The listeners include the watches, which read new events from the state and may find it corrupt.
+            except StateCorrupt as error:
                 self._node.quarantine(error)
 
     # Infrequent steps
@@ -278,7 +288,8 @@ class NodeLoop:
 
     def _on_checkpointed(self, started_at: float, error: Exception | None, now: float) -> None:
         if isinstance(error, StateCorrupt):
-            self._node.quarantine(error)  # the store stays in its checkpoint, so nothing is written to it again
+            # The store is never told that the checkpoint has finished, so nothing is written to it again.
+            self._node.quarantine(error)
             return
         if error is not None:
             raise error

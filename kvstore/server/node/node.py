@@ -1,7 +1,7 @@
 """What the API and the background tasks can ask of a running node: its status, leadership, health and backups.
 
-Writes, reads and lease renewals are in the base class, `ClientRequests`, which the simulator also runs. A put goes from
-there to the replica, which `kvstore.server.node.loop` runs.
+Writes, reads and lease renewals are in the base class, `ClientRequests`, which the simulator also runs. That class
+passes a put to the replica, and `kvstore.server.node.loop` runs the replica.
 
 `Node` never calls the loop: it leaves work in the `Inbox`. The loop calls `Node` with responses, and with changes of
 leadership and health.
@@ -50,7 +50,7 @@ _Entries = tuple[DecidedEntry, ...]
 
 _HANDOVER_TIMEOUT_S = 2.0  # the longest wait in `wait_for_handover`
 _BACKUPS_MAX = 8  # concurrent backup downloads, each of which holds a few frames in memory
-# As in etcd, streams that require a leader end once the node has had none for this many election timeouts.
+# As in etcd, streams that require a leader are closed once the node has had no leader for this many election timeouts.
 _ELECTION_GRACE_TIMEOUTS = 3
 
 
@@ -62,8 +62,8 @@ class Node(ClientRequests):
         inbox: Takes work for the node loop, and wakes it.
         log: Provides the node's identity and data directory.
         transport: Knows which release each peer runs.
-        room_bytes: Returns by how much the node's files can grow before it is low on disk space.
-        on_quarantined: Called once, when the node stops using its state.
+        room_bytes: Returns how many bytes the node's files can grow before the node is low on disk space.
+        on_quarantined: Called once, when the node stops using its state because the state is corrupt.
         election_timeout_s: The configured election timeout, which determines how long clients wait for a leader.
         limits: The limits on request size, operations per transaction and database size.
 
@@ -103,8 +103,9 @@ class Node(ClientRequests):
         self._connected = frozenset({log.acceptor_id})  # this node, and the peers whose link is up
         self.membership_listeners = Listeners()
 
-        # Applied slots
-        self.progress_listeners = Listeners()  # notified when a leader applies slots, or a large message makes progress
+        # Applied slots. `progress_listeners` are notified only on the leader: when it applies slots, or when a peer
+        # reports that it is still receiving a large message.
+        self.progress_listeners = Listeners()
         self.apply_listeners = Listeners()
         self.apply_listeners.add(self.notify_progress)
 
@@ -198,8 +199,9 @@ class Node(ClientRequests):
     def notify_progress(self) -> None:
         """Notify `progress_listeners`, but only on the leader.
 
-        A follower's progress says little about its requests: it may be unable to forward them, and the leader may
-        decide without that follower's slow link.
+        The listeners tell clients to keep waiting instead of resending their writes. A follower's progress does not
+        justify that advice. The follower may be unable to forward its clients' writes over a slow link, and still see
+        progress, because the leader decides other slots without it.
         """
         if self.replica.leader == self._acceptor_id:
             self.progress_listeners.notify()
@@ -207,7 +209,7 @@ class Node(ClientRequests):
     # Leadership
 
     def leader(self) -> Leader:
-        """Return the leader's id, or 0 if there is none, and its client URLs."""
+        """Return the leader's node id and client URLs. The id is 0 if there is no leader."""
         status = self.replica.status()
         node_id = 0 if status.leader is None else node_id_of(status.leader)
         leader = Leader(node_id=node_id, is_this_node=status.leader == status.acceptor_id)
@@ -307,7 +309,8 @@ class Node(ClientRequests):
             logger.warning("stepped aside", extra={"reason": health.reason, "serves": health.serves.name.lower()})
         elif not health.impairments:
             logger.info("no longer impaired")
-        elif judge(health.impairments).fitness is not Fitness.RETIRING:  # a retirement is logged elsewhere
+        # A *retiring* node is about to stop or pause. Other code logs that, so it needs no warning here.
+        elif judge(health.impairments).fitness is not Fitness.RETIRING:
             logger.warning("impaired, but still in service", extra={"reason": health.reason})
         self.health_listeners.notify()
 
@@ -336,7 +339,7 @@ class Node(ClientRequests):
             raise SnapshotFailed(str(error)) from error
 
     async def read_log(self, first_slot: int) -> LogReadResponse:
-        """Return a page of applied slots from `first_slot` on."""
+        """Return the values of the applied slots from `first_slot` on, as many as fit in one response."""
         store = self.replica.store
         await self._wait_for_slot_boundary()
 

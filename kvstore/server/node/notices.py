@@ -37,7 +37,7 @@ class Notices:
             logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
 
     def report_one_time_events(self) -> None:
-        """Log the first early compaction, and a promotion to voter."""
+        """Log the first time that history is compacted early to stay below a quota, and a promotion to voter."""
         if self._replica.compactor.early_count and not self._has_compacted_early:
             self._has_compacted_early = True
             logger.warning("compacting history early to stay below a quota; raise the quota to keep more")

@@ -94,7 +94,11 @@ class PeerEvents(PeerHandler):
         return make_join_reply(cluster, outcome)
 
     async def _call_back(self, request: pb.JoinRequest) -> Refusal | None:
-        """Refuse a node that would take the place of a member, but does not answer at that member's address."""
+        """Check a request to take the place of an existing member, by calling that member's address.
+
+        Return a refusal if the requesting process is not the one that answers there. Return None if it is, or if the
+        request needs no such check.
+        """
         member = member_to_call_back(request, self._node.configuration())
         if member is None:
             return None
@@ -105,7 +109,9 @@ class PeerEvents(PeerHandler):
         if refusal is None:
             return None
 
-        if refusal.reason is RefusalReason.STILL_ALIVE:  # the caller gives up
+        # A STILL_ALIVE refusal is final, and the caller will not retry, so log it now. After any other refusal the
+        # caller retries, and `warn_of_copies` logs a warning if that goes on.
+        if refusal.reason is RefusalReason.STILL_ALIVE:
             fields = {"peer": node_id, "address": address, "caller": origin}
             logger.warning("refused to replace a running member by another node", extra=fields)
         else:
@@ -140,7 +146,8 @@ class PeerEvents(PeerHandler):
         self._divergence.on_diverged(peer, slot)
         self._serving.update()
         if peer == self._node.replica.status().leader:
-            self._serving.frontend.end_calls()  # waiting reads may have a read index from the other timeline
+            # Fail the calls in progress, because waiting reads may have got their read index from the diverged leader.
+            self._serving.frontend.end_calls()
 
         is_outvoted = self._divergence.is_outvoted(self._node.configuration())
         if is_outvoted and not self._supervisor.failure.done():

@@ -20,18 +20,21 @@ from kvstore.server.supervisor import Supervisor
 
 logger = logging.getLogger(__name__)
 
-_QUARANTINE_TIMEOUT_S: Final = 5.0  # the longest wait for the alarm and the handover together
+_QUARANTINE_TIMEOUT_S: Final = 5.0  # the longest wait for the CORRUPT alarm and the handover of leadership
 _REBUILD_BACKOFF_S: Final = 60.0  # delays the restart if this node's previous CORRUPT alarm is still active
 
 
 async def restart_when_quarantined(node: Node, serving: Serving, config: ServerConfig, supervisor: Supervisor) -> None:
     """Wait until a request, a task or the node itself finds corruption, and then fail the node with that error.
 
-    The acceptor log is intact, so the node keeps voting until its CORRUPT alarm is decided and another node leads.
+    Only the state is corrupt, and the acceptor log is intact. The node therefore keeps voting until its CORRUPT alarm
+    has been decided and it has handed over any leadership.
     """
     corruption = await asyncio.shield(supervisor.corruption)
     state_db = config.data_dir / "state.db"
-    if not state_db.exists():  # a marker would make the next start refuse a directory that was emptied
+    # If state.db is gone, someone may have emptied the directory on purpose. Do not write the corruption marker in that
+    # case, because the marker would make the next start refuse the directory.
+    if not state_db.exists():
         supervisor.fail(DirectoryUnusable(state_db, reason="it has been deleted or moved"))
         return
     logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})

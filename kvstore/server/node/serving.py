@@ -1,8 +1,8 @@
 """Decides whether a node serves its clients, and which reason it gives if it does not.
 
 `serving_state` is a pure function of the `NodeFacts`, and no other code suspends or resumes the API. Code that changes
-a fact calls `Serving.update`, which reconsiders all facts. So the end of one problem cannot open the API while another
-problem remains.
+a fact calls `Serving.update`, which reconsiders all facts. So when one problem is resolved, the API stays closed if
+another problem remains.
 """
 
 from typing import Final, NamedTuple
@@ -30,8 +30,8 @@ class NodeFacts(NamedTuple):
     Attributes:
         start_step: The current step of the start, or None once the node has started.
         is_corrupt: The node is quarantined.
-        divergence: A description of how this node's timeline differs from its peers'. None unless this node may be the
-            one that has diverged.
+        divergence: A description of how this node's timeline differs from a peer's. It is None if no member's timeline
+            differs, or if a quorum has confirmed this node's timeline.
         is_leaving: The node is being removed from the cluster.
     """
 
@@ -53,7 +53,7 @@ def serving_state(facts: NodeFacts) -> ServingState:
         reason = f"{facts.divergence}; waiting for the other members to show which history has a quorum"
         state = ServingState(reason, ends_calls=True)
     elif facts.is_leaving:
-        # Once the node is removed, it cannot learn the outcome of the requests still in progress.
+        # Refuse new calls already, because a removed node cannot learn the outcome of requests still in progress.
         state = ServingState("this node is being removed from the cluster")
     else:
         state = ServingState(is_healthy=facts.has_leader and not facts.health.has_stepped_aside)
@@ -89,7 +89,7 @@ class Serving:
         configuration = node.configuration()
         facts = NodeFacts(
             self._start_step,
-            # `node.health` also reports corruption and leaving, but only after its next periodic check.
+            # Read these two facts directly. `node.health` reports them too, but only after its next periodic check.
             is_corrupt=node.corruption is not None,
             is_leaving=status.acceptor_id in configuration.leaving,
             divergence=divergence.describe() if divergence.is_in_doubt(configuration) else None,

@@ -1,7 +1,7 @@
 """How a starting node becomes a member: it bootstraps a new cluster, or joins one and fetches a snapshot.
 
-The decisions are made in `kvstore.peers.bootstrap`. This module makes the network calls and retries them for as long
-as it takes. Every step can be interrupted, and the next start with the same settings continues it.
+The decisions are made in `kvstore.peers.bootstrap`. This module makes the network calls and retries them for as long as
+it takes. Every step can be interrupted, and the next start with the same settings continues it.
 
 With `--auto-join`, an empty node tries to bootstrap, and joins instead as soon as any peer reports a cluster. A peer
 that does not answer might belong to a cluster, so a bootstrap needs every node in `--peers` to answer and to be empty.
@@ -9,8 +9,8 @@ A member that has discarded its corrupt log never bootstraps: it must rejoin its
 
 The *seeds* of a joining node are the peer addresses to which it first sends its request to join.
 
-`membership.py` and `recovery.py` call these steps through `Startup`. A node has two ports: `--join` names the client
-ports (*endpoints*) of running members, and `--peers` names peer ports.
+`membership.py` and `recovery.py` call these steps through `Startup`. A node has two ports: `--join` lists the client
+ports (*endpoints*) of running members, and `--peers` lists peer ports.
 """
 
 import asyncio
@@ -72,7 +72,10 @@ _FOUNDING_LOOKUP_TIMEOUT_S: Final = 12.0  # by default, a resolver sends a query
 _JOIN_RETRY_S: Final = 0.2
 _REPORT_INTERVAL_S: Final = 5.0  # how often the same reason for waiting is logged again
 STRAGGLER_WAIT_S: Final = 1.0
-"""How long a starting node waits for peers that it can do without. They may be gone, or their names may not resolve."""
+"""How long a starting node waits for peers whose answer is optional.
+
+The wait is short because such a peer may no longer exist, or its name may not resolve.
+"""
 
 QUORUM_ADVICE: Final = (
     "A replacement needs a quorum of the old members. If a majority has lost its data, stop all nodes, run "
@@ -90,7 +93,7 @@ class ReplacementNeeded(ClusterMismatch):
 
 
 class ClusterExists(ClusterMismatch):
-    """A node with `--auto-join` has found a cluster, and must start over to join it."""
+    """A node with `--auto-join` has found an existing cluster, and must repeat its start-up steps to join it."""
 
 
 class NodeRemoved(ClusterMismatch):
@@ -109,17 +112,19 @@ def membership_error(configuration: ClusterConfiguration, acceptor_id: AcceptorI
 def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
     """Return the error for an empty data directory on a node that may have belonged to a cluster."""
     return ClusterMismatch(
-        f"{config.data_dir} holds no data, and a node with a peer address may have belonged to a cluster. If it has "
-        "lost its data, add --replace and --join with a client endpoint of that cluster. To create a new cluster, give "
-        "each node its own --id, and the same --peers with the ID=HOST:PORT of all nodes, even if there is only one"
+        f"{config.data_dir} holds no data. Since this node has a peer address, it may have belonged to a cluster, so "
+        "it does not start empty. If it has lost its data, add --replace, and --join with a client endpoint of that "
+        "cluster. To create a new cluster, give each node its own --id, and the same --peers with the ID=HOST:PORT "
+        "of all nodes, even if there is only one"
     )
 
 
 def check_may_found(config: ServerConfig) -> None:
-    """Raise `ClusterMismatch` if the only initial member has a name that may stand for several nodes.
+    """Raise `ClusterMismatch` if the only initial member has a host name that may stand for several nodes.
 
-    Each of those nodes would found its own cluster. This function resolves names. A name that does not resolve is
-    accepted, because a new pod's name may not resolve until the pod is ready.
+    If several nodes were started with that name as their only member, each would found its own cluster. This function
+    resolves names. A name that does not resolve is accepted, because a new pod's name may not resolve until the pod is
+    ready.
     """
     if len(config.peers) > 1:
         return
@@ -139,9 +144,9 @@ def check_may_found(config: ServerConfig) -> None:
     flag = "--initial-cluster" if config.uses_etcd_flags else "--peers"
     hosts = ", ".join(address.host for address in shared_addresses)
     raise ClusterMismatch(
-        f"{flag} lists only {entry}, but this node does not listen on all "
-        f"of its addresses, {hosts}, and a node at each would found its own "
-        "cluster. Replace it by the same list on all nodes, in which each node has an address of its own",
+        f"{flag} lists only {entry}, but this node does not listen on all of its addresses, {hosts}. If other nodes "
+        "run at those addresses, each would found its own cluster. Give all nodes the same list, in which each node "
+        "has an address of its own",
         *remedies,
     )
 
@@ -164,8 +169,8 @@ class Startup:
         on_step: Callable[[StartStep], None],
     ) -> None:
         self._connector = Connector(tls.peer)
-        # If this node's client port uses TLS, those of the other nodes are assumed to use it too. This node then
-        # connects to them with its peer credentials or, if it has none, with those of its client port.
+        # If this node's client port uses TLS, assume that the other nodes' client ports do too. Connect to them with
+        # this node's peer credentials or, if it has none, with the credentials of its client port.
         credentials = tls.peer or tls.client
         self._client_connector = Connector(credentials if tls.client else None, is_for_peer_port=False)
         self._config = config
@@ -173,21 +178,27 @@ class Startup:
         self._store = store
         self._on_step = on_step
         self._contact = ClusterContact(log, call=self._call_join, find_seeds=self._find_seeds)
-        # The reasons for waiting that were logged since `_reported_at`. Each member may give a different one.
+        # The reasons for waiting that were logged since `_reported_at`. This is a set because each member may give a
+        # different reason.
         self._reported: set[str] = set()
         self._reported_at = -math.inf
 
     def must_join(self) -> bool:
-        """Return whether a node whose log names no cluster yet is to join one, instead of bootstrapping."""
+        """Return whether a node that has no cluster in its log yet must join a cluster, instead of founding one."""
         may_bootstrap = self._config.may_bootstrap and not must_rejoin(self._log)
         if may_bootstrap and not self._store.applied_end and (reason := describe_missing_data(self._config.data_dir)):
-            # Merely by answering their bootstrap, this node would let empty peers found a cluster (*Never empty*).
+            # The directory once had data. This node must not even answer a bootstrap, because its answer would let
+            # empty peers found a new, empty cluster (see the invariant *Never empty* in docs/internals/protocol.md).
             logger.warning("this node founds no cluster, and waits for a running one", extra={"reason": reason})
             may_bootstrap = False
         return not may_bootstrap
 
     async def join(self, start_id: int) -> None:
-        """Join a running cluster. The caller must meanwhile answer `Hello` with `start_id`."""
+        """Join a running cluster.
+
+        The cluster may call this node back to verify it, so the caller must meanwhile answer the `Hello` RPC with
+        `start_id`.
+        """
         try:
             await self._join(start_id)
         except JoinFailed as error:
@@ -204,7 +215,8 @@ class Startup:
         def report(reason: str) -> None:
             level = logging.WARNING if bootstrap.differences else logging.INFO
             reason += _describe_access_errors(self._connector.connection_errors) + advice
-            # Suggest --join. With --auto-join, a member that was started on the wrong directory would replace itself.
+            # If a peer already belongs to a cluster without this node, suggest --join. Do not suggest --auto-join: with
+            # that flag, a member that was started on the wrong directory would replace itself.
             member = bootstrap.smaller_cluster_address if is_kv_server else None
             remedy = Remedy("To join that cluster", {"join": member}) if member else None
             self._report(reason, level, remedy)
@@ -216,12 +228,15 @@ class Startup:
             if outcome.needs_replacement:
                 raise ReplacementNeeded(outcome.reason)
             raise ClusterMismatch(outcome.reason)
-        if self._store.members.all() or self._store.configurations():  # neither a new nor a restored store has any
+        # A new or restored store has no members and no configurations, so this store comes from an earlier cluster.
+        if self._store.members.all() or self._store.configurations():
             raise ClusterMismatch(
-                f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster from it, run "
-                "kv-admin force-new-cluster --to-backup FILE on this directory, and kv-admin restore FILE"
+                f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster with its data, "
+                "run kv-admin force-new-cluster --to-backup FILE on this directory, and then kv-admin restore FILE"
             )
-        if self._store.applied_end:  # the state was restored, so the log must not claim that it could rebuild it
+        # The state was restored from a backup, so its data is in no slot of this log. Mark the log as truncated, so
+        # that no node tries to rebuild the state from the log alone.
+        if self._store.applied_end:
             self._log.truncate(first_slot=Slot(self._store.applied_end))
 
         cluster = ClusterInfo(
@@ -257,7 +272,8 @@ class Startup:
             self._on_step(StartStep(reason or "this node is fetching a snapshot", is_blocked=reason is not None))
 
         def sources() -> list[AcceptorId]:
-            # A transfer that is moving is never abandoned, so begin with the peer whose link seems best.
+            # A transfer is never abandoned while it makes progress, however slowly. So begin with the peer that
+            # answered first, whose link is probably the best.
             ranks = {address: rank for rank, address in enumerate(answering)}
             return sorted(transport.peers, key=lambda peer: ranks.get(transport.address_of(peer), len(ranks)))
 
@@ -287,15 +303,16 @@ class Startup:
         if cluster_ids and cluster.cluster_id.hex() not in cluster_ids:
             raise ClusterMismatch(
                 f"data directory of another cluster: {self._config.data_dir} belongs to cluster "
-                f"{cluster.cluster_id.hex()}, but the flags name nodes of cluster {cluster_ids[0]}; "
-                "keep this directory, which may be the last copy of its data, and correct the flags. "
-                "If a node that they name has started empty by mistake, stop that node"
+                f"{cluster.cluster_id.hex()}, but the flags point to nodes of cluster {cluster_ids[0]}; keep this "
+                "directory, which may be the last copy of its data, and correct the flags. If one of those nodes was "
+                "started with an empty directory by mistake, stop that node"
             )
 
         config = self._config
         size = len(cluster.configuration.members)
-        # A sole member decides every membership change itself, so a later epoch proves that its directory is an old
-        # copy. Such a node is a quorum by itself, so no peer would stop it later.
+        # The only member of a cluster decides every membership change itself, so it cannot have missed one. If another
+        # node reports a later epoch, this data directory must be an old copy. Refuse it now: the node is a quorum by
+        # itself, so no peer could stop it later.
         epochs = [reply.configuration.epoch for reply in replies.values() if reply.cluster_id == cluster.cluster_id]
         has_missed_changes = any(epoch > cluster.configuration.epoch for epoch in epochs)
         if size == 1 and has_missed_changes:
@@ -307,9 +324,10 @@ class Startup:
             self._check_longer_peer_list(cluster)
 
     def _check_longer_peer_list(self, cluster: ClusterInfo) -> None:
-        """Raise `ClusterMismatch` if `--peers` would make a cluster of one node look replicated.
+        """Handle a `--peers` that lists more nodes than the cluster has.
 
-        Any other list that is too long is merely outdated, and causes a warning.
+        Raise `ClusterMismatch` if the cluster has one node, and the list would mislead the operator into thinking that
+        its data is replicated. In all other cases the list is merely outdated, so only log a warning.
         """
         config = self._config
         configuration = cluster.configuration
@@ -318,13 +336,15 @@ class Startup:
         acceptor_ids = configuration.members + configuration.removed
         past_and_present = {*cluster.peers, *map(node_id_of, acceptor_ids)}
 
-        # A node may keep its old list after `kv-admin force-new-cluster`, which draws the cluster id at random, or if
-        # it uses etcd's flags, as in etcd. An embedded node may not, because nobody would read the warning in its log.
+        # A cluster of one node gets only a warning if the list has only its past and present members. The same goes for
+        # two more cases: after `kv-admin force-new-cluster`, and with etcd's flags, because etcd allows a longer list.
+        # These two cases do not apply to an embedded node, because nobody would read the warning in its log. A forced
+        # cluster is recognized by its id, which is random instead of derived from the storage ids.
         was_forced = cluster.cluster_id != derive_cluster_id(cluster.storage_ids)
         may_keep_list = (was_forced or config.uses_etcd_flags) and not config.embedded_socket
         lists_only_known_nodes = config.peers.keys() <= past_and_present
         if size > 1 or may_keep_list or lists_only_known_nodes:
-            reason = f"{problem}. It applies only to an empty directory: remove the extra entries, and add nodes with"
+            reason = f"{problem}. --peers defines only a new cluster: remove the extra entries, and add nodes with"
             logger.warning("ignoring --peers", extra={"reason": f"{reason} --join"})
             return
 
@@ -339,14 +359,17 @@ class Startup:
         set_aside = ("mv", str(config.data_dir), unused_name)
         raise ClusterMismatch(
             f"{problem}, so its writes would not be replicated",
-            Remedy("To keep its data and grow (the other nodes must then join it)", settings_to_grow),
+            Remedy(
+                "To keep its data and grow the cluster (the other nodes must then join this node)", settings_to_grow
+            ),
             Remedy("To start afresh without its data", {}, first=set_aside),
         )
 
     async def _join(self, start_id: int) -> None:
         """Ask a running cluster to admit this node as a learner. Retry until the answer is final."""
         config = self._config
-        # Check this before waiting for the endpoints, which may be restored nodes that in turn wait for this one.
+        # A restored node cannot join. Check that before waiting for the --join endpoints, which may never answer: they
+        # may be restored nodes too, waiting for this node to found the cluster with them.
         is_restored = self._store.applied_end > 0 and not self._store.configurations()
         if is_restored and not must_rejoin(self._log):
             remedy = "the same --peers, and neither --join nor --replace"
@@ -375,7 +398,8 @@ class Startup:
             is_replacement = joiner.request.join.replace or must_rejoin(self._log)
             self._report(f"{reason}. {QUORUM_ADVICE}" if is_replacement else reason)
 
-        if joiner.request.join.replace:  # without a quorum, the first call takes many seconds to fail
+        # Log the advice in advance, because without a quorum the first call takes many seconds to fail.
+        if joiner.request.join.replace:
             logger.info("asking to replace node %d", config.node_id, extra={"advice": QUORUM_ADVICE})
         await self._contact.join(joiner, report)
         logger.info("joined the cluster as a learner", extra={"cluster_id": self._cluster.cluster_id.hex()})
@@ -388,11 +412,14 @@ class Startup:
         return await self._connector.call_join(address, request, timeout_s=timeout_s)
 
     def _own_address(self) -> str:
-        """Return the peer address to register.
+        """Return the peer address under which this node asks to be listed.
 
-        A rejoining member keeps its stored address, because `--peers` may be stale. That address is overridden by an
-        entry for this node in `--peer-addresses`, by `--advertise-peer` or, without `--peers`, by a `--listen-peer`
-        that is not a wildcard.
+        A rejoining member keeps its stored address, because `--peers` may be stale. Any of these overrides the stored
+        address:
+
+        - An entry for this node in `--peer-addresses`.
+        - `--advertise-peer`.
+        - A `--listen-peer` that is not a wildcard, if there is no `--peers`.
         """
         config = self._config
         stored = load_configurations(self._store)
@@ -435,8 +462,8 @@ class Startup:
 
     async def _find_peer_ports(self, endpoints: Sequence[Address]) -> list[str]:
         """Return the `--join` endpoints that turn out to be members' peer ports, and so are seeds themselves."""
-        # A separate connector keeps these errors out of the report, where they would confuse an operator who gave
-        # client ports.
+        # Use a separate connector, so that errors from this attempt are not reported. They would confuse an operator
+        # who has correctly given client ports.
         connector = Connector(self._connector.tls)
         replies = await _describe_cluster(connector, list(map(str, endpoints)))
         _check_one_cluster({reply.cluster_id.hex() for reply in replies.values()})
@@ -462,7 +489,7 @@ class Startup:
     def _report(self, reason: str, level: int = logging.INFO, remedy: Remedy | None = None) -> None:
         """Show what the node is waiting for on `/readyz`, in errors to clients and in the log.
 
-        Only the log gets `remedy`, because it quotes the command line.
+        `remedy` goes only to the log, because it contains the node's command line.
         """
         access_errors = self._client_connector.access_errors | self._connector.access_errors
         reason += _describe_access_errors(access_errors)
@@ -501,7 +528,10 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
 
 
 def describe_peer_listener(config: ServerConfig) -> str:
-    """Say which address the peer port is bound to, with a remedy if other hosts cannot reach it. Resolves names."""
+    """Return a clause for error messages that says which address the peer port is bound to.
+
+    If other hosts cannot reach that address, the clause also says how to fix that. This function resolves host names.
+    """
     if (listener := config.listen_peer) is None:
         return ""
     ips_by_host = resolve_promptly([*config.peer_listeners, *config.peers.values()])
@@ -527,7 +557,7 @@ def _check_one_cluster(cluster_ids: set[str]) -> None:
 def _listed_peer_addresses(responses: Sequence[MemberListResponse]) -> list[str]:
     """Return the members' peer addresses, starting with the members that sent the `responses`.
 
-    Other members are left out if they have no name, because they have never started or are still joining.
+    Any other member is left out if it has no name, which means that it has never started or is still joining.
     """
     answering_urls: list[str] = []
     named_urls: list[str] = []
@@ -546,7 +576,10 @@ def _describe_access_errors(access_errors: dict[str, str]) -> str:
 
 
 async def _describe_cluster(connector: Connector, peers: Sequence[str]) -> dict[str, pb.JoinReply]:
-    """Return the cluster id and membership from each peer that answers. An empty `JoinRequest` adds no member."""
+    """Return the cluster id and membership from each peer that answers.
+
+    This sends an empty `JoinRequest`, which is only a query and adds no member.
+    """
 
     async def describe(peer: str) -> pb.JoinReply | None:
         reply = await connector.call_join(peer, pb.JoinRequest())

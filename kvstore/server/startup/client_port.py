@@ -1,7 +1,7 @@
 """Opens the client port of a starting node.
 
 `Server.start` opens the port before the node joins its cluster, so that health probes such as `/readyz` get an answer
-however long the start takes. Until the last step of the start, client calls are refused with an error that names
+however long the start takes. Until the last step of the start, client calls are refused with an error that describes
 the current step.
 """
 
@@ -50,7 +50,8 @@ async def open_client_port(
 ) -> AsyncIterator[ClientPort]:
     """Listen for clients and probes for the duration of the block. Raise `ConfigError` if a port cannot be bound.
 
-    Set `owns_process` if nothing else runs in this process. The process's growth then counts as memory of the clients.
+    Set `owns_process` if nothing else runs in this process. Any growth of the process's memory then counts against the
+    clients' memory limit.
     """
     store = storage.store
     scheduler = Scheduler(
@@ -84,4 +85,5 @@ async def open_client_port(
             await frontend.start(supervisor.spawn)
             yield port
         finally:
-            await frontend.stop(grace_s=0)  # a node that ran has drained its clients already
+            # No grace period is needed: if the node was running, `run_node` has already drained its clients.
+            await frontend.stop(grace_s=0)

@@ -45,7 +45,7 @@ _HelloHandler: TypeAlias = Callable[[pb.HelloRequest], pb.HelloReply]
 
 
 class JoinedCluster(NamedTuple):
-    """A node's place in its cluster.
+    """The result of `join_cluster`: the node's cluster, and what it needs to talk to the other members.
 
     Attributes:
         cluster: The cluster as the node's log described it at the start.
@@ -53,8 +53,8 @@ class JoinedCluster(NamedTuple):
         transport: The peer transport. It already listens, but until `connect` is called, it only tells callers who this
             node is.
         startup: Fetches the state from the other members, if the node needs that.
-        start_id: A random number by which peers tell this start of the node from all others.
-        clock: The cluster's time, computed from this node's clock and the readings in the peers' handshakes.
+        start_id: A random number by which peers distinguish this process from other processes of the same node.
+        clock: The cluster's time, computed from this node's clock and the clock readings in the peers' handshakes.
     """
 
     cluster: ClusterInfo
@@ -76,7 +76,7 @@ async def join_cluster(
     rng: Random,
     message_filter: MessageFilter | None,
 ) -> AsyncIterator[JoinedCluster]:
-    """Join or found a cluster, unless the log already names a cluster. Keep the peer port open during the block.
+    """Join or found a cluster, unless the log already records one. Keep the peer port open during the block.
 
     There is no timeout. Meanwhile, the client port `port` tells clients and probes what the node is waiting for.
 
@@ -127,18 +127,21 @@ async def join_cluster(
         if log.cluster_info is not None:
             await resources.enter_async_context(_checking_cluster(startup, log.cluster_info, supervisor))
         elif startup.must_join():
-            # The cluster may call back. The port is opened anew afterwards, because joining changes the acceptor id.
+            # Open the peer port while joining, because the cluster may call back to verify this node. The port is
+            # closed and opened again afterwards, because joining changes the node's acceptor id.
             async with listening(_create_bootstrap(config, storage), partial(_answer_call_back, config, start_id)):
                 await startup.join(start_id)
         cluster = log.cluster_info
-        # A directory that holds only the files of an unfinished join counts as empty.
+        # `open_storage` has made this check for an empty directory. Repeat it for a directory that holds only the files
+        # of an unfinished join, which counts as empty too.
         if config.needs_data and cluster is None and not store.applied_end:
             raise refusal_to_start_empty(config)
 
         bootstrap = _create_bootstrap(config, storage)
         transport = await resources.enter_async_context(listening(bootstrap, bootstrap.handle_hello))
         if cluster is None:
-            cluster = await startup.bootstrap(bootstrap, rng)  # the founders must be able to reach each other
+            # This needs the peer port to be open, because the founding nodes call each other.
+            cluster = await startup.bootstrap(bootstrap, rng)
         with translate_os_errors(config.data_dir), suppress(FileNotFoundError):
             (config.data_dir / RESTORE_MARKER).rename(config.data_dir / RESTORED_MARKER)
         yield JoinedCluster(cluster, is_new, transport, startup, start_id, clock)
@@ -146,16 +149,19 @@ async def join_cluster(
 
 def _answer_call_back(config: ServerConfig, start_id: int, request: pb.HelloRequest) -> pb.HelloReply:
     """Answer `Hello` while the node asks to join a cluster."""
-    if request.HasField("settings"):  # an answer would let empty peers found a cluster (*Never empty*)
+    # A request with settings comes from a peer that is bootstrapping. An answer would let empty peers found a new,
+    # empty cluster (see the invariant *Never empty* in docs/internals/protocol.md).
+    if request.HasField("settings"):
         raise CallRejected(Code.UNAVAILABLE, "the node is joining a cluster")
     return pb.HelloReply(node_id=config.node_id, start_id=start_id)
 
 
 @asynccontextmanager
 async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: Supervisor) -> AsyncIterator[None]:
-    """Compare the flags with the cluster, continuing in the background if some node is slow to answer.
+    """Check that the flags match the stored cluster. If a node is slow to answer, finish the check in the background.
 
-    A sole member waits for the result, because its data directory may be an old copy that would found a second cluster.
+    The only member of a cluster always waits for the result, because its data directory may be an old copy, on which it
+    would form a second cluster.
     """
     check = asyncio.create_task(startup.check_cluster(cluster), name="cluster check")
     try:
@@ -200,7 +206,7 @@ def _has_name_allowlist(config: ServerConfig) -> bool:
 
 
 def _is_unprivileged_user(config: ServerConfig, store: StoreReader, common_name: str) -> bool:
-    """Return whether a certificate with this name identifies a non-root user, who must not pass for a peer."""
+    """Return whether `common_name` identifies a non-root user, whose certificate must not be accepted as a peer's."""
     tls = config.client_tls
     if tls is None or not tls.identifies_users or not store.auth.is_enabled:
         return False

@@ -1,4 +1,4 @@
-"""Checks and binds a node's ports, with errors that name the flag to correct.
+"""Checks and binds a node's ports, with errors that say which flag to correct.
 
 `Server.start` calls `check_ports` before it writes anything to disk, and binds the ports later. A node that cannot run,
 for example because its disk is full, uses `serving_probes_only` to keep answering health probes.
@@ -47,14 +47,14 @@ def _check_port(config: ServerConfig, address: Address, *, flag: str) -> None:
     remedies = _find_other_client_port(config) if is_only_client_port else ()
     if flag == "--peers":
         problem += (
-            f". That is the entry of node {config.node_id}. A list without ids is numbered by position, "
-            "so all nodes need it in the same order"
+            f". That address is the entry of node {config.node_id} in --peers. A list without ids is numbered by "
+            "position, so give it to all nodes in the same order"
         )
     raise ConfigError(f"{flag}: cannot listen on {address}; {problem}", *remedies)
 
 
 def _find_other_client_port(config: ServerConfig) -> tuple[Remedy, ...]:
-    """Return a remedy that names a free client port, or an empty tuple if another port would not help."""
+    """Return a remedy that suggests a free client port, or an empty tuple if another port would not help."""
     host = config.listen_client.host
     if config.uses_etcd_flags:  # `kvstore-etcd` has no --listen-client
         return ()

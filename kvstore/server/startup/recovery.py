@@ -59,7 +59,9 @@ async def recover(
         history=config.auto_compaction,
         quota_bytes=config.quota_bytes,
         index_quota_bytes=config.index_quota_bytes,
-        raises_quota_alarm=config.embedded_socket is None,  # an embedded store has no operator to disarm it
+        # An embedded store does not raise the NOSPACE alarm for its quota, because it has no operator to disarm the
+        # alarm.
+        raises_quota_alarm=config.embedded_socket is None,
     )
 
     build_replica = partial(
@@ -94,7 +96,7 @@ async def recover(
     )
     yield replica
 
-    # A partly applied slot cannot be committed, and stopping does not wait for it. The next start then applies all
-    # uncommitted slots again.
+    # A partly applied slot cannot be committed, and a stopping node does not wait for the slot to finish. In that case
+    # nothing is committed, and the next start applies all uncommitted slots again.
     if supervisor.is_state_trusted and store.phase is not Phase.IN_SLOT:
         replica.commit_state()

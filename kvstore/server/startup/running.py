@@ -41,8 +41,10 @@ from kvstore.system.versions import LATEST_CLUSTER_VERSION
 # The time limit for shedding clients. By default, Docker kills a process 10 s after asking it to stop.
 _SHED_MAX_S: Final = 8.0
 _CLIENT_GRACE_S: Final = 1.5  # how long the remaining calls may then take to finish
-_COMPARISON_TIMEOUT_S: Final = 3.0  # how long a starting node waits for a peer that neither answers nor refuses
-# How long a starting node waits for overdue leases to end. It then serves anyway, so that live holders can renew.
+# How long a starting node waits to compare its history with a peer that neither answers nor refuses the connection.
+_COMPARISON_TIMEOUT_S: Final = 3.0
+# How long a starting node waits for overdue leases to expire. After that it serves anyway, so that the holders of the
+# other leases can renew them.
 _EXPIRY_TIMEOUT_S: Final = 3.0
 _START_POLL_S: Final = 0.005
 
@@ -51,9 +53,9 @@ class RunningNode(NamedTuple):
     """A node that takes part in consensus.
 
     Attributes:
-        methods: The API on this node, by gRPC path.
+        methods: The handlers of the client API, by gRPC path.
         serving: Decides whether clients are served. It refuses them until `set_start_step(None)` is called.
-        divergence: Which peers share the node's timeline.
+        divergence: Tracks which peers share the node's timeline, and which have diverged from it.
     """
 
     node: Node
@@ -100,7 +102,8 @@ async def run_node(
     )
 
     supervisor.corruption_listeners.append(node.quarantine)
-    node.add_apply_listener(transport.on_applied)  # listeners run in order, and this must precede the watches
+    # Listeners run in order, and the transport must compare timelines before any watch reveals the new slots.
+    node.add_apply_listener(transport.on_applied)
     methods = all_methods(
         node,
         peer_scheme=config.peer_scheme,
@@ -142,10 +145,12 @@ async def run_node(
             async with supervisor.running({"host monitor": monitor_leader_host(config, node, transport)}):
                 yield RunningNode(node, node_loop, methods, serving, divergence)
 
-            # Clients are still served while they are being shed, which needs a trusted state.
+            # While it sheds its clients, the node keeps serving those that remain. So skip shedding if the state cannot
+            # be trusted.
             if supervisor.is_state_trusted:
                 await frontend.shed_clients(within_s=_SHED_MAX_S, is_futile=lambda: replica.health.is_cluster_stopping)
-            await frontend.stop(grace_s=supervisor.grace_s(_CLIENT_GRACE_S))  # the last requests still need the loop
+            # Stop the frontend before the node loop, because the last requests still need the loop.
+            await frontend.stop(grace_s=supervisor.grace_s(_CLIENT_GRACE_S))
         finally:
             node_loop.stop()
             await asyncio.wait([loop_task])
@@ -181,22 +186,24 @@ def _inform_write_window(window: WriteWindow, node: Node) -> None:
 
 
 async def prepare_to_serve(config: ServerConfig, running: RunningNode, transport: PeerTransport) -> None:
-    """Wait until the node may accept client calls. Do not wait for a leader: the calls can do that themselves."""
+    """Wait until the node may accept client calls. Do not wait for a leader, because each call can wait for one."""
     node = running.node
     serving = running.serving
 
-    # The data directory may be an old copy. Wait until a quorum shares its timeline, or no further peer can be asked.
+    # The data directory may be an old copy. Wait until a quorum is known to share this node's timeline, or until every
+    # peer has been tried.
     serving.set_start_step(StartStep("this node is starting and comparing its history with its peers"))
     await _wait_until(
         lambda: running.divergence.is_confirmed(node.configuration()) or transport.has_dialed_all_peers,
         timeout_s=_COMPARISON_TIMEOUT_S,
     )
 
-    # No client may see the leases that ran out while a sole voter was down.
+    # If the only voter was down, leases may have run out meanwhile. Let them expire before any client can see them.
     serving.set_start_step(StartStep("this node is starting and ending the leases that ran out while it was down"))
     await _wait_until(lambda: not node.replica.is_behind_downtime, timeout_s=_EXPIRY_TIMEOUT_S)
 
-    # An upgraded application expects to use the features of the new cluster version at once.
+    # After an upgrade, an application with an embedded store expects to use the new release's features at once. So
+    # raise the cluster version before serving.
     is_alone = len(node.configuration().members) == 1
     if config.finalizes_upgrades and is_alone and node.cluster_version() < LATEST_CLUSTER_VERSION:
         serving.set_start_step(StartStep("this node is starting and raising the cluster version"))

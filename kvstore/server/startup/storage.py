@@ -53,7 +53,8 @@ class Storage:
         store: The state.
         connection: The SQLite connection that `store` was opened with. Installing a snapshot makes it obsolete.
         is_verified: Whether the state was closed cleanly, or has been checked for corruption since.
-        are_pages_checked: Whether this start has checked the state's pages, or has written them all from a snapshot.
+        are_pages_checked: Whether the SQLite pages of the state have been checked during this start, or have all been
+            newly written from a snapshot.
     """
 
     log: SqliteAcceptorLog
@@ -70,7 +71,8 @@ class Storage:
         A corrupt page can hide rows without any read failing, so the tables must be checked before use.
         """
         logger.info("verifying state.db, which was not closed cleanly or has been modified since")
-        # Opening the store checked the history's keys and headers. Its values are checked when they are read.
+        # Skip the history table. Its keys and headers were checked when the store was opened, and its values are
+        # checked when they are read.
         await verify_state(self.log.directory.state, with_history=False)
         self.is_verified = True
         logger.info("verified state.db")
@@ -82,7 +84,7 @@ async def open_storage(
 ) -> AsyncIterator[Storage]:
     """Open the data directory for the duration of the block, creating the directory if necessary.
 
-    If the disk is full, first wait for room. `tls` is needed only to answer health probes during that wait.
+    If the disk is full, first wait for free space. `tls` is needed only to answer health probes during that wait.
 
     Raises:
         ClusterMismatch: If the directory is empty, but should not be.
@@ -90,7 +92,8 @@ async def open_storage(
         StorageError: If the directory or the acceptor log cannot be opened, or the directory has lost its data.
         StateUnusable: If the state database cannot be opened.
     """
-    # Refuse before creating any file, so that an interrupted restore can be run again.
+    # Refuse a directory that has lost its data before creating any file in it, so that an interrupted restore can be
+    # run again.
     with translate_os_errors(config.data_dir):
         if not holds_log(config.data_dir) and is_state_lost(config.data_dir):
             _check_is_new_store(config)
@@ -110,7 +113,8 @@ async def open_storage(
     storage = Storage(log, store, connection, files, disk_space, is_verified, are_pages_checked=not is_verified)
     try:
         with closing(store):
-            # Check again under the lock, and now that a damaged state has been found.
+            # Repeat the check from above. The directory is now locked, and opening the store has revealed whether the
+            # state was damaged.
             if log.cluster_info is None and not must_rejoin(log) and not store.applied_end:
                 _check_is_new_store(config)
             yield storage
@@ -119,21 +123,26 @@ async def open_storage(
 
 
 def _check_is_new_store(config: ServerConfig) -> None:
-    """Keep a node without a state from founding a cluster if its directory shows that it should have one."""
-    # `Startup.join_if_needed` lets such a node join, but not bootstrap.
+    """Raise `DirectoryUnusable` if the node would found an empty cluster in a directory with traces of old data."""
+    # A node that can use --auto-join need not be refused here: `Startup.must_join` lets it join a cluster, but not
+    # found one.
     may_join = config.auto_join and len(config.peers) > 1 and not (config.data_dir / RESTORE_MARKER).exists()
     if config.may_bootstrap and not may_join and (reason := describe_missing_data(config.data_dir)) is not None:
         raise DirectoryUnusable(config.data_dir, reason=reason)
 
 
 def _open_log(config: ServerConfig) -> SqliteAcceptorLog:
-    """Open the acceptor log, after resetting the log of a removed node or reassigning an unused log if allowed."""
+    """Open the acceptor log.
+
+    If the flags allow it, first reset the log of a node that was removed from its cluster, or replace an unused log
+    that was created for another node id.
+    """
     check_not_diverged(DataDirectory(config.data_dir))  # this also creates the directory
     if config.auto_join:  # With this flag, a node that was removed from the cluster joins it again.
         reset_log_if_removed(config.data_dir, node_id=config.node_id)
     if config.may_bootstrap:
         reassign_unused_log(config.data_dir, node_id=config.node_id)
-    # A node that may not form a new cluster joins an existing one, so it has peers even if none are listed.
+    # A node that may not found a cluster must join an existing cluster, so it has peers even if its flags list none.
     has_peers = len(config.peers) > 1 or not config.may_bootstrap
     return open_log(config.data_dir, node_id=config.node_id, has_peers=has_peers)
 

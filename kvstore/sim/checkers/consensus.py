@@ -1,11 +1,11 @@
 """Checks of the consensus invariants against an independent model of the cluster.
 
-The checker observes durable writes and the messages that nodes send and receive. From these alone, never from a node's
-internal state, it computes which values are chosen. It validates each message, decision and read index against the
-chosen values.
+The checker observes durable writes and the messages that nodes send and receive. It computes which values are chosen
+from these observations alone, and never looks at a node's internal state. It validates each message, decision and read
+index against the chosen values.
 
-The simulated processes and disks call the `on_*` methods of `ConsensusChecker`. Strings such as "Agreement" name the
-invariants in `invariants.INVARIANTS`. A long promise is sent in several messages, called *pages*.
+The simulated processes and disks call the `on_*` methods of `ConsensusChecker`. Strings such as "Agreement" are keys of
+`invariants.INVARIANTS`. A long promise is sent in several messages, called *pages*.
 """
 
 from collections.abc import Collection, Iterable
@@ -36,13 +36,13 @@ from kvstore.sim.events import AnyMessage
 
 @dataclass(slots=True)
 class _PromisePages:
-    """The pages of one acceptor's promise that its candidate has received."""
+    """The pages (messages) of one acceptor's promise that the candidate has received so far."""
 
     # The first slot of the page that is expected next, or None once the promise is complete.
     next_page_start: Slot | None
     accepted: dict[Slot, AcceptedEntry] = field(default_factory=dict)
     start_slot: Slot = Slot(0)
-    """The acceptor reported all lower slots as decided or truncated."""
+    """The acceptor reported all slots below this slot as decided or truncated."""
 
     def add_page(self, page: Promise) -> bool:
         """Add `page` unless it is a duplicate or out of order, and return whether it completes the promise."""
@@ -55,7 +55,10 @@ class _PromisePages:
 
 
 def _is_quorum(configuration: Configuration, nodes: Collection[AcceptorId]) -> bool:
-    """Count a majority without the production quorum code, which is under test."""
+    """Return whether `nodes` include a majority of the voters.
+
+    This deliberately does not call the production quorum code, because that code is under test.
+    """
     voters = [voter for voter in configuration.voters if voter in nodes]
     return 2 * len(voters) > len(configuration.voters)
 
@@ -76,7 +79,9 @@ class _PendingRead(NamedTuple):
 
     arrival_round: _HeartbeatRound  # the leader's newest heartbeat round when the read arrived
     required: Slot  # the highest `decided_end` of any node when the read arrived
-    voucher: AcceptorId | None  # the follower whose ReadIndex counts as its confirmation of the leader
+    # The follower that requested the read index. Its request counts towards the quorum that confirms the leader. This
+    # is None if the read is the leader's own, or if the follower had promised a higher ballot.
+    voucher: AcceptorId | None
 
 
 @dataclass(slots=True)
@@ -90,15 +95,18 @@ class _Node:
     records: dict[Slot, AcceptRecord | LearnRecord] = field(default_factory=dict)
     copied_from_peers: dict[tuple[Slot, Ballot], Value] = field(default_factory=dict)
     recovered_ballot: Ballot = ZERO_BALLOT
-    """The promise that the node read from its disk when it last started."""
+    """The promised ballot that the node read from its disk when it last started."""
     decided_end: Slot = Slot(0)
     acked_rounds: dict[AcceptorId, _HeartbeatRound] = field(default_factory=dict)
-    """This node's latest heartbeat round that each peer has acknowledged."""
+    """For each peer, the latest of this node's heartbeat rounds that the peer has acknowledged."""
     reads: dict[ReadId, _PendingRead] = field(default_factory=dict)
     requests_sent: dict[int, tuple[Ballot, Slot]] = field(default_factory=dict)
-    """This node's promise and the cluster-wide `decided_end` when it sent each ReadIndex, by message id."""
+    """The state at the time when this node sent each ReadIndex message, by message id.
+
+    Each value holds the ballot that this node had promised, and the highest `decided_end` of any node.
+    """
     request_received: dict[AcceptorId, int] = field(default_factory=dict)
-    """The id of the ReadIndex that this node received last from each peer."""
+    """For each peer, the message id of the latest ReadIndex that this node has received from it."""
     newest_round: _HeartbeatRound = field(default=_HeartbeatRound(ZERO_BALLOT, heartbeat_number=0))
     """The latest heartbeat round that this node has sent."""
 
@@ -129,7 +137,10 @@ class ConsensusChecker:
         self._inflight_slots_max = inflight_slots_max
         self._nodes = {acceptor_id: _Node(acceptor_id) for acceptor_id in nodes}
         self.checks_value_selection = True
-        """If False, a wrong proposal is reported only once it has made a second value chosen."""
+        """Whether to check that each proposal has a value that Paxos permits.
+
+        If False, a wrong proposal is reported only once it has caused a second value to be chosen in its slot.
+        """
 
         self.proposals: dict[tuple[Slot, Ballot], Value] = {}
         # The ballots in which a value was proposed, by slot.
@@ -142,7 +153,7 @@ class ConsensusChecker:
         self.configurations = [EffectiveConfiguration(Slot(0), initial)]
         self.chosen: dict[Slot, Value] = {}
         self.chosen_end = Slot(0)
-        """All lower slots are chosen."""
+        """The first slot for which no value is chosen. All lower slots are chosen."""
         self.decided: dict[Slot, Value] = {}
         self.decided_end = Slot(0)
         """The highest `decided_end` that any node has reached."""
@@ -178,7 +189,10 @@ class ConsensusChecker:
         node.reads.clear()
 
     def on_durable(self, acceptor_id: AcceptorId, write: LogWrite) -> None:
-        """Check a durable write. Its votes count from now on, even if they are never reported."""
+        """Check and record a log write that has become durable.
+
+        The votes in the write count towards a quorum from now on, even if the node never sends them to the leader.
+        """
         node = self._nodes[acceptor_id]
         for record in write.records:
             self._checks["Promise"] += 1
@@ -246,7 +260,8 @@ class ConsensusChecker:
     def on_divergence_reported(self, acceptor_id: AcceptorId, peer: AcceptorId, slot: int) -> None:
         """Fail, because two nodes claim that their histories differ.
 
-        A real difference would have failed another check earlier, so the claim is a false alarm.
+        If the histories really differed, another check would have failed earlier. The claim is therefore a false alarm,
+        which is a bug too.
         """
         self._fail("Agreement", f"nodes {acceptor_id} and {peer} report different timelines at slot {slot}")
 
@@ -274,7 +289,11 @@ class ConsensusChecker:
         node.reads[read_id] = _PendingRead(node.newest_round, required, voucher)
 
     def on_ballot_check_requested(self, acceptor_id: AcceptorId, read_id: ReadId) -> None:
-        """Record a call of `Paxos.confirm_ballot`. It needs the same quorum as a read, but may have any index."""
+        """Record a call of `Paxos.confirm_ballot`.
+
+        `on_read_ready` later checks that a quorum has confirmed the leader, as it does for a read. It accepts any index
+        in the result, because this call serves no read.
+        """
         node = self._nodes[acceptor_id]
         node.reads[read_id] = _PendingRead(node.newest_round, Slot(0), None)
 
@@ -283,14 +302,17 @@ class ConsensusChecker:
     ) -> None:
         """Check that a read index covers all earlier decisions, and that the node has confirmed its leadership.
 
-        Confirmation takes a quorum's replies to a heartbeat round that began after the read arrived.
-        A follower that asked for the index need not reply, unless it had promised a higher ballot.
+        The leadership is confirmed once a quorum has acknowledged the leader. Three kinds of acceptor count towards
+        that quorum:
+
+        - A peer counts if it has replied to a heartbeat round that began after the read arrived.
+        - The follower that asked for the index counts without replying, unless it had promised a higher ballot than the
+          leader when it asked.
+        - The leader's own acceptor counts, unless it has promised another node's ballot.
 
         Paxos returns its output in batches. The batch that contains `ready` may also contain decisions that change the
-        voters. A quorum of any configuration in effect from `decided_end_before_paxos_output` to the node's current
-        `decided_end` suffices.
-
-        The leader's own acceptor counts towards the quorum unless it has promised another node's ballot.
+        voters. The check therefore accepts a quorum of any configuration that is in effect between the slot
+        `decided_end_before_paxos_output` and the node's current `decided_end`.
         """
         node = self._nodes[acceptor_id]
         arrival_round, required, voucher = node.reads.pop(ready.read_id)
@@ -423,10 +445,10 @@ class ConsensusChecker:
         self.proposals[slot, ballot] = value
 
     def _check_value_selection(self, node: _Node, accept: Accept) -> None:
-        """Check that a quorum of complete promises permits this slot and value.
+        """Check that the complete promises of some quorum permit the leader to propose this value in this slot.
 
-        The promises are added one by one in order of arrival, because the leader may have proposed before the last
-        one arrived.
+        The leader may have selected the value before the last promise arrived. The check therefore adds the promises
+        one by one in order of arrival, and passes as soon as the promises so far permit the proposal.
         """
         self._checks["Value selection"] += 1
         slot = accept.slot
@@ -434,7 +456,9 @@ class ConsensusChecker:
         value = accept.value
         own_record = node.records.get(slot)
         if isinstance(own_record, LearnRecord):
-            return  # The slot is already decided. If another value was decided, no quorum can accept this ballot.
+            # The node's log already holds the decided value of this slot. If the proposal has a different value, it is
+            # harmless, because no quorum can accept it in this ballot.
+            return
 
         highest = (
             AcceptedEntry(slot, own_record.ballot, own_record.value)
@@ -469,7 +493,10 @@ class ConsensusChecker:
         )
 
     def _check_lower_ballots(self, accept: Accept) -> None:
-        """Check that no other value can be chosen at a lower ballot ("Paxos Made Simple", P2b)."""
+        """Check that if two ballots propose different values in a slot, the lower ballot can no longer win a quorum.
+
+        This is property P2b of "Paxos Made Simple".
+        """
         slot = accept.slot
         ballot = accept.ballot
         ballots = self._ballots_of.setdefault(slot, [])
@@ -495,7 +522,8 @@ class ConsensusChecker:
         slot = vote.slot
         ballot = vote.ballot
         value = vote.value
-        # A leader's own vote may be durable before any Accept is sent, so there may be no proposal to compare with.
+        # Check that the vote matches the proposal. Skip this for a leader's own vote if the leader has not yet sent an
+        # Accept, because the checker learns of proposals only from Accept messages.
         if vote.ballot.acceptor_id != node.id or (slot, ballot) in self.proposals:
             proposed = self.proposals.get((slot, ballot))
             if proposed != value:
@@ -519,7 +547,7 @@ class ConsensusChecker:
         """Move `chosen_end` past the consecutive chosen slots, and record the configurations chosen in them."""
         while self.chosen_end in self.chosen:
             chosen = self.chosen[self.chosen_end]
-            # A configuration whose epoch is outdated acts as a no-op.
+            # A chosen configuration is ignored, like a no-op, unless its epoch is higher than all earlier epochs.
             if isinstance(chosen, ClusterConfiguration) and chosen.epoch > self.newest_configuration.epoch:
                 self.acceptor_log_checker.on_configuration(self.newest_configuration, chosen)
                 from_slot = Slot(self.chosen_end + self._reconfig_delay_slots)

@@ -37,7 +37,10 @@ INVARIANTS: Final = {
 
 
 class CheckFailed(Exception):
-    """Raised by a checker. The simulator adds the seed and recent events and raises `InvariantViolation`."""
+    """Raised by a checker when an invariant does not hold.
+
+    The simulator converts this error to an `InvariantViolation`, which also has the seed and the recent events.
+    """
 
     def __init__(self, invariant: str, detail: str, slot: Slot | None = None) -> None:
         super().__init__(f"{invariant}: {detail}")

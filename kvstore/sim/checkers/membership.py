@@ -1,10 +1,11 @@
-"""Checks of the Stable identity, Log integrity and Reconfiguration invariants (see `invariants`).
+"""Checks of the invariants "Stable identity", "Log integrity" and "Reconfiguration" (see `invariants`).
 
 A chosen configuration takes effect at a later slot, `from_slot`. It is *durably in effect* once a majority of its
 voters have applied all earlier slots and synced their databases, so that a power loss cannot undo the change.
 
-The simulated disk tells the checker whenever a fault corrupts or destroys a log, and numbers the logs that it creates
-(`log_generation`). The checks therefore rely neither on a node detecting the loss nor on storage ids being unique.
+The simulated disk tells the checker whenever a fault corrupts or destroys a log. The checks therefore work even if the
+node fails to detect the loss. The disk also numbers the logs that it creates (`log_generation`), so the checks can tell
+two logs apart even if both have the same storage id.
 """
 
 from collections.abc import Sequence
@@ -53,13 +54,16 @@ class AcceptorLogChecker:
             self._fail("Stable identity", f"acceptor {acceptor_id} starts with a new log on machine {machine_id}")
 
     def on_log_reset(self, acceptor_id: AcceptorId | None) -> None:
-        """Check that a discarded log was corrupt. Discarding an intact log loses votes that had to stay durable."""
+        """Check that a node discards its log only if the log is corrupt.
+
+        Discarding an intact log would lose votes that must stay durable.
+        """
         self._checks["Persist before send"] += 1
         if acceptor_id not in self.acceptors_with_lost_log:
             self._fail("Persist before send", f"node {acceptor_id} reset an intact log")
 
     def on_configuration(self, previous: ClusterConfiguration, chosen: ClusterConfiguration) -> None:
-        """Check that a chosen configuration neither rebinds an acceptor to another disk nor revives a removed one."""
+        """Check that a chosen configuration gives no acceptor a different disk, and reuses no removed acceptor's id."""
         self._checks["Stable identity"] += 1
         for acceptor_id, storage_id in previous.storage_ids.items():
             if acceptor_id not in chosen.members:
@@ -81,13 +85,13 @@ class AcceptorLogChecker:
 
 
 class ReconfigurationChecker:
-    """Checks the Reconfiguration invariant. Call `on_event` with every event of the simulation.
+    """Checks the "Reconfiguration" invariant. Call `on_event` with every event of the simulation.
 
     Args:
-        configurations: The growing list of chosen configurations.
+        configurations: The list of chosen configurations. The consensus checker appends to it during the run.
 
     Attributes:
-        completed: Number of chosen changes by kind.
+        completed: The number of chosen membership changes of each kind.
     """
 
     def __init__(self, tracker: InvariantTracker, configurations: Sequence[EffectiveConfiguration]) -> None:
@@ -97,12 +101,15 @@ class ReconfigurationChecker:
         # The number of configurations checked so far. The initial configuration is not a change, and needs no check.
         self._checked = 1
         self._durable_ends: dict[AcceptorId, int] = {}
-        """By acceptor: the first slot whose effects a power loss could remove from its database."""
+        """For each acceptor, the first slot whose effects a power loss could remove from its database."""
         self._refused: set[str] = set()  # the ids of the change requests that were refused
         self.completed = dict.fromkeys(MEMBERSHIP_CHANGE_KINDS, 0)
 
     def is_durably_in_effect(self, configuration: ClusterConfiguration) -> bool:
-        """Return whether a chosen configuration stays in effect on a majority of its voters after a power loss."""
+        """Return whether a chosen configuration would stay in effect after a power loss.
+
+        That is the case once a majority of its voters have durably applied all slots before it takes effect.
+        """
         durable_on = [voter for voter in configuration.voters if self._is_durable(configuration, voter)]
         return 2 * len(durable_on) > len(configuration.voters)
 
@@ -133,7 +140,8 @@ class ReconfigurationChecker:
         if chosen.epoch != previous.epoch + 1 or not self.is_durably_in_effect(previous):
             self._fail("Reconfiguration", f"{name} is chosen before its predecessor is durably in effect")
 
-        # `change_ids` ends with the id of the request for this change. The id is empty if the leader acted on its own.
+        # The last item of `change_ids` is the id of the request that caused this change. The id is empty if the leader
+        # made the change without a request.
         change_id = chosen.change_ids[-1]
         if change_id and change_id in previous.change_ids:
             self._fail("Reconfiguration", f"{name} carries out request {change_id} again")
@@ -144,8 +152,9 @@ class ReconfigurationChecker:
             self.completed["promotions"] += 1
             if voter not in previous.learners or not self._is_durable(previous, voter):
                 self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
-        # A removal first demotes a voter to a `leaving` learner. Only a replacement drops a voter at once, and adds
-        # in its place a learner that awaits promotion (`promoting`), with a new acceptor id but the same node id.
+        # A removal first demotes a voter to a learner (listed in `leaving`), so it never drops a voter directly. Only a
+        # replacement drops a voter directly. A replacement must also add a successor: a learner that awaits promotion
+        # (listed in `promoting`), with the same node id and a new acceptor id.
         for voter in set(previous.voters) - set(chosen.members):
             if chosen.acceptor_id_of(node_id_of(voter)) not in chosen.promoting:
                 self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")

@@ -1,4 +1,4 @@
-"""End-of-run checks of everything that clients observed against the decided log.
+"""End-of-run checks that compare everything that clients observed with the decided log.
 
 `World.check_histories` runs these checks. They replay the log on the reference model (`linearizability.model`), a plain
 dictionary with revisions that shares no code with the store.
@@ -42,13 +42,17 @@ class WatchEvent(NamedTuple):
 
 
 class PostRunChecker:
-    """Checks client observations against the slots that some node applied before this checker was created."""
+    """Checks what the clients observed against the log.
+
+    It uses only the slots that at least one node had applied when the checker was created.
+    """
 
     def __init__(self, tracker: InvariantTracker, consensus: ConsensusChecker, state_checker: StateChecker) -> None:
         self._tracker = tracker
         self._state_checker = state_checker
         self._decided = consensus.decided
-        # All replicas have the same log, because `consensus` has compared the nodes' decisions for each slot.
+        # One log stands for all replicas, because `consensus` has already checked that the nodes decided the same value
+        # in each slot.
         self._log = [
             (slot, self._commands_of(slot, value))
             for slot, value in sorted(consensus.decided.items())
@@ -96,17 +100,18 @@ class PostRunChecker:
             lock.check_no_waiters(model)  # the model is now in its final state
 
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
-        """Convert a decided value and its results to model commands.
+        """Convert a decided value and its results to commands for the linearizability checker.
 
-        A node uses a session of its own for the writes of clients that have no session. The clients' histories do not
-        mention that session. The first occurrence of such a write therefore becomes a command without a session. Any
-        duplicate becomes `NoKeyChange`, which the model skips.
+        When a client writes without a session, the node sends the write through the node's own session. The clients'
+        histories do not mention that session. The first occurrence of such a write in the log therefore becomes a
+        command without a session. Any duplicate becomes `NoKeyChange`, which the model skips.
 
         The histories also omit lease grants, expiries, revocations and the lock service's writes. These commands get
         `from_client=False`, so that the linearizability checker expects no matching operation.
 
         Returns:
-            The commands in apply order. A no-op or a configuration gives one `NoKeyChange` command.
+            The commands in the order in which they were applied. A no-op or a configuration gives one `NoKeyChange`
+            command.
         """
         if not isinstance(value, Payload):
             return (Command(NoKeyChange(repr(value).encode())),)
@@ -132,13 +137,17 @@ class PostRunChecker:
         return tuple(commands)
 
     def _replay(self) -> Iterator[tuple[Model, tuple[tuple[bytes, KeyValue | None], ...]]]:
-        """Yield the model, initially and after each command, with the changed keys and their previous entries."""
+        """Replay the log on a new model, and yield the model at the start and after each command that is applied.
+
+        The second item of each pair lists the keys that the command changed, each with its previous entry.
+        """
         model = Model()
         yield model, ()
         applied_write_ids: set[tuple[int, int]] = set()
         for _, commands in self._log:
             for command in commands:
-                # Retries of a write share this pair and take effect once. Session 0 means no deduplication.
+                # All retries of a write have the same session and sequence, and only the first takes effect. Writes
+                # with session 0 are never deduplicated.
                 write_id = (command.session, command.sequence)
                 is_retry = command.session and write_id in applied_write_ids
                 if command.rejected or is_retry or isinstance(command.action, NoKeyChange):

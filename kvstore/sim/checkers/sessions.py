@@ -30,9 +30,9 @@ class _Session:
     is_transient: bool
     highest_sequence: int = 0
     evicted_through: int = 0
-    """Responses at or below this sequence may be evicted."""
+    """The store is allowed to evict the responses up to and including this sequence."""
     evicted_for_size_through: int = 0
-    """The highest sequence evicted because of the size limit."""
+    """The highest sequence whose response was evicted because of the limit on cached bytes."""
     sizes: dict[int, int] = field(default_factory=dict)
     """Sizes of the responses that are still cached, by sequence."""
 
@@ -40,8 +40,9 @@ class _Session:
 class SessionModel:
     """Tracks which sessions and cached responses a replica must have.
 
-    A new request must be executed and a retry must get the cached response, unless that response could be evicted. The
-    only logic that the model shares with the store is `logical_size`, which measures a response.
+    The store must execute a new request. It must answer a retry with the cached response, unless it was allowed to
+    evict that response. The only logic that the model shares with the store is `logical_size`, which measures a
+    response.
     """
 
     def __init__(self, limits: StateLimits) -> None:
@@ -62,17 +63,23 @@ class SessionModel:
     def must_know_outcome(self, session: int, sequence: int) -> bool:
         """Return whether a node that still waits for this request must be able to learn its outcome.
 
-        A node submits writes through a session of its own, so it is that session's client.
+        The node submits writes through its own session, and so acts as the client of that session. It can learn the
+        outcome as long as the session exists and the response has not been evicted.
 
-        Only the limit on cached bytes can evict a response that the node awaits. The limit on the number of responses
-        cannot, because the node's pending requests stay within that limit. Responses are also evicted once the client
-        acknowledges them, but the node never acknowledges one that it still awaits.
+        A response that the node still awaits can be evicted for only one reason: the session's cached responses exceed
+        the limit in bytes. The store has two other reasons to evict a response, but neither applies here:
+
+        - The number of cached responses is limited, but the node never has more pending requests than that limit.
+        - Acknowledged responses are evicted, but the node never acknowledges a response that it still awaits.
         """
         state = self._sessions.get(session)
         return state is not None and sequence > state.evicted_for_size_through
 
     def _open(self, slot: int, request: OpenRetrySession, result: CommandResult) -> str | None:
-        """Open a session, evicting another if the limit is reached. Return an error message or None, like `apply`."""
+        """Open a session, and return an error message if the replica's `result` is wrong.
+
+        If the limit on sessions of this kind is reached, first evict the least recently used session of that kind.
+        """
         if request.replaces in self._sessions and self._sessions[request.replaces].is_transient:
             del self._sessions[request.replaces]
         same_kind_ids = [id_ for id_, session in self._sessions.items() if session.is_transient == request.is_transient]
@@ -88,7 +95,7 @@ class SessionModel:
         return None
 
     def _expire(self, unused_since: int, result: CommandResult) -> str | None:
-        """Drop the sessions last used before the slot `unused_since`. Return an error message or None, like `apply`."""
+        """Drop the sessions last used before the slot `unused_since`. Return an error message if `result` is wrong."""
         count_before = len(self._sessions)
         self._sessions = {id_: s for id_, s in self._sessions.items() if s.last_used_slot >= unused_since}
         dropped = count_before - len(self._sessions)
@@ -123,7 +130,10 @@ class SessionModel:
         return _Outcome.COMPLETED
 
     def _evict_by_size(self, session: _Session) -> None:
-        """Evict nonempty responses, oldest first, until the session is within its size limit. Keep the newest."""
+        """Evict nonempty responses, oldest first, until the session is within its size limit.
+
+        The newest response is never evicted.
+        """
         for sequence in sorted(session.sizes):
             total_bytes = sum(size for s, size in session.sizes.items() if s > session.evicted_through)
             if total_bytes <= self._limits.response_bytes_per_session_max or sequence == session.highest_sequence:

@@ -1,7 +1,8 @@
 """Checks of the state machine: apply order, determinism, atomic commits, linearizable reads and deduplication.
 
-The checker observes every applied slot, every commit and the state that each starting process finds, and compares them
-across replicas and with the values that Paxos decided. A *commit* is always a SQLite commit of a node's state.
+The checker observes every applied slot, every commit, and the state that each starting process finds on its disk. It
+compares these observations across replicas, and with the values that Paxos decided. In this module, a *commit* is
+always a SQLite commit of a node's state.
 
 A *leadership confirmation* is the check by which a node makes sure that it is still the leader before it returns a read
 index.
@@ -24,7 +25,8 @@ from kvstore.state.response_cache import encode_result
 from kvstore.state.results import CommandResult, Rejection, Result, RetrySessionOpened
 from kvstore.state.transactions.put_batch import count_requests, split_result
 
-_EncodedResponse = tuple[str, int, bytes]  # the result of `encode_result`, which is only compared for equality
+# The result of `encode_result`. The checker only compares these tuples for equality.
+_EncodedResponse = tuple[str, int, bytes]
 _WriteId = tuple[int, int]  # (session, sequence)
 
 
@@ -35,12 +37,15 @@ class _Node:
     applied_end: int = 0
     committed: dict[int, bytes] = field(default_factory=dict)
     """The hash of every state that this node committed, by `applied_end`."""
-    # The `applied_end` of the latest commit, which a restart must find unless the power was lost.
+    # The `applied_end` of the latest commit. A restart must find this commit on disk, unless the power was lost.
     sqlite_committed_end: int = 0
     reads: dict[object, tuple[Slot, int]] = field(default_factory=dict)
-    """For each pending read: the `decided_end` at its arrival, and how many confirmations had started by then."""
+    """For each pending read, the highest `decided_end` of any node and the value of `_confirmations_started`.
+
+    Both values are recorded when the read arrives.
+    """
     pending_confirmations: dict[ReadId, int] = field(default_factory=dict)
-    """Pending leadership confirmations, numbered cluster-wide in starting order."""
+    """For each pending leadership confirmation, its serial number. All nodes share one sequence of numbers."""
 
 
 class StateChecker:
@@ -67,13 +72,13 @@ class StateChecker:
         # The first response to each write, and the slot that produced it.
         self._responses: dict[_WriteId, tuple[Slot, _EncodedResponse]] = {}
         self._cancelled: dict[_WriteId, MachineId] = {}
-        """Requests that a node reported as never proposed."""
+        """The writes that a node reported as never proposed, each with the node that reported it."""
         self._sessions = SessionModel(limits)
         self.leases = LeaseChecker(tracker, read_clocks)
         # Leadership confirmations are numbered from 1 across the cluster, in the order in which they start.
         self._confirmations_started = 0
         self._latest_successful_confirmation = 0
-        # All sessions that were opened, and the subset of them that clients asked for.
+        # The ids of all sessions that were opened, and the ids of the sessions that were opened at a client's request.
         self._opened_sessions: set[int] = set()
         self._client_sessions: set[int] = set()
         self._first_positions: dict[_WriteId, tuple[Slot, int]] = {}
@@ -94,10 +99,10 @@ class StateChecker:
         rows_from_unapplied_slots: list[str],
         exceeded_limits: Sequence[str] = (),
     ) -> None:
-        """Check the state that a starting process finds.
+        """Check the state that a starting process finds on its disk.
 
-        `rows_from_unapplied_slots` describes database rows written by slots from `applied_end` on, and
-        `exceeded_limits` the session limits that the database exceeds. Both must be empty.
+        `rows_from_unapplied_slots` describes any database rows that were written by the slot `applied_end` or a later
+        slot. `exceeded_limits` describes any session limits that the database exceeds. Both lists must be empty.
         """
         node = self._nodes[machine_id]
         self._checks["Atomic apply"] += 1
@@ -130,7 +135,7 @@ class StateChecker:
         self._nodes[machine_id] = _Node()
 
     def check_log_start(self, machine_id: MachineId, slot: Slot, *, applied_end: int) -> None:
-        """Check that a recovered log starting at `slot` leaves no gap after the state."""
+        """Check that the recovered log, which starts at `slot`, has not been truncated past the next slot to apply."""
         self._checks["Safe truncation"] += 1
         if slot > applied_end:
             self._fail(
@@ -168,9 +173,10 @@ class StateChecker:
             self._check_responses(machine_id, slot, batch, results)
 
     def _check_responses(self, machine_id: MachineId, slot: Slot, batch: CommandBatch, results: list[Result]) -> None:
-        """Check a slot's results against the first replica that applied it.
+        """Check that a node got the same results for a slot as the first replica that applied the slot.
 
-        For that first replica, check the results against the models of leases and sessions instead.
+        If this node is the first to apply the slot, check its results against the models of leases and sessions
+        instead.
         """
         responses: list[CommandResult] = []
         for entry, entry_result in zip(batch.entries, results, strict=False):
@@ -191,8 +197,8 @@ class StateChecker:
         # A put batch is one entry that holds several puts. Each put is checked as a request of its own.
         entries = expand_put_batches(batch.entries)
         for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
-            # `acceptor_id` names the node that requested the session, for itself or for a client. It is missing only
-            # in entries that a test has built by hand.
+            # `acceptor_id` identifies the node that requested the session, for itself or for a client. It is missing
+            # only in entries that a test has built by hand.
             if isinstance(result, RetrySessionOpened) and entry.open_session.acceptor_id:
                 self._opened_sessions.add(result.session)
             if (entry.session, entry.sequence) not in self._responses:
@@ -274,7 +280,9 @@ class StateChecker:
 
     def on_read_index_confirmed(self, machine_id: MachineId, read_id: ReadId) -> None:
         """Record a successful leadership confirmation, which `ConsensusChecker` validates."""
-        number = self._nodes[machine_id].pending_confirmations.pop(read_id, 0)  # 0 for a renewal, which allows no read
+        # A confirmation for a lease renewal is not in `pending_confirmations`. It gets the number 0, so that it never
+        # counts as the confirmation of a read.
+        number = self._nodes[machine_id].pending_confirmations.pop(read_id, 0)
         self._latest_successful_confirmation = max(self._latest_successful_confirmation, number)
 
     def on_read_allowed(self, machine_id: MachineId, request_id: object, *, applied_end: int) -> None:

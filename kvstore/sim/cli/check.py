@@ -1,7 +1,8 @@
 """`kv-sim check`: runs many seeds with random faults in search of an invariant violation.
 
-The report shows how often each fault fired and each invariant was checked, because a passing run only says something
-about what it exercised. A failing seed can be reduced to a minimal set of faults.
+A passing run proves nothing about faults that never occurred or invariants that were never checked. The report
+therefore shows how often each fault fired and how often each invariant was checked. A failing seed can be reduced to a
+minimal set of faults.
 """
 
 import math
@@ -33,9 +34,12 @@ _UNCOUNTED_INVARIANT: Final = "Assertions"
 
 @dataclass(frozen=True, slots=True)
 class _Job:
-    """The options of one simulation. `fault_ids` selects the faults to inject, and None selects all of them.
+    """The options of one simulation.
 
-    `nodes` lists the cluster sizes from which the seed picks one, and `faults` the kinds of fault that it may draw.
+    Attributes:
+        nodes: The cluster sizes, from which the seed picks one.
+        faults: The kinds of fault from which the seed draws the fault plan.
+        fault_ids: The ids of the faults in that plan that are injected, or None to inject the whole plan.
     """
 
     seed: int
@@ -67,7 +71,7 @@ class _Job:
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
-    """An invariant violation in a form that can be sent between processes."""
+    """An invariant violation in a form that a worker process can send to the main process."""
 
     job: _Job
     invariant: str
@@ -144,15 +148,17 @@ Examples:
     cls=ListOption,
     callback=partial(_parse_numbers, maximum=1_000_000),
     metavar="LIST",
-    help="Inject only the faults with these comma-separated ids, as printed by --minimize.",
+    help="Of the faults that the seed draws, inject only those with these comma-separated ids. "
+    "--minimize prints such a list.",
 )
 @click.option(
     "--fired-min",
     type=click.IntRange(min=0),
     default=0,
-    help="If positive, fail unless each fault type fired at least this many times and each invariant was checked.",
+    help="Fail unless each selected kind of fault occurred at least this many times over all seeds, and each "
+    "invariant was checked at least once. The default, 0, disables both requirements.",
 )
-@click.option("--minimize", "shrink", is_flag=True, help="Reduce a failure to a minimal set of faults.")
+@click.option("--minimize", "shrink", is_flag=True, help="Find a minimal set of faults that still causes a failure.")
 @common.output_option
 @click.pass_context
 def check(
@@ -171,8 +177,8 @@ def check(
 ) -> None:
     """Search for invariant violations under random faults.
 
-    Runs one simulation per seed and stops at the first violation. The report names the seed and the invariant, lists
-    the last events and gives a command that reproduces the failure.
+    Runs one simulation per seed and stops at the first violation. The report shows the seed, the violated invariant and
+    the events that led to the violation. It also gives a command that reproduces the failure.
     """
     if not nodes:
         raise click.BadParameter("give at least one cluster size", param_hint="--nodes")
@@ -204,7 +210,11 @@ def check(
 
 
 def _run_seeds(first: _Job, count: int, *, processes: int) -> tuple[list[Report], _Failure | None, float]:
-    """Run consecutive seeds until one fails. Return the passing reports, the failure and the CPU seconds used."""
+    """Run up to `count` consecutive seeds, and stop at the first failure.
+
+    Returns:
+        The reports of the seeds that passed, the failure or None, and the CPU seconds used.
+    """
     started_at = time.monotonic()
     total_cpu_s = 0.0
     reports: list[Report] = []
@@ -238,7 +248,7 @@ def _run_job(job: _Job) -> tuple[Report | _Failure, float]:
 
 
 def _shrink(failure: _Failure) -> _Failure:
-    """Return a violation of the same invariant with a minimal fault plan."""
+    """Remove as many faults as possible while the run still violates the same invariant, and return that failure."""
     # Faults scheduled after the violation cannot have contributed to it.
     fault_ids = tuple(fault.id for fault in failure.job.draw_config().plan if fault.at <= failure.at)
     job = replace(failure.job, fault_ids=fault_ids)
@@ -254,7 +264,7 @@ def _shrink(failure: _Failure) -> _Failure:
 
 
 def minimize(fault_ids: Sequence[int], fails: Callable[[tuple[int, ...]], bool]) -> tuple[int, ...]:
-    """Reduce a failing input until removing any single element makes it pass.
+    """Return a subset of `fault_ids` that still fails, but passes if any single fault is removed from it.
 
     This is delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002).
     """
@@ -266,7 +276,7 @@ def minimize(fault_ids: Sequence[int], fails: Callable[[tuple[int, ...]], bool])
         size = math.ceil(len(current) / parts)
         chunks = [current[start : start + size] for start in range(0, len(current), size)]
         complements = [tuple(number for number in current if number not in chunk) for chunk in chunks]
-        # With two parts, each chunk is the complement of the other.
+        # With two parts, each chunk is the complement of the other chunk, so the complements need not be tried.
         candidates = chunks + complements if parts > 2 else chunks
 
         smaller = next(filter(fails, candidates), None)
@@ -333,7 +343,10 @@ def _print_coverage(coverage: _Coverage, *, wall_s: float, cpu_s: float) -> None
 
 
 def _print_slot_history(job: _Job, slot: Slot) -> None:
-    """Run a failed job again, and print what happened in `slot`. Recording every run would slow down the search."""
+    """Run a failed job again with recording enabled, and print what happened in `slot`.
+
+    The first run is not recorded, because recording every run would slow down the search.
+    """
     simulation = Simulation(job.seed, job.draw_config())
     world = simulation.world
     recording = Recording(world.machine_ids, world.consensus_checker.configuration_at)

@@ -33,15 +33,19 @@ def config_for_readable_traces(nodes: int) -> WorldConfig:
         election_timeout_s=0.5,
         latency_s=0.005,
         log_write_s=0.002,
-        state_checkpoint_chance=0.0,  # SQLite never syncs the state database of its own accord
+        state_checkpoint_chance=0.0,  # no background checkpoints of the state database
     )
 
 
 class ScriptedCluster:
     """A simulated cluster (`World`) under a script's control.
 
-    `world.trace` is the stream of raw simulation events, and `trace` is the text made from them. `echo` prints that
-    text as it grows. `show_idle_heartbeats` makes it include heartbeats that have no effect.
+    The attribute `world.trace` is the stream of raw simulation events, and the attribute `trace` is the text that is
+    made from those events.
+
+    Args:
+        echo: Whether to print each line of the text as soon as it is complete.
+        show_idle_heartbeats: Whether the text includes heartbeats that have no effect.
     """
 
     def __init__(
@@ -60,8 +64,8 @@ class ScriptedCluster:
     def start_with_leader(self, leader: int) -> None:
         """Start the initial members and elect `leader`. Tracing is off until `start_trace`.
 
-        Each node also opens its own session, which keeps retried writes from being applied twice. Opening a session
-        takes a log entry, which would clutter the trace if it came later.
+        This method also makes each node open the session that the node uses to deduplicate retried writes. Opening a
+        session takes a log entry, which would clutter the trace if it came later.
         """
         self._start_and_connect()
         self.campaign(leader)
@@ -70,12 +74,15 @@ class ScriptedCluster:
             self._open_session(node)
 
     def start_without_leader(self) -> None:
-        """Start the initial members, and leave heartbeats and roles out of the trace: basic Paxos has neither."""
+        """Start the initial members, without electing a leader.
+
+        The trace will omit heartbeats and changes of role, because basic Paxos has neither.
+        """
         self._hides_leadership = True
         self._start_and_connect()
 
     def start_trace(self, note: str) -> None:
-        """End the setup: persist every node's state, clear the recording and open the trace with `note`."""
+        """End the setup: commit every node's state, clear the recording, and begin the trace with the text `note`."""
         for machine_id in self.world.up_nodes:
             self.world.machines[machine_id].replica.commit_state()
         self._setup_slots = self.world.consensus_checker.decided_end  # the number of slots decided so far
@@ -87,8 +94,8 @@ class ScriptedCluster:
         """Run the simulation until `condition` holds.
 
         Raises:
-            InvariantViolation: After `timeout_s` of simulated time. The default is the time that a cluster is given
-                to recover from a fault.
+            InvariantViolation: If `condition` does not hold within `timeout_s` of simulated time. The default timeout
+                is the time that a cluster is given to recover from a fault.
         """
         world = self.world
         timeout_s = timeout_s or world.config.recovery_timeout_s
@@ -109,7 +116,10 @@ class ScriptedCluster:
         self.wait_for(description, lambda: bool(matches))
 
     def wait_until_stable(self, description: str, condition: Callable[[], bool] = lambda: True) -> None:
-        """Run until `condition` holds and all running nodes follow one leader and have applied every decided slot."""
+        """Run until `condition` holds and the cluster is stable.
+
+        The cluster is stable if all running nodes follow the same leader and have applied every decided slot.
+        """
         self.wait_for(description, lambda: condition() and self._is_stable())
 
     def role(self, node: int) -> Role | None:
@@ -122,12 +132,13 @@ class ScriptedCluster:
         return all(client.done for client in self.world.clients)
 
     def has_decided(self, slots: int) -> bool:
-        """Return whether at least this many slots have been decided since `start_trace`."""
+        """Return whether at least `slots` slots have been decided since `start_trace`."""
         return self.world.consensus_checker.decided_end >= self._setup_slots + slots
 
     def campaign(self, node: int) -> None:
         """Make `node` start phase 1 immediately, skipping the pre-vote, by faking a leadership transfer to it."""
-        transfer = Transfer(Ballot(sys.maxsize, AcceptorId(node)))  # The ballot only has to exceed the node's promise.
+        # A node ignores a transfer whose ballot is below its promise, so use a very high ballot.
+        transfer = Transfer(Ballot(sys.maxsize, AcceptorId(node)))
         self.world.machines[node].run_on_replica(lambda replica, now: replica.receive(AcceptorId(node), transfer, now))
 
     def partition(self, description: str, links: Iterable[tuple[int, int]]) -> None:
@@ -145,7 +156,10 @@ class ScriptedCluster:
     def put(
         self, name: str, node: int, key: str, value: str, *, timeout_s: float = 6.0, fallbacks: Sequence[int] = ()
     ) -> Client:
-        """Start a put from client `name` to `node`. After a definite failure, the client tries each of `fallbacks`."""
+        """Start a put that the client `name` sends to `node`.
+
+        If the put definitely failed, the client tries the nodes in `fallbacks`, one after another.
+        """
         put = Put(key.encode(), value.encode())
         client = self._find_or_add_client(name)
         client.done = False
@@ -153,8 +167,11 @@ class ScriptedCluster:
         return client
 
     def propose(self, node: int, key: str, value: str) -> None:
-        """Make `node`, which has completed phase 1, propose a put that belongs to no client and is never retried."""
-        # The checkers expect every put in the log to have been invoked by a client.
+        """Make `node` propose a put that belongs to no client and is never retried.
+
+        The node must have completed phase 1.
+        """
+        # The checkers expect every put in the log to have been invoked by a client, so record a fake invocation.
         stand_in = self.world.add_client(f"node {node}")
         stand_in.record_invocation(Put(key.encode(), value.encode()))
 
@@ -166,8 +183,9 @@ class ScriptedCluster:
     def recover_slots(self, count: int, *, own_value: str) -> None:
         """Run until a new leader has decided the first `count` slots since `start_trace`.
 
-        A correct leader proposes in these slots by itself. A broken leader may miss the votes in a slot and leave the
-        slot free. It is then made to propose a put of `own_value`, so that the trace ends in a conflict, not a timeout.
+        A correct leader proposes a value in each of these slots without being asked. A leader with a bug may overlook
+        the votes in a slot, and consider the slot free. This method then makes the leader propose a put of `own_value`
+        in that slot. The run thus ends with a visible conflict between two values, instead of with a timeout.
         """
         self.wait_for("a new leader", lambda: self.world.leader() is not None)
         for slot in range(self._setup_slots, self._setup_slots + count):
@@ -181,7 +199,7 @@ class ScriptedCluster:
         return self.world.add_client(name)
 
     def _propose_if_free(self, slot: Slot, value: str) -> None:
-        """Give the leader a moment to propose in `slot`. If it does not, make it propose a put of `value`."""
+        """Wait briefly for the leader to propose in `slot`. If it does not, make it propose a put of `value`."""
         world = self.world
         checker = world.consensus_checker
         leader = world.leader()
@@ -226,7 +244,11 @@ class ScriptedCluster:
         return all_follow_leader and self.world.caught_up(machine.id for machine in running)
 
     def _open_session(self, node: MachineId) -> None:
-        """Make `node` open its own session. A node does so before its first write, so submit a write and cancel it."""
+        """Make `node` open its own session.
+
+        A node opens its session when it gets its first write. This method therefore submits a write and then cancels
+        it.
+        """
         machine = self.world.machines[node]
         slot = self.world.consensus_checker.decided_end
         writes: list[Write] = []

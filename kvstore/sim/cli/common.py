@@ -78,7 +78,7 @@ def make_console() -> Console:
 
 
 def print_json(fields: dict[str, object]) -> None:
-    """Print a result with the package version, since a seed only reproduces a run on the same version."""
+    """Print `fields` as JSON. Include the package version, because a seed reproduces a run only in that version."""
     document = {"version": metadata.version("paxos-kvstore"), **fields}
     click.echo(json.dumps(document, ensure_ascii=False, indent=2))
 
@@ -89,7 +89,8 @@ def parallel_map(
     """Apply `function` to `jobs` in worker processes. Closing the generator cancels the remaining jobs.
 
     Yields:
-        The results in job order, so that the first failure does not depend on the number of processes.
+        The results in the order of `jobs`. The caller therefore finds the same first failure, no matter how many
+        processes are used.
     """
     if processes == 1:
         yield from map(function, jobs)

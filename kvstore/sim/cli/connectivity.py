@@ -1,9 +1,12 @@
 """`kv-sim connectivity`: checks liveness under every partial partition of a small cluster.
 
-Each check starts a healthy cluster led by node 1, then silently blocks all links that are not in a given graph. A node
-is *quorum-connected* if it has links in both directions to a majority, counting itself. If there is such a node, a
-write must succeed within the recovery timeout of four maximum election timeouts. If there is none, no write may
-succeed. Election timeouts are randomized, and the maximum is twice the configured value.
+Each check starts a healthy cluster led by node 1, and then silently blocks all links that are not in a given graph. A
+node is *quorum-connected* if it has links in both directions to a majority of the nodes, counting itself. If any node
+is quorum-connected, a write must succeed within the recovery timeout. If no node is quorum-connected, no write may
+succeed.
+
+The recovery timeout is four times the maximum election timeout. Election timeouts are randomized, and the maximum is
+twice the configured value.
 """
 
 import itertools
@@ -29,7 +32,10 @@ _LEADER: Final = 1
 
 @dataclass(frozen=True, slots=True)
 class Graph:
-    """The working (sender, receiver) links of a cluster. `lagging_nodes` miss some writes before the partition."""
+    """A partial partition, described by the (sender, receiver) links that still work.
+
+    `lagging_nodes` are made to miss some writes before the partition begins, so that their logs are outdated.
+    """
 
     nodes: int
     links: tuple[tuple[int, int], ...]
@@ -82,7 +88,8 @@ NAMED_GRAPHS: Final = {
         replace(parse_graph("5:1-2,2-3,2-4,2-5"), name="quorum-loss"),
         # The leader is isolated, and the only quorum-connected node has an outdated log.
         replace(parse_graph("5:2-3,2-4,2-5"), name="constrained-election", lagging_nodes=(2,)),
-        # The two ends of a chain cannot reach each other and must not keep preempting each other.
+        # The nodes at the two ends of a chain cannot reach each other. They must not keep taking the leadership from
+        # each other.
         replace(parse_graph("3:1-2,2-3"), name="chained"),
     )
 }
@@ -109,7 +116,7 @@ def drop_isomorphic(graphs: Iterable[Graph]) -> list[Graph]:
 
 
 def _renumber_links(graph: Graph, followers: tuple[int, ...]) -> list[tuple[int, int]]:
-    """Return the sorted links after giving nodes 2, 3 and so on the numbers in `followers`."""
+    """Renumber the followers, and return the sorted links. Node 2 becomes `followers[0]`, and so on."""
     new_ids = dict(enumerate((_LEADER, *followers), start=1))
     return sorted((new_ids[a], new_ids[b]) for a, b in graph.links)
 
@@ -209,8 +216,9 @@ Examples:
     cls=SingleOption,
     callback=_parse_graph_option,
     metavar="GRAPH",
-    help=f"Check one graph only: {', '.join(NAMED_GRAPHS)}, or a cluster size and its working links. "
-    "'5:1-2,4>5' means five nodes, a two-way link between 1 and 2, and a one-way link from 4 to 5.",
+    help=f"Check only this graph. Give either a name ({', '.join(NAMED_GRAPHS)}), or a cluster size and the links "
+    "that work. For example, '5:1-2,4>5' means five nodes, a two-way link between 1 and 2, and a one-way link "
+    "from 4 to 5.",
 )
 @click.option("--reduced", is_flag=True, help="Skip graphs that differ only in the numbering of the followers.")
 @click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
@@ -219,8 +227,9 @@ Examples:
 def connectivity(context: click.Context, *, graph: Graph | None, reduced: bool, seed: int, jobs: int) -> None:
     """Check liveness under every partial network partition.
 
-    Tries all 1,024 undirected graphs on five nodes and all 64 directed graphs on three. Writes must succeed if and only
-    if some node can exchange messages with a majority.
+    A partition is described by a graph of the links that still work. The command tries all 1,024 undirected graphs on
+    five nodes and all 64 directed graphs on three nodes. Writes must succeed if and only if some node can exchange
+    messages with a majority.
     """
     started_at = time.monotonic()
     if graph is not None:
@@ -269,7 +278,7 @@ def _print_table(results: list[GraphResult]) -> None:
     columns = ("graph", "quorum-connected nodes", "graphs", "writable", "median wait", "max wait", "max elections")
     table = Table(*columns, title="Wait for the first write, in maximum election timeouts", title_justify="left")
     for row, group in sorted(groups.items()):
-        # The recovery timeout is four maximum election timeouts.
+        # Express each wait as a multiple of the maximum election timeout, which is a quarter of the recovery timeout.
         waits = [
             4 * result.time_to_first_write_s / result.recovery_timeout_s
             for result in group

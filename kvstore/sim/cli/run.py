@@ -79,7 +79,9 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
         world.check_histories()  # checks what the clients observed, for example for linearizability
     except InvariantViolation as error:
         violation = error
-    cluster.trace.flush(final=True)  # the trace delays each message's line in order to add the message's effects
+    # The trace holds back its latest lines, because it may still have to add a message's effects to them. The run is
+    # over, so write those lines now.
+    cluster.trace.flush(final=True)
 
     return RunResult(
         seed=cluster.seed,
@@ -133,7 +135,7 @@ Examples:
     "--scenario",
     cls=SingleOption,
     type=click.Choice(list(SCENARIOS)),
-    help="Run a scripted scenario instead of rounds.",
+    help="Run a scripted scenario instead of rounds of writes.",
 )
 @click.option("--heartbeats", "show_idle_heartbeats", is_flag=True, help="Also print heartbeats that have no effect.")
 @click.option(
@@ -162,7 +164,8 @@ def run(
     """Simulate Paxos rounds and trace every message.
 
     Prints each message with its effect, then the decided log and a summary. The same options, seed and version always
-    produce the same output. Ballots are written ROUND.NODE, so 2.3 is round 2 of node 3.
+    produce the same output. A ballot is written as its round number and its node: 2.3 is the ballot of node 3 with
+    round number 2.
     """
     if proposers > nodes:
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")

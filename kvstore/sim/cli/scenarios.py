@@ -26,7 +26,10 @@ _CLIENT_NAMES: Final = ("alice", "bob", "carol", "dave", "erin", "frank", "grace
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A script and its cluster. The default `seed` produces the trace shown in the tutorial."""
+    """A script and the settings of its cluster.
+
+    `seed` is the seed that is used by default. It produces the trace that the tutorial shows.
+    """
 
     script: Callable[[ScriptedCluster], None]
     seed: int = 1
@@ -37,9 +40,9 @@ class Scenario:
 class WriteRounds:
     """A script in which each proposer submits one write per round.
 
-    A single proposer shows the steady state of Multi-Paxos. Several proposers campaign in every round and preempt each
-    other ("Paxos Made Simple", section 2.4). With `faults`, each round lasts at least one election timeout, and the
-    cluster must converge once the faults end.
+    With a single proposer, the script shows the steady state of Multi-Paxos. With several proposers, they all campaign
+    for the leadership in every round, and preempt each other ("Paxos Made Simple", section 2.4). With `faults`, the
+    rounds are paced at one per election timeout, and the cluster must converge once the faults end.
     """
 
     rounds: int
@@ -80,7 +83,10 @@ class WriteRounds:
         )
 
     def _run_round(self, cluster: ScriptedCluster, round_number: int, rng: Random) -> None:
-        """Start one put for each proposer, and wait for all of them. If there are several, make them campaign."""
+        """Start one put for each proposer, and wait until all puts have finished.
+
+        If there are several proposers, also make each proposer campaign, unless it is already the leader.
+        """
         world = cluster.world
         election_s = world.config.election_timeout_s
         cluster.recording.add_note(f"Round {round_number}")
@@ -99,7 +105,7 @@ class WriteRounds:
         )
 
     def _draw_faults(self, cluster: ScriptedCluster, rng: Random) -> tuple[Fault, ...]:
-        """Draw a fault plan and thin it to about two faults per three rounds, to keep the trace readable."""
+        """Draw a fault plan. To keep the trace readable, keep only about two faults for every three rounds."""
         timeout_s = cluster.world.config.election_timeout_s
         end_s = self.rounds * timeout_s if self.faults else 0.0
         plan = draw_plan(
@@ -120,8 +126,8 @@ def _run_single_value(cluster: ScriptedCluster) -> None:
         cluster.campaign(node)
         cluster.wait_for(f"a quorum to promise node {node}", lambda: cluster.role(node) is Role.LEADER)
 
-    # The tutorial's exercises break value selection. Without this check, the run continues past the wrong proposal,
-    # so that the student sees a second value being chosen.
+    # In the tutorial's exercises, the student breaks the rule by which a leader selects its value. Disable the check of
+    # that rule, so that the run continues past the wrong proposal and shows a second value being chosen.
     cluster.world.consensus_checker.checks_value_selection = False
     cluster.start_without_leader()
 
@@ -196,7 +202,7 @@ def _run_leader_crash(cluster: ScriptedCluster) -> None:
 
 
 def _run_adoption(cluster: ScriptedCluster) -> None:
-    """Show phase 1 finding two values for one slot and adopting the one with the higher ballot."""
+    """Show a leader that finds two values for one slot in phase 1, and adopts the value with the higher ballot."""
     world = cluster.world
     cluster.start_with_leader(1)
 
@@ -320,7 +326,7 @@ def _restart_and_catch_up(cluster: ScriptedCluster, node: int) -> None:
 
 
 SCENARIOS: Final = {
-    # The timers are so long that only the script starts a ballot.
+    # The heartbeat and election timers are so long that no node starts a ballot unless the script tells it to.
     "single-value": Scenario(_run_single_value, config=replace(_THREE_NODES, heartbeat_s=1.0, election_timeout_s=5.0)),
     "clean": Scenario(_run_clean),
     "duel": Scenario(_run_duel, seed=15),
@@ -330,7 +336,8 @@ SCENARIOS: Final = {
     "partition": Scenario(_run_partition, seed=29),
     "reconfiguration": Scenario(
         _run_reconfiguration,
-        # A membership change takes effect `reconfig_delay_slots` slots after its own. A small delay shortens the trace.
+        # A membership change takes effect `reconfig_delay_slots` slots after the slot in which it was chosen. A small
+        # delay shortens the trace.
         config=replace(config_for_readable_traces(4), initial_members=3, reconfig_delay_slots=2, inflight_slots_max=2),
     ),
 }

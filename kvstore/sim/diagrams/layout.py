@@ -25,10 +25,10 @@ _LEFT_PX: Final = 126
 _BOTTOM_PX: Final = 50
 _MARGIN_PX: Final = 13  # between a lifeline and a label
 _GAP_PX: Final = 7  # between labels
-# The time between two points is drawn at `_PX_PER_S`, but takes at most `_IDLE_MAX_PX`.
+# The time between two points is drawn at the scale `_PX_PER_S`, but never takes more than `_IDLE_MAX_PX` pixels.
 _IDLE_MAX_PX: Final = 44
 _PX_PER_S: Final = 3000.0
-# For each kind of mark: the node state that it starts ("" for none), and the states that it ends.
+# For each kind of mark: the state that the node enters ("" for none), and the states that it leaves.
 _TRANSITIONS: Final[dict[MarkKind, tuple[str, tuple[str, ...]]]] = {
     MarkKind.LEADER: ("leader", ("candidate", "leader")),
     MarkKind.CANDIDATE: ("candidate", ("candidate", "leader")),
@@ -66,7 +66,10 @@ class Label:
 
 @dataclass(slots=True)
 class Placement:
-    """The position of a point. An arrow runs from `from_y` to `y`; a fault's start and end are two points."""
+    """The position at which a point and its label are drawn.
+
+    An arrow has one placement, and runs from `from_y` to `y`. A fault has two placements, for its start and its end.
+    """
 
     point: TimelinePoint
     label: Label
@@ -89,7 +92,7 @@ class Layout:
     """Positions of all items in a recording.
 
     Attributes:
-        placements: The items from top to bottom, excluding idle heartbeats (those without any effect).
+        placements: The items from top to bottom, except heartbeats that had no effect.
         compressed_idle_periods: The (y, duration in seconds) of each idle period that is compressed to less than a
             third of its length.
     """
@@ -132,7 +135,7 @@ class Layout:
     def _place_items(self) -> None:
         """Place the points from top to bottom. `y` only grows, so later events are never drawn higher."""
         y = float(TOP_PX)
-        send_ys: dict[int, float] = {}  # by the `id` of an arrow
+        send_ys: dict[int, float] = {}  # where each arrow starts, by `id(arrow)`
         for point in self.recording.points:
             item = point.item
             if isinstance(item, Arrow) and item.is_idle_heartbeat:
@@ -157,19 +160,20 @@ class Layout:
         return y + min(elapsed_px, _IDLE_MAX_PX)
 
     def _find_arrow_start(self, arrow: Arrow, y: float) -> float:
-        """Return the first position from `y` on that is below the labels in all columns that `arrow` crosses."""
+        """Return the smallest position, at least `y`, that is below the labels in all columns that `arrow` crosses."""
         sender = self.participants.index(arrow.sender)
         receiver = self.participants.index(arrow.to)
         left, right = sorted((sender, receiver))
         return max([y, *self._free_ys[left:right]])
 
     def _place_label(self, point: TimelinePoint, y: float) -> tuple[Label, float]:
-        """Reserve room for a point's label at `y` or below. Return the label and the point's position."""
+        """Reserve space for a point's label at `y` or below. Return the label and the point's position."""
         label, columns = self._make_label(point)
         free_y = max(self._free_ys[column] for column in columns)
         y = max(y, free_y + LINE_PX / 2)
 
-        # Arrows descend, so a label below the tip never hides its own arrow. Other labels are centered.
+        # Put an arrow's label below its tip. Because arrows point downward, the label then never covers the arrow.
+        # Center all other labels vertically on their points.
         offset = 5 if isinstance(point.item, Arrow) else -LINE_PX / 2
         label.top = y + offset
         for column in columns:
@@ -182,7 +186,9 @@ class Layout:
             self._times.append(point.at)
             self._ys.append(y)
         elif isinstance(point.item, Mark) and point.item.kind in _TRANSITIONS:
-            self._ys[-1] = y  # so that a `StateSpan` is drawn from the mark that starts it
+            # Several points have this time. Map the time to this mark, so that the `StateSpan` that the mark starts is
+            # drawn from the mark's position.
+            self._ys[-1] = y
 
     def _make_label(self, point: TimelinePoint) -> tuple[Label, range]:
         """Return a point's label and the columns that it occupies."""
@@ -195,7 +201,7 @@ class Layout:
             case Mark():
                 column = index(item.node)
                 columns = range(column, column + 1)
-            case Arrow():  # next to the receiver, or to the sender if the message was dropped
+            case Arrow():  # the label goes next to the receiver, or next to the sender if the message was dropped
                 near, far = (item.sender, item.to) if item.drop_reason else (item.to, item.sender)
                 is_right_aligned = index(far) < index(near)
                 column = index(near) - 1 if is_right_aligned else index(near)

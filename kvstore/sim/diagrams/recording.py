@@ -1,12 +1,12 @@
 """Converts simulator events into the items that the modules `text` and `svg` render.
 
 There are three kinds of item: an `Arrow` is a message, a `Mark` is a state change at one node, and a `FaultSpan` is the
-period of a fault. A *line* is a line of the text trace. A mark is shown on the line of the message that caused it, or
-on a line of its own if it has no such cause.
+period of a fault. A *line* is a line of the text trace. A mark is shown on the line of the message that caused it. If
+no message caused it, the mark gets a separate line.
 
-The recording attributes each state change to the message that caused it: a promise to its Prepare, an acceptance to its
-Accept, a decision to the message that completed the quorum or announced the result. Promises and acceptances are
-recorded when they become durable.
+The cause of a promise is its Prepare, and the cause of an acceptance is its Accept. The cause of a decision is the
+message that completed the quorum or announced the result. Promises and acceptances are recorded when they become
+durable.
 """
 
 import enum
@@ -49,7 +49,8 @@ class MessageKind(enum.Enum):
     CLIENT = "clients"
 
 
-# All other messages pass a client's request on to the leader, or answer it.
+# Message types that are not listed get the kind `FORWARD`. They pass a client's request on to the leader, or carry the
+# leader's answer.
 _MESSAGE_KINDS: Final[Mapping[type, MessageKind]] = {
     Prepare: MessageKind.PREPARE,
     Promise: MessageKind.PROMISE,
@@ -87,7 +88,10 @@ class MarkKind(enum.Enum):
 
 @dataclass(slots=True)
 class Mark:
-    """A state change at one node, or a scenario's explanatory note. Role changes have a `ballot`, votes a `slot`."""
+    """A state change at one node, or a scenario's explanatory note.
+
+    `ballot` is set only for a change of role, and `slot` only for a vote.
+    """
 
     at: float
     node: Participant
@@ -154,7 +158,8 @@ class _Tally:
     """The votes for one slot in one ballot.
 
     Attributes:
-        last_shown_at: The time of the last line that shows a vote, not counting the votes after the quorum.
+        last_shown_at: The time of the latest trace line that shows one of these votes. Votes that arrive after the
+            quorum is complete do not count.
     """
 
     voters: set[AcceptorId] = field(default_factory=set)
@@ -166,13 +171,13 @@ class Recording:
     """Collects the items of a diagram. Subscribe `record` to the simulator's trace.
 
     Attributes:
-        timeline: The (time, item) of each line of the text trace, in order. The items are delivered or dropped arrows,
-            faults, and marks that are not shown as the effect of a message.
+        timeline: The (time, item) of each line of the text trace, in order. There is a line for each arrow that was
+            delivered or dropped, for each fault, and for each mark that is not shown as the effect of a message.
         points: Every mark, and the starts and ends of arrows and faults, in the order in which they are drawn.
         initial_roles: Marks for the nodes that were leader or candidate at `started_at`.
         sent_counts: Number of messages sent, by type.
         drop_counts: Number of messages dropped, by reason.
-        chosen_ballots: For each slot, the first ballot in which a quorum accepted it.
+        chosen_ballots: For each slot, the first ballot in which a quorum accepted a value.
         leader_ballots: The ballots that won an election, in order.
     """
 
@@ -324,7 +329,11 @@ class Recording:
         self._add_point(arrow)
 
     def _record_rejection(self, event: events.MessageSent, nack: Nack) -> None:
-        """Attribute a Nack to the oldest matching message handled in the same loop iteration."""
+        """Add a "rejects" mark to the message that a Nack answers.
+
+        A Nack does not identify that message. This method looks at the messages from the Nack's recipient that the node
+        handled in this loop iteration, and picks the oldest message whose ballot is below the node's promise.
+        """
         for arrow in self._deliveries[str(event.sender)]:
             message = arrow.message
             is_answered = arrow.message_id in event.causes and arrow.sender == str(event.to)
@@ -336,7 +345,7 @@ class Recording:
     def _end_arrow(self, message_id: int, drop_reason: str = "") -> None:
         arrow = self._in_flight.pop(message_id, None)
         if arrow is None:
-            return  # Sent before the timeline was reset.
+            return  # The message was sent before the timeline was reset.
         arrow.ended_at = self.now
         arrow.drop_reason = drop_reason
         self._add_point(arrow, is_end=True)
@@ -363,8 +372,9 @@ class Recording:
 
     def _record_promise(self, node: MachineId, ballot: Ballot) -> None:
         cause = self._find_cause(node, lambda message: isinstance(message, Prepare) and message.ballot == ballot)
-        # The Prepare may arrive while an earlier vote is still being written. On the line of its Prepare, the promise
-        # would then precede that vote and appear to be broken by it, so the promise gets a line of its own.
+        # A promise is normally shown on the line of its Prepare. But the Prepare may arrive while an earlier vote is
+        # still being written. The trace would then show the promise before that vote, as if the vote had broken the
+        # promise. In that case, the promise gets a separate line.
         if self._line_time(cause) < self._last_record_shown_at[node]:
             cause = None
         self._last_record_shown_at[node] = self._line_time(cause)
@@ -379,8 +389,9 @@ class Recording:
 
         cause = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
         shown_at = self._line_time(cause)
-        # A vote is shown on the line of its Accept, but disks can finish in another order than the Accepts arrived.
-        # If that would make the wrong vote appear to complete the quorum, this vote gets a line of its own.
+        # A vote is normally shown on the line of its Accept. But the nodes can finish writing their votes in a
+        # different order than the order in which their Accepts arrived. If the wrong vote would then appear to complete
+        # the quorum, this vote gets a separate line.
         if tally.has_quorum and shown_at <= tally.last_shown_at:
             cause = None
             shown_at = self.now
@@ -390,7 +401,9 @@ class Recording:
 
         kind = MarkKind.ACCEPTED
         text = f"accepts slot {slot} at {ballot}"
-        if tally.has_quorum and self._chosen_values.get(slot) != value:  # only a bug chooses a second value
+        # Flag the vote that first completes a quorum for this value. If a bug later causes a different value to be
+        # chosen in the same slot, the vote that completes that quorum is flagged too.
+        if tally.has_quorum and self._chosen_values.get(slot) != value:
             self._chosen_values[slot] = value
             self.chosen_ballots.setdefault(slot, ballot)
             kind = MarkKind.COMPLETED_QUORUM
@@ -398,7 +411,10 @@ class Recording:
         self._add_mark(node, kind, text, cause, slot=slot)
 
     def _record_apply(self, node: MachineId, start: Slot, end: Slot) -> None:
-        """Add the mark for applying the slots [start, end), caused by the message that revealed the last decision."""
+        """Add the mark for applying the slots [start, end).
+
+        Its cause is the message from which the node learned that the last of these slots was decided.
+        """
         last_slot = Slot(end - 1)
 
         def reveals_decision(message: AnyMessage) -> bool:
@@ -440,9 +456,10 @@ class Recording:
         self._move_role_before_messages(event.node)
 
     def _move_role_before_messages(self, node: MachineId) -> None:
-        """Move the last point, a role change, ahead of the messages that `node` sent at the same time.
+        """Move the last point, which is a role change, ahead of the messages that `node` sent at the same time.
 
-        A node reports its new role only after it has sent the first messages in that role.
+        A node reports its new role only after it has sent the first messages in that role. The diagram should show the
+        role change first.
         """
         for index in reversed(range(len(self.points) - 1)):
             sent, role = self.points[index : index + 2]

@@ -178,7 +178,7 @@ def _draw_arrow(layout: Layout, arrow: Arrow, placement: Placement) -> str:
     direction = 1 if x2 > x1 else -1
     color = _COLORS[arrow.kind]
     if arrow.drop_reason:
-        # A dropped message stops short of the next lifeline.
+        # The arrow of a dropped message ends before it reaches the next lifeline.
         end = x1 + direction * NODE_COLUMN_PX * 0.62
         tail = _draw_symbol("cross", end, placement.y, color)
         marker = ""
@@ -201,7 +201,7 @@ def _wrap_arrow(arrow: Arrow, content: str) -> str:
 
 
 def _draw_idle_heartbeat(layout: Layout, arrow: Arrow) -> str:
-    """Draw a heartbeat that had no effect as a faint arrow without a label, unless it is still in flight."""
+    """Draw a heartbeat that had no effect as a faint arrow without a label. Draw nothing if it is still in flight."""
     if arrow.ended_at is None:
         return ""
     x1 = layout.x(arrow.sender)

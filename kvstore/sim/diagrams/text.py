@@ -61,8 +61,8 @@ class TextTrace:
     def flush(self, *, final: bool = False) -> None:
         """Format the items that were recorded since the last call.
 
-        An effect can be recorded up to `CAUSE_WINDOW_S` after its message. More recent items are therefore left for a
-        later call, unless `final` is set.
+        A message's effect can be recorded up to `CAUSE_WINDOW_S` after the message. Items from the last
+        `CAUSE_WINDOW_S` may therefore be incomplete, and are left for a later call, unless `final` is set.
         """
         timeline = self._recording.timeline
         first_new = len(self.lines) + self.hidden_heartbeats
@@ -84,7 +84,10 @@ class TextTrace:
 
 
 def trace_slot(recording: Recording, slot: Slot) -> list[str]:
-    """Return the uncolored lines of the proposals and votes in `slot`, and of the promises that report those votes."""
+    """Return the trace lines that concern `slot`, without colors.
+
+    These are the slot's proposals and votes, and the promises that report those votes.
+    """
     lines = []
     shown_ballots = set()
     for at, item in recording.timeline:

@@ -15,7 +15,7 @@ def address_of(machine_id: int) -> str:
 
 
 def machine_of(address: str) -> MachineId:
-    """Return the machine that has a peer address."""
+    """Return the id of the machine whose peer address is `address`."""
     return int(address.removeprefix("node").partition(":")[0])
 
 
@@ -36,7 +36,10 @@ def bootstrapped_cluster(initial_members: Mapping[MachineId, Random], *, reconfi
 
 
 def machines_of_peers(log: MemoryAcceptorLog) -> dict[AcceptorId, MachineId]:
-    """Return the machine of each acceptor that the owner of `log` dials: the other members that have ever started."""
+    """Return the machine of each peer that the node with `log` dials.
+
+    The peers are all other members that have started at least once.
+    """
     assert log.cluster_info is not None, "the node has not joined"
     configuration = log.cluster_info.configuration
     # A member that was added but has never started has no storage id yet.

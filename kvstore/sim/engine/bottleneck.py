@@ -25,34 +25,39 @@ class _Transfer:
 
 
 class Bottleneck:
-    """Carries `bytes_per_s`, in order of arrival, from a queue that holds `queue_s` seconds of data.
+    """A queue that transmits `bytes_per_s` in order of arrival, and holds up to `queue_s` seconds of data.
 
-    When the queue is full, data waits at its sender, and the connections take turns to refill the queue. TCP
-    connections converge to the same equal shares. TCP's retransmissions are not simulated.
+    When the queue is full, data waits at its sender, and the connections take turns to refill the queue. Each
+    connection thus gets an equal share of the bandwidth, as real TCP connections do over time. TCP's retransmissions
+    are not simulated.
 
     Attributes:
-        carried_bytes: The size of all messages so far, including those that still wait.
+        carried_bytes: The total size of all messages so far, including the messages that are still waiting.
     """
 
     def __init__(self, scheduler: Scheduler, *, bytes_per_s: float, queue_s: float) -> None:
         self._scheduler = scheduler
         self._bytes_per_s = bytes_per_s
         self._queue_s = queue_s
-        # The time at which the last segment in the queue will have passed.
+        # The time at which the last segment in the queue will have been transmitted.
         self._empty_at = 0.0
-        self._waiting: dict[Hashable, deque[_Transfer]] = {}  # by connection, in the order of their turns
+        # The messages that wait for space in the queue, by connection. The first connection in the dict is served next.
+        self._waiting: dict[Hashable, deque[_Transfer]] = {}
         self.carried_bytes = 0
 
     def send(
         self, connection: Hashable, size_bytes: int, *, on_progress: Callable[[], None], on_done: Callable[[], None]
     ) -> None:
-        """Queue a message. Call `on_progress` as each segment but the last passes, and `on_done` for the last."""
+        """Queue a message, which is transmitted in segments.
+
+        `on_done` is called when the last segment has been transmitted, and `on_progress` after each earlier segment.
+        """
         self.carried_bytes += size_bytes
         self._waiting.setdefault(connection, deque()).append(_Transfer(size_bytes, on_progress, on_done))
         self._refill()
 
     def lift(self) -> None:
-        """Remove the limit. Waiting data follows as soon as the queue has drained."""
+        """Remove the bandwidth limit. Data that waits at its sender is transmitted as soon as the queue has drained."""
         self._bytes_per_s = inf
 
     def _refill(self) -> None:

@@ -22,14 +22,18 @@ from kvstore.sim.engine.scheduler import Scheduler
 from kvstore.sim.events import LogReset, LogWriteLost, LogWritePersisted, LogWriteStarted, MachineId, Trace
 
 FREE_MIN_BYTES: Final = 8 << 20
-"""The nodes' `--disk-free-min-mib`."""
+"""The value of `--disk-free-min-mib` on the simulated nodes, in bytes."""
 _CAPACITY_BYTES: Final = 1 << 40
-# The fixed cost of a log write: at least a page of the log, and later a page of the state database.
+# The disk space that every log write uses in addition to its values. A real write takes at least one page of the log,
+# and later one page of the state database.
 _COMMIT_BYTES: Final = 32 << 10
 
 
 class SimulatedVolume:
-    """The free space of a disk, as a `kvstore.acceptor_log.space.Volume`. Truncating the log frees no space."""
+    """The free space of a simulated disk. Truncating the log frees no space.
+
+    This class implements `kvstore.acceptor_log.space.Volume`.
+    """
 
     def __init__(self) -> None:
         self._free_bytes = _CAPACITY_BYTES
@@ -40,7 +44,7 @@ class SimulatedVolume:
         return Usage(self._free_bytes, inf, self._reserve_bytes)
 
     def set_reserve(self, size_bytes: int) -> None:
-        """Allocate or delete the reserve file."""
+        """Set the size of the reserve file, which holds disk space that the node can release when the disk is full."""
         self._free_bytes += self._reserve_bytes - size_bytes
         self._reserve_bytes = size_bytes
 
@@ -53,7 +57,7 @@ class SimulatedVolume:
         self._free_bytes = _CAPACITY_BYTES
 
     def take_space(self, write: LogWrite) -> bool:
-        """Take the space for `write`, or return False if it does not fit."""
+        """Subtract the size of `write` from the free space, and return True. Return False if the write does not fit."""
         values = (record.value for record in write.records if not isinstance(record, PromiseRecord))
         size_bytes = _COMMIT_BYTES + 2 * sum(map(size_of, values))
         if size_bytes > self._free_bytes:
@@ -65,13 +69,15 @@ class SimulatedVolume:
 class SimulatedDisk:
     """A disk on which commits take no time, and syncs run one by one, each for `log_write_s` seconds on average.
 
-    `checker` is notified of every durable write, even if the process crashes before its sync returns. The disk is
-    empty unless the machine `machine_id` is an initial member of `cluster`.
+    `checker` is notified of every durable write, even if the process crashes before its sync returns. If the machine
+    `machine_id` is an initial member of `cluster`, the disk starts with that member's log. Otherwise it starts empty.
 
     Attributes:
         acceptor_id: The id under which the node votes, or None if it has not yet run with its current log.
-        is_rolled_back: Whether the data directory was replaced with an older copy, which only peers can detect.
-        rollback_reason: Set once a peer has detected the rollback. The next start then resets the log.
+        is_rolled_back: Whether the data directory was replaced with an older copy. Only the node's peers can detect
+            such a rollback.
+        rollback_reason: The reason that a peer gave when it detected the rollback, or an empty string. If it is set,
+            the next start resets the log.
     """
 
     def __init__(
@@ -99,12 +105,14 @@ class SimulatedDisk:
         self.acceptor_id: AcceptorId | None = None
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
-        self._unsynced_write: LogWrite | None = None  # always the first of the commits since the last sync
+        # The write that awaits a sync, if there is one. `lose_unsynced_commits` relies on this write being the first
+        # commit since the last sync.
+        self._unsynced_write: LogWrite | None = None
         # The time at which all syncs that were started so far will have ended.
         self.busy_until = 0.0
 
         self.slowdowns: dict[int, float] = {}
-        """The latency factor of each active fault, by fault id. The largest applies."""
+        """The factor by which each active fault slows down syncs, by fault id. Only the largest factor applies."""
         self.next_write_fails = False
         self.next_write_stalls_s = 0.0
         self.volume = SimulatedVolume()
@@ -112,7 +120,10 @@ class SimulatedDisk:
         self.rollback_reason = ""
 
     def open(self) -> MemoryAcceptorLog:
-        """Open the log for a starting process. Like the server, replace a corrupt or old copy with an empty log."""
+        """Open the log for a starting process.
+
+        If the log is corrupt or was found to be an old copy, replace it with an empty log, as the server does.
+        """
         assert self._log is None, "the log is already open"
         rollback_reason, self.rollback_reason = self.rollback_reason, ""
         try:
@@ -171,7 +182,10 @@ class SimulatedDisk:
         self.files.append(self._log, write)
 
     def start_log_sync(self, on_durable: Callable[[], None]) -> bool:
-        """Start to sync the log, and call `on_durable` at the end. Return False on an I/O error, which is fatal."""
+        """Start to sync the log, and call `on_durable` when the sync ends.
+
+        Return False on an I/O error. The caller must then crash the process.
+        """
         log = self._log
         assert log is not None, "the log is closed"
         if self.next_write_fails:
@@ -224,11 +238,12 @@ class SimulatedDisk:
             self._trace.emit(LogWriteLost(self._scheduler.now, self._machine_id, write))
 
     def crash(self, *, power_lost: bool = False) -> None:
-        """Close the log. All commits survive, unless `power_lost` is set: then unsynced commits may be lost."""
+        """Close the log as a crash would. All commits survive, except that a power loss may undo unsynced commits."""
         if power_lost:
             self.lose_unsynced_commits(keep=self._rng.randint(0, self.files.unsynced_commits))
             self.files.lose_unsynced_marks(self._rng)
-        self._on_write_durable(during_crash=True)  # the next start syncs the write before it sends anything
+        # A write that survived the crash counts as durable, because the next process syncs it before sending anything.
+        self._on_write_durable(during_crash=True)
         self.busy_until = 0.0
         self._log = None
 

@@ -22,7 +22,10 @@ from kvstore.state.store import Store
 
 
 class InstrumentedPaxos(Paxos):
-    """Paxos, reporting to callbacks each proposal, read index request and effect (message, write or decision)."""
+    """Paxos, with callbacks that report each proposal, each read index request and each effect.
+
+    An *effect* is an output of Paxos: a message to send, a record to write or a decided value.
+    """
 
     def __init__(
         self,
@@ -60,20 +63,23 @@ class InstrumentedPaxos(Paxos):
         return read_id
 
     def confirm_ballot(self, now: float) -> ReadId:
-        """Start the heartbeat round that confirms the ballot for a renewal, and report the request."""
+        """Start the heartbeat round that confirms the leader's ballot for a lease renewal, and report the request."""
         read_id = super().confirm_ballot(now)
         self._on_ballot_check_requested(read_id)
         return read_id
 
     def take_effects(self) -> Effects:
-        """Report, check and return the pending effects."""
+        """Return the pending effects, after passing them to `on_effects` and checking the outcomes of proposals."""
         effects = super().take_effects()
         self._on_effects(effects)
         self._check_proposals(effects)
         return effects
 
     def _check_proposals(self, effects: Effects) -> None:
-        """Check that each proposal is reported at most once: as lost, or as decided with the value proposed."""
+        """Check that Paxos reports each proposal at most once, as either decided or lost.
+
+        A proposal that is reported as decided must have the value that was proposed.
+        """
         for decided in effects.decided:
             if decided.proposal_id is not None:
                 proposed = self._unresolved.pop(decided.proposal_id)
@@ -112,7 +118,7 @@ class InstrumentedStore(Store):
         configuration: bytes | None = None,
         members: MemberSet | None = None,
     ) -> Resumable[list[Result]]:
-        """Apply a slot, yielding wherever the node may pause the work, and report its results."""
+        """Apply a slot, and then report its results. Yield wherever the node may pause the work."""
         results = yield from super().apply_in_steps(slot, batch, configuration=configuration, members=members)
         self._on_apply(Slot(slot), batch, results)
         self._after_slot()

@@ -1,12 +1,14 @@
 """The files of a simulated acceptor log, and the ways in which they can be corrupted.
 
-`SimulatedDisk` keeps its log in these files, which are modelled on SQLite. Recent transactions stay in the write-ahead
+`SimulatedDisk` keeps its log in these files, which are modeled on SQLite. Recent transactions stay in the write-ahead
 log (WAL) until a checkpoint moves them to the database. Corruption in the WAL silently loses all later transactions,
 while corruption in the database affects only the record itself. Detecting corruption is left to the production code
 that opens the log. The records are numbered in order, and a record's number is called its *sequence*.
 
-Losses beyond the high-water mark are not injected, because the node cannot detect them. The mark is synced a few
-milliseconds late, so a real drive that lost both the latest synced transactions and their marks would go unnoticed.
+The node detects lost records by comparing the end of the log with the high-water mark, which a separate file stores. It
+cannot detect the loss of records beyond that mark, so the corruption faults never affect those records. This gap also
+exists in production: the mark is synced a few milliseconds after the log. If a real drive lost both the latest synced
+transactions and their marks, the node would not notice.
 """
 
 from collections import deque
@@ -40,7 +42,7 @@ class _HighWaterFile(MemoryHighWater):
         super().__init__()
         self._scheduler = scheduler
         self._marks: deque[_WrittenMark] = deque()
-        """The latest durable mark and all later ones, with their write times."""
+        """The latest durable mark and all later marks, each with the time at which it was written."""
 
     @property
     def durable_sequence(self) -> int:
@@ -92,9 +94,9 @@ class LogFiles:
         self._high_water = _HighWaterFile(scheduler)
         self._disk = MemoryDisk(high_water=self._high_water)
         self._wal: list[int] = []
-        """The first sequence of each commit since the last checkpoint."""
+        """For each commit since the last checkpoint, the sequence of its first record."""
         self._backups: deque[_Backup] = deque(maxlen=_BACKUPS_MAX)
-        """Copies that a rollback fault can restore. One is taken at each `open`, once the node is in a cluster."""
+        """Copies that a rollback fault can restore. Each `open` takes a copy, if the node has joined a cluster."""
 
     @property
     def first_slot(self) -> Slot:
@@ -109,7 +111,7 @@ class LogFiles:
         return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(peer, 0)
 
     def bootstrap(self, cluster: ClusterInfo) -> None:
-        """Create the log of one of the cluster's initial members. A storage id uniquely identifies a log."""
+        """Create the log of one of the cluster's initial members, with the storage id that `cluster` lists for it."""
         node_id = self.node_id
         storage_id = cluster.storage_ids[self.node_id]
         self._disk.meta = LogMetadata(
@@ -154,7 +156,7 @@ class LogFiles:
         self._disk.lose_power(surviving_commits=keep)
 
     def lose_unsynced_marks(self, rng: Random) -> None:
-        """Possibly lose the high-water marks that are not synced yet."""
+        """Simulate a power loss for the high-water mark: revert to the last synced mark or to any later mark."""
         self._high_water.lose_power(rng)
 
     # Corruption
@@ -189,7 +191,7 @@ class LogFiles:
         return True
 
     def lose_synced_records(self, rng: Random) -> bool:
-        """Drop records that the drive reported as synced, possibly keeping later ones."""
+        """Drop some records that the drive had reported as synced. Records after the dropped ones may survive."""
         sequences = self._sequences_up_to_mark()
         if not sequences:
             return False
@@ -211,8 +213,12 @@ class LogFiles:
         return True
 
     def roll_back_directory(self, rng: Random, *, last_record_known_to_peers: int) -> bool:
-        """Restore the database and the mark from a backup that ends before the record `last_record_known_to_peers`."""
-        # All peers know that this log has reached that record, so they can detect the rollback.
+        """Restore both the database and the high-water mark from an older backup.
+
+        Only backups that end before the record number `last_record_known_to_peers` are used.
+        """
+        # Every peer knows that this log once reached the record `last_record_known_to_peers`. If the restored log ends
+        # before that record, every peer can therefore detect the rollback.
         older_backups = [backup for backup in self._backups if backup.mark.sequence < last_record_known_to_peers]
         if not older_backups:
             return False
@@ -233,7 +239,7 @@ class LogFiles:
         return bool(self._wal) and sequence >= self._wal[0]
 
     def _lose_from(self, sequence: int) -> None:
-        """Drop the commit that contains `sequence` and all later ones."""
+        """Drop the commit that contains the record `sequence`, and all later commits."""
         first = max((begin for begin in self._wal if begin <= sequence), default=sequence)
         for lost in [stored for stored in self._disk.records if stored >= first]:
             del self._disk.records[lost]

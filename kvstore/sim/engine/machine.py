@@ -2,7 +2,7 @@
 
 `World` creates the machines, and faults act on them. A `Machine` holds everything that survives a crash. It also does
 the work that the server does outside the node loop: joining the cluster, handshakes and snapshot transfers. The node
-loop itself is in `SimulatedProcess`, of which each start creates a new instance.
+loop itself is in `SimulatedProcess`. Each start of the node creates a new `SimulatedProcess`.
 """
 
 import enum
@@ -79,13 +79,15 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
 
 _INBOX_MAX: Final = 2000  # packets are dropped while the inbox holds this many inputs
-_SNAPSHOT_FRAME_ROWS: Final = 32  # few, so that faults and compactions strike in the middle of a snapshot
+# The number of rows in each frame of a snapshot. It is small, so that a transfer takes many frames, and faults and
+# compactions can occur in the middle of it.
+_SNAPSHOT_FRAME_ROWS: Final = 32
 
 
 class ProcessState(enum.Enum):
     """The operating system's view of a process."""
 
-    STARTING = "starting"  # joining, or fetching its first snapshot
+    STARTING = "starting"  # the node is joining the cluster, or fetching its first snapshot
     RUNNING = "running"
     PAUSED = "paused"
     DOWN = "down"
@@ -94,15 +96,18 @@ class ProcessState(enum.Enum):
 class Machine:
     """Runs a node that can be started, killed and paused. Inputs to a stopped node are dropped.
 
-    Join requests and snapshot requests go to the other `machines`. `watch_rng` makes the random choices in serving
-    watch streams.
+    `machines` holds all machines of the cluster, so that this machine can send them join requests and snapshot
+    requests. `watch_rng` is the random generator for the node's watch server.
 
     Attributes:
         is_in_service: Whether the machine has a node that should be running, even if it is down now.
-        reported_epoch: The newest epoch that the node was told while starting, and has had the time to store.
-        snapshots_sent: The number of snapshot transfers that the machine has begun.
-        snapshot_problem: Why the node has no room for a snapshot that it needs, or None.
-        wall_clock_start_s: As in `NodeSettings`. Changing it sets the wall clock.
+        reported_epoch: The epoch of the newest configuration that peers sent to the node while it was starting. A
+            configuration counts only once the node has had time to store it.
+        snapshots_sent: The number of snapshots that the machine has begun to send.
+        snapshot_problem: A message that explains why the node lacks the disk space for a snapshot that it needs, or
+            None.
+        wall_clock_start_s: The reading of the node's wall clock at the start of the simulation, or None if the node has
+            no wall clock. Change this value to set the wall clock.
     """
 
     def __init__(
@@ -125,14 +130,16 @@ class Machine:
         self.disk = disk
         self.clock = Clock(scheduler)
         self.wall_clock_start_s = settings.wall_clock_start_s
-        # The true time of the first start after the last power loss. Initially, a time before the simulation began.
+        # When the machine last booted, in the scheduler's time. The first start after a power loss counts as a boot.
+        # The initial value is a time before the simulation began.
         self._booted_at = -1.0
         self.settings = settings
         self._machines = machines
         self._join_options = JoinOptions()
-        self.joining_start_id = 0  # set while the node asks to join
-        self.has_unknown_caller = False  # whether the node has turned away a member that it has not heard of
-        self._received_epoch = 0  # the newest in any join reply to this process
+        self.joining_start_id = 0  # the process's start id while it is asking to join, and 0 at all other times
+        # Whether this node has rejected a handshake because it could not confirm that the caller is a member.
+        self.has_unknown_caller = False
+        self._received_epoch = 0  # the highest configuration epoch in any join reply to the current process
         self.reported_epoch = 0
         self._tasks: BackgroundTasks | None = None  # None while the node is down
         self.is_in_service = False
@@ -187,13 +194,16 @@ class Machine:
             self.start()
 
     def on_disk_full(self) -> None:
-        """Close the databases as in a crash, like the server. The machine counts as down while it waits for room."""
+        """Handle a full disk as the server does: close the databases as a crash would, and start again later.
+
+        The machine counts as down while it waits for free disk space.
+        """
         self.kill("disk full")
         self.disk.space.on_write_failed(self.scheduler.now)
         self.scheduler.after(self.settings.paxos.heartbeat_s, self.start_if_down)
 
     def erase_and_prepare_join(self, node_id: NodeId, options: JoinOptions) -> None:
-        """Destroy the machine's node, and set up an empty directory and the flags to join as node `node_id`."""
+        """Kill the node and erase its disk. The next start will join the cluster as node `node_id`, with `options`."""
         self.kill("disk destroyed", power_lost=True)
         self.disk.erase(node_id)
         self.state_file.erase()
@@ -215,21 +225,26 @@ class Machine:
 
     @property
     def join_flag(self) -> tuple[MachineId, ...]:
-        """The machines that `--join` names."""
+        """The machines that are listed in the node's `--join` flag."""
         return self._join_options.seeds
 
     def set_join_flag(self, *seeds: MachineId) -> None:
-        """Change the machines that `--join` names."""
+        """Change the machines that are listed in the node's `--join` flag."""
         self._join_options = replace(self._join_options, seeds=seeds)
 
     def _start_up(self, log: MemoryAcceptorLog) -> None:
-        """Run the node. If it must first join or fetch a snapshot, start that step, and try again afterwards."""
+        """Run the node.
+
+        If the node must first join the cluster or fetch a snapshot, only start that step. This method is called again
+        when the step has finished.
+        """
         if log.cluster_info is None:
             self._start_up_after(self._join(log), log)
         elif reason := reason_node_must_exit(log.cluster_info.configuration, log.acceptor_id):
             self.shut_down(reason)
         else:
-            if not self._has_lost_state:  # otherwise only a bug leaves the log without the next slot to apply
+            # The log must still hold the next slot to apply, unless the state database was deleted on purpose.
+            if not self._has_lost_state:
                 applied_end = self.state_checker.applied_end(self.id)
                 self.state_checker.check_log_start(self.id, self.disk.files.first_slot, applied_end=applied_end)
             try:
@@ -260,7 +275,8 @@ class Machine:
     async def _join(self, log: MemoryAcceptorLog) -> None:
         options = self._join_options
         store = Store(self.state_file.connection, self.settings.limits)
-        self.joining_start_id = hash(self.clock.now())  # each start sets the clock to a random reading
+        # The clock is set to a random reading whenever the node starts, so its hash serves as a random start id.
+        self.joining_start_id = hash(self.clock.now())
         joiner = Joiner(
             log,
             address=address_of(self.id),
@@ -280,7 +296,7 @@ class Machine:
         """Install a snapshot from a peer on a starting node that cannot recover from its own files."""
 
         async def refresh_peers() -> None:
-            # As in the server, the members that dial this node reveal their addresses.
+            # As in the server, this node also learns the address of each member that dials it.
             callers = [m.id for m in self._machines.values() if m.is_up and log.acceptor_id in m.process.peer_machines]
             addresses = [address_of(machine_id) for machine_id in (*machines_of_peers(log).values(), *callers)]
             configuration = await self._contact(log).refresh_membership(addresses)
@@ -320,7 +336,7 @@ class Machine:
         return RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.settings.paxos.election_timeout_s
 
     def on_snapshot_offer(self, source: AcceptorId) -> None:
-        """Fetch a snapshot from a peer whose log lacks slots that this node needs."""
+        """Fetch a snapshot from the peer `source`, whose log no longer has the slots that this node needs."""
         if self._fetcher is None:
             self._fetcher = self._snapshot_fetcher(self.process.log, self.store)
             self.tasks.spawn(self._fetcher.run(self.replica, self.process.post))
@@ -414,7 +430,7 @@ class Machine:
             self.trace.emit(ProcessCrashed(self.scheduler.now, self.id, reason, Slot(applied_end)))
 
     def shut_down(self, reason: str) -> None:
-        """Stop the node for good."""
+        """Stop the node permanently, so that it is not restarted."""
         self._stop(power_lost=False)
         self.is_in_service = False
         self.trace.emit(ProcessExited(self.scheduler.now, self.id, reason))
@@ -438,14 +454,18 @@ class Machine:
         if process is None:
             return
 
-        # Peers notice the closed connections soon, unless a power loss kept them from being closed.
+        # After a crash, the connections are closed, and peers soon notice that. After a power loss, nothing closes the
+        # connections, so the peers are not notified.
         detected_after_s = None if power_lost else self._rng.uniform(0.0, 0.01)
         self.network.process_ended(self.id, detected_after_s=detected_after_s)
         if not power_lost:  # After a power loss, clients see no connection reset.
             process.node.reset_connections()
 
     def intercept(self, _step: Step, /) -> bool:
-        """Let a subclass see an I/O request of the replica before it is performed. Returning True skips it."""
+        """Return True to skip `step`, an I/O operation that the replica has requested.
+
+        This is a hook for subclasses. It is called before each step is performed.
+        """
         return False
 
     def cancel_tasks(self) -> None:
@@ -480,7 +500,7 @@ class Machine:
             self._process.resume()
 
     def set_clock_rate(self, rate: float) -> None:
-        """Make the node's clock count `rate` seconds per true second."""
+        """Make the node's clock advance by `rate` seconds for each second of the scheduler's time."""
         self.clock.set_rate(rate)
         self._clock_changed()
 
@@ -567,7 +587,10 @@ class Machine:
 
     def shake_hands(self, other: "Machine") -> bool:
         """Let two nodes dial each other, and return whether both were accepted."""
-        other.meet(self)  # stands for a first call, which is turned away
+        # A node normally accepts a peer's handshake only after it has called that peer and learned its start id. So let
+        # `other` call this node first. Only the start id that `other` learns is simulated, because this node would
+        # reject the handshake of that first call anyway.
+        other.meet(self)
         accepted = [self.dial(other), other.dial(self)]
         if all(accepted):
             self.process.peer_acceptors[other.id] = other.process.log.acceptor_id
@@ -575,9 +598,10 @@ class Machine:
         return all(accepted)
 
     def dial(self, listener: "Machine") -> bool:
-        """Send a handshake to `listener` if this node knows of a member there, and return whether it was accepted.
+        """Send a handshake to `listener`, and return whether it was accepted.
 
-        If the reply shows that this node's log is stale, the node discards the log and restarts.
+        Nothing is sent unless this node's member list has a member on that machine. If the reply shows that this node's
+        log is an old copy, the node discards the log and restarts.
         """
         member = self.meet(listener)
         if member is None:
@@ -596,7 +620,8 @@ class Machine:
         # The rejection may carry a newer member list than this node has.
         self.process.learn_configuration(rejection.configuration)
         # A handshake reports the number of the node's last log record (`log_sequence`) and its number of starts
-        # (`incarnation`). The rejection says if the peer has seen higher ones, in which case our disk is an old copy.
+        # (`incarnation`). If the peer has seen a higher value of either number, the rejection includes that value. This
+        # node's disk must then be an old copy.
         if rejection.log_sequence_seen or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.id}")
             self.disk.rollback_reason = rejection.reason
@@ -604,7 +629,11 @@ class Machine:
         return False
 
     def meet(self, listener: "Machine") -> AcceptorId | None:
-        """Return the member that this node expects on `listener`, if both run, and note which process answers there."""
+        """Simulate a call to the address of `listener`, and return the member that this node expects there.
+
+        If that member answers, record the start id of its process. This node will then accept handshakes from that
+        process. Return None if either node is not up, or if this node expects no member on that machine.
+        """
         if not (self.is_up and listener.is_up):
             return None
         member = next(
@@ -615,7 +644,7 @@ class Machine:
         return member
 
     def compare_timelines(self) -> None:
-        """Exchange timelines with the connected peers, as a refreshed handshake does."""
+        """Compare this node's timeline with each connected peer's, as the server does when it resends a handshake."""
         for machine_id, peer in list(self.process.peer_acceptors.items()):
             other = self._machines[machine_id]
             if not (self.is_up and other.is_up and other.acceptor_id == peer):
@@ -625,7 +654,10 @@ class Machine:
                 self._on_diverged(other, slot)
 
     def _on_diverged(self, other: "Machine", slot: int) -> None:
-        """Disconnect two nodes whose histories differ at `slot`, and shut down either node if it is outvoted."""
+        """Disconnect two nodes whose histories differ at `slot`.
+
+        Each of the two nodes shuts down if the voters that have not diverged from it are too few to form a quorum.
+        """
         ours = self.process.log.acceptor_id
         theirs = other.process.log.acceptor_id
         self.consensus.on_divergence_reported(ours, theirs, slot)
@@ -646,7 +678,7 @@ class Machine:
             connection.close("refused")
 
     def serve_join(self, request: pb.JoinRequest, respond: Callable[[pb.JoinReply | None], None]) -> None:
-        """Answer a join request. Respond with None if unable to serve it."""
+        """Answer a join request by calling `respond`. The reply is None if this node cannot serve the request."""
         if self.state is not ProcessState.RUNNING:
             respond(None)
             return
@@ -667,7 +699,10 @@ class Machine:
         self.change_membership(parsed, on_outcome)
 
     def _call_hello(self, address: str) -> pb.HelloReply | None:
-        """Return at once who answers at `address`, or None if nobody does."""
+        """Return the identity of the process at `address`, or None if no process answers.
+
+        This call takes no simulated time.
+        """
         peer = self._machines[machine_of(address)]
         is_cut = peer is not self and self.network.links[self.id, peer.id].effect.cut
         if is_cut or peer.state in (ProcessState.DOWN, ProcessState.PAUSED):
@@ -689,7 +724,9 @@ class Machine:
             acceptor = self.process.peer_acceptors[peer]
             self.process.divergence.on_link_lost(acceptor)
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
-            if self.has_unknown_caller:  # without a quorum, the node may believe it
+            # Earlier, this node rejected a caller that it could not confirm as a member. Losing this link may leave the
+            # node without a quorum, and a node without a quorum may accept such a caller. So let the caller dial again.
+            if self.has_unknown_caller:
                 self.has_unknown_caller = False
                 self.network.reconnect()
 
@@ -729,7 +766,7 @@ class Machine:
             self._process.node.call(call)
 
     def call_watch_server(self, action: Callable[[WatchServer], None]) -> None:
-        """Call `action` on the watch server between iterations, unless the process is paused or not up."""
+        """Call `action` on the watch server, outside the node loop. Do nothing if the process is paused or not up."""
         if self._process is not None and not self._process.is_paused:
             server = self._process.watch_server
             action(server)

@@ -2,11 +2,12 @@
 
 Each ordered pair of nodes has a link. As in `kvstore.peers.transport`, a link carries two connections, both dialed by
 the sender: *bulk* for messages that can be large, and *consensus* for the rest. Both are ordered and lossless until a
-fault applies. Link faults may overlap.
+fault applies. Several faults can affect one link at the same time.
 
-A connection can be reset, half-closed or stalled on its own. A broken connection loses the messages in flight, and is
-redialed once both processes run and neither link between them is cut. The production `LinkState` decides when to
-tell a node that a peer is connected or lost. Keepalives are not simulated: a stall is detected after a given time.
+A single connection can also be reset, half-closed or stalled, without affecting the other connections. A broken
+connection loses the messages in flight. It is redialed once both processes run and neither link between them is cut.
+The production `LinkState` decides when to tell a node that a peer is connected or lost. Keepalives are not simulated.
+Instead, the fault that stalls a connection specifies how long the stall takes to be detected.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -45,9 +46,9 @@ _PROBE_BYTES: Final = 66
 class LinkFault:
     """The effect of a fault on one link.
 
-    `loss`, `duplicate` and `reorder` are probabilities per message. A `stalled` link holds messages until the fault
-    ends. A `cut` link drops them, although its connections may appear open. Several links can share a
-    `bottleneck`.
+    `loss`, `duplicate` and `reorder` are probabilities per message. A `stalled` link holds messages back until the
+    fault ends. A `cut` link drops all messages, although its connections may appear open. A `bottleneck` limits the
+    bandwidth, and several links can share the same bottleneck.
     """
 
     loss: float = 0.0
@@ -84,7 +85,7 @@ class Link:
     """Messages delayed by a stall, in order."""
     probes_sent: int = 0
     arrivals: int = 0
-    """Number of messages, parts of messages and acknowledgements of probes that have reached the receiving host."""
+    """How many messages, parts of messages and probe acknowledgements have reached the receiving host."""
     probe_round_trip_s: float = 0.0
 
     def combine_faults(self) -> None:
@@ -104,7 +105,10 @@ class Link:
 
 @dataclass(slots=True)
 class Connection:
-    """One of the four connections between two nodes. It is reused for redials; `resets` counts how often it broke."""
+    """One of the four connections between two nodes: bulk or consensus, in one direction.
+
+    The same object is reused after a redial. `resets` counts how often the connection has broken.
+    """
 
     sender: MachineId
     to: MachineId
@@ -112,7 +116,7 @@ class Connection:
     up: bool = False
     resets: int = 0
     last_arrival: float = 0.0
-    """The latest scheduled arrival, which keeps messages in order."""
+    """The latest arrival time scheduled so far. To keep the order, a new message arrives no earlier than this."""
     next_partial_report_at: float = 0.0
     stalled: bool = False
     held: list[Packet] = field(default_factory=list)
@@ -171,7 +175,10 @@ class Network:
     # Messages
 
     def send(self, sender: MachineId, to: MachineId, message: AnyMessage, *, causes: tuple[int, ...]) -> None:
-        """Send a message. `causes`, used only in the trace, has the ids of the messages `sender` just received."""
+        """Send a message.
+
+        `causes` holds the ids of the messages that `sender` has just received. It is used only in the trace.
+        """
         now = self._scheduler.now
         message_id = next(self._message_ids)
         self._trace.emit(MessageSent(now, message_id, sender, to, message, causes))
@@ -226,7 +233,11 @@ class Network:
             self._scheduler.after(self._latency() + effect.delay_s, fail if is_lost else deliver)
 
     def _dispatch(self, link: Link, packet: Packet) -> None:
-        """Schedule the arrival of a packet: after the earlier packets of its connection, unless a fault reorders it."""
+        """Schedule the arrival of a packet.
+
+        The packet arrives after the earlier packets on its connection. If a fault reorders it, it is delayed so that
+        later packets can overtake it.
+        """
         arrival = self._scheduler.now + self._latency() + link.effect.delay_s
         if link.effect.reorder and self._rng.random() < link.effect.reorder:
             arrival += self._latency() * 20 * self._rng.random()  # long enough for later messages to overtake it
@@ -236,7 +247,10 @@ class Network:
         self._scheduler.at(arrival, lambda: self._arrive(link, packet))
 
     def _arrive_in_part(self, link: Link, packet: Packet) -> None:
-        """Tell the receiver that part of `packet` has arrived, at most once per `ACK_INTERVAL_S` and connection."""
+        """Tell the receiver that a part of `packet` has arrived.
+
+        On each connection, the receiver is told at most once every `ACK_INTERVAL_S`.
+        """
         connection = packet.connection
         now = self._scheduler.now
         was_reset = packet.resets_when_sent != connection.resets
@@ -287,7 +301,7 @@ class Network:
     def _latency(self) -> float:
         return self._latency_s * (0.5 + self._rng.random())
 
-    # Probes, with which the production `HostMonitor` finds out whether the leader's host has vanished
+    # Probes. The production `HostMonitor` sends them to find out whether the leader's host has stopped responding.
 
     def traffic(self, node: MachineId, peer: MachineId) -> Traffic:
         """Return what `node`'s kernel would know about its consensus connection to `peer`."""
@@ -299,7 +313,7 @@ class Network:
         return Traffic(outbound.probes_sent, inbound.arrivals, 3 * round_trip_s)
 
     def send_probe(self, node: MachineId, peer: MachineId) -> None:
-        """Send a segment that `peer`'s kernel acknowledges, even if its process is paused or waits for the disk."""
+        """Send a TCP segment to `peer`, whose kernel acknowledges it even if the process is paused or blocked."""
         connection = self.connection(node, peer, bulk=False)
         sent_at = self._scheduler.now
         self.links[node, peer].probes_sent += 1
@@ -364,8 +378,9 @@ class Network:
         """Break connections, losing the messages in flight.
 
         Args:
-            detected_after_s: Time until both ends notice. With None, or if the redial comes first, the sender notices
-                when it redials and the receiver only sees the connection replaced.
+            detected_after_s: The time until both ends are notified of the reset. No notification is sent if this is
+                None, or if the connection has been redialed by then. In those cases, the sender notices the reset when
+                it redials, and the receiver only sees a new connection replace the old connection.
         """
         for connection in connections:
             connection.resets += 1
@@ -376,12 +391,14 @@ class Network:
             self._scheduler.after(detected_after_s, partial(self._report_reset, broken))
 
     def stall(self, connection: Connection, *, detected_after_s: float, duration_s: float = inf) -> None:
-        """Stop delivery on a connection, or stall its next handshake if it is down. Neither end gets an error.
+        """Stop the delivery of messages on a connection, without an error at either end.
+
+        If the connection is down, stall the handshake of its next redial instead.
 
         Args:
-            connection: The connection to stall. Does nothing if it is stalled already.
-            detected_after_s: Time until the sender gives up on it and dials a new one.
-            duration_s: Time until delivery resumes. The default makes the connection a black hole.
+            connection: The connection to stall. If it is stalled already, the call does nothing.
+            detected_after_s: The time until the sender gives up on the connection and dials again.
+            duration_s: The time until delivery resumes. By default it never resumes.
         """
         if connection.stalled:
             return
@@ -400,7 +417,10 @@ class Network:
         self._scheduler.after(min(duration_s, detected_after_s), end)
 
     def half_close(self, connection: Connection, *, detected_after_s: float) -> None:
-        """Close a connection at its receiver only. The sender sees a black hole for `detected_after_s`."""
+        """Close a connection at its receiver only.
+
+        The sender gets no error, and its messages are lost. After `detected_after_s`, it gives up and dials again.
+        """
         self.reset([connection], detected_after_s=None)
         self._close_at_receiver(connection)
         self.stall(connection, detected_after_s=detected_after_s)
@@ -431,7 +451,7 @@ class Network:
         self._reconnect_soon(connection)
 
     def _report_reset(self, broken: list[tuple[Connection, int]]) -> None:
-        """Tell both ends that connections were reset, except for those that were redialed or reset again meanwhile.
+        """Tell both ends of each connection that it was reset, unless it has since been redialed or reset again.
 
         `broken` pairs each connection with the value of its `resets` just after the reset.
         """
@@ -460,9 +480,9 @@ class Network:
         if not (dialed and self._machines[one].is_up and self._machines[other].is_up):
             return
         if self.links[one, other].effect.cut or self.links[other, one].effect.cut:
-            return  # `clear_fault` tries again
+            return  # The connections are redialed when `clear_fault` ends the cut.
         if not self._machines[one].shake_hands(self._machines[other]):
-            return  # A restart or a membership change triggers a redial.
+            return  # A handshake was rejected. The next restart or membership change triggers another redial.
         for connection in dialed:
             self._close_at_sender(connection)
         for connection in dialed:

@@ -26,18 +26,20 @@ from kvstore.state.store import Store
 T = TypeVar("T")
 
 RPC_TIMEOUT_IN_ELECTION_TIMEOUTS: Final = 5
-"""The time limit of a call to a peer, and of each chunk of a snapshot."""
+"""The time limit of a call to a peer, and of each chunk of a snapshot, as a multiple of the election timeout."""
 
-# The time that any function takes in a simulated thread.
+# How long every call through `run_in_simulated_thread` takes.
 _THREAD_S: Final = 0.0005
-_CHUNK_BYTES_MIN: Final = 1024  # smaller pieces are combined, so that a frame's header travels with its payload
+# The pieces of a snapshot are combined until a chunk has at least this size, so that a frame's header is sent together
+# with its payload.
+_CHUNK_BYTES_MIN: Final = 1024
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinOptions:
     """A node's `--join`, `--learner` and `--replace` flags, which it keeps across restarts."""
 
-    seeds: tuple[MachineId, ...] = ()  # the machines named by --join
+    seeds: tuple[MachineId, ...] = ()  # the machines listed in --join
     is_learner: bool = False
     replace: bool = False  # whether to take the place of an existing member with the same node id
 
@@ -78,7 +80,9 @@ class BackgroundTasks(SimulatedEventLoop):
         """Create a task that `end` cancels."""
         task = super().create_task(coroutine, **options)
         if not self._tasks:
-            atexit.register(self.end)  # so that the tasks of an abandoned world are not left to the garbage collector
+            # If a simulation is abandoned before its end, cancel its tasks at exit instead of leaving them to the
+            # garbage collector.
+            atexit.register(self.end)
         self._tasks[task] = None
         task.add_done_callback(self._forget)
         return task
@@ -89,7 +93,7 @@ class BackgroundTasks(SimulatedEventLoop):
             atexit.unregister(self.end)
 
     def call_soon(self, callback: Callable[..., object], *args: object, context: Context | None = None) -> Any:
-        """Run `callback` without advancing the time."""
+        """Schedule `callback` to run at the current simulated time."""
         if not self._ready:
             self._scheduler.after(0.0, self.wake)
         return super().call_soon(callback, *args, context=context)
@@ -100,7 +104,7 @@ class BackgroundTasks(SimulatedEventLoop):
 
 
 async def run_in_simulated_thread(function: Callable[[], T]) -> T:
-    """Call `function` a little later, so that the node's loop can run in between."""
+    """Call `function` after a short delay, during which the node loop can run, as if a thread ran the function."""
     await asyncio.sleep(_THREAD_S)
     return function()
 
@@ -131,11 +135,11 @@ class SnapshotConnection:
     def __init__(self, network: Network, *, sender: MachineId, receiver: MachineId, timeout_s: float) -> None:
         self._send_message = partial(network.send_rpc_message, sender, receiver)
         self._timeout_s = timeout_s
-        # The chunks, and finally the reason why no more follow.
+        # The chunks that have arrived. The last item is a string that says why the stream was closed.
         self._arrived: asyncio.Queue[_Chunk | str] = asyncio.Queue()
 
     async def send(self, snapshot: AsyncGenerator[bytes, None]) -> None:
-        """Send each chunk once the receiver has consumed the previous one."""
+        """Send the snapshot in chunks. Wait until the receiver has consumed each chunk before sending the next."""
         pending = b""
         reason = "the connection was reset"
         try:
@@ -164,11 +168,15 @@ class SnapshotConnection:
         return bool(await wait_for_callback(send, timeout_s=self._timeout_s))
 
     def close(self, reason: str) -> None:
-        """End the stream. Only the data tells the receiver whether the snapshot is complete."""
+        """Close the stream.
+
+        Success and failure close the stream in the same way. The receiver can tell only from the data whether the
+        snapshot is complete.
+        """
         self._arrived.put_nowait(reason)
 
     async def receive(self, on_chunk: ChunkHandler) -> None:
-        """Pass the chunks to `on_chunk`, and raise `SnapshotTransferError` when no more follow."""
+        """Pass each chunk to `on_chunk`. Raise `SnapshotTransferError` when the stream closes or times out."""
         while True:
             try:
                 async with asyncio.timeout(self._timeout_s):
@@ -204,13 +212,13 @@ class SimulatedSnapshotFiles:
         return self._incoming
 
     def discard(self) -> None:
-        """Delete the download, if there is one."""
+        """Delete the downloaded database, if there is one."""
         if self._incoming is not None:
             self._incoming.close()
             self._incoming = None
 
     def install(self, store: Store, index: KeyIndex) -> None:
-        """Switch `store` to the download."""
+        """Replace the database of `store` with the downloaded database."""
         assert self._incoming is not None, "nothing was downloaded"
         store.close()
         self._state_file.replace(self._incoming.serialize())

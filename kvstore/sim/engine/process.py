@@ -77,13 +77,14 @@ _DEADLINE_SLACK_S: Final = 1e-6  # so that rounding never fires a timer before i
 class NodeSettings:
     """Settings shared by all nodes. Each node substitutes its own id in `paxos` and `replica` when it starts.
 
-    With `thrifty_leader` a busy leader sends at once only to the majority that replies fastest, and delays its messages
-    to the other members, as the server does.
+    If `thrifty_leader` is set, a busy leader sends its messages immediately only to the majority that replies fastest.
+    It delays its messages to the other members, as the server does.
 
-    With `monitors_hosts` followers detect a leader whose host has vanished, as the server does on Linux.
+    If `monitors_hosts` is set, followers detect that the leader's host has stopped responding, as the server does on
+    Linux.
 
-    `wall_clock_start_s` is the reading of the node's wall clock when the simulation starts. With None, the node has no
-    wall clock.
+    `wall_clock_start_s` is the reading of the node's wall clock when the simulation starts. If it is None, the node has
+    no wall clock.
     """
 
     paxos: PaxosConfig
@@ -96,7 +97,10 @@ class NodeSettings:
 
 @dataclass(slots=True)
 class Failpoint:
-    """A crash that occurs when `point` has been reached `hits_left` more times. `then` runs after it."""
+    """A planned crash at the place in the code that is named `point`, one of `FAILPOINTS`.
+
+    `hits_left` counts down each time the process reaches that place. At 0, the process crashes and `then` is called.
+    """
 
     point: str
     hits_left: int
@@ -134,10 +138,10 @@ class Host(Protocol):
         """Crash the process."""
 
     def shut_down(self, reason: str) -> None:
-        """Stop the node for good."""
+        """Stop the node permanently, so that it is not restarted."""
 
     def on_disk_full(self) -> None:
-        """Crash the process, and start a new process once the disk has room."""
+        """Crash the process, and start a new process once there is enough free disk space."""
 
     def on_snapshot_offer(self, source: AcceptorId) -> None:
         """Fetch a snapshot from `source`."""
@@ -150,10 +154,12 @@ class Host(Protocol):
 
 
 class SimulatedProcess:
-    """A node's process from start to crash. It recovers from disk on construction and is idle until `wake`.
+    """A node's process from start to crash.
+
+    The constructor recovers the replica from the disk. The process then stays idle until `wake` is called.
 
     Raises:
-        SnapshotNeeded: If the node has no usable key-value database, and must first copy a peer's.
+        SnapshotNeeded: If the node has no usable key-value database, and must first copy the database of a peer.
     """
 
     def __init__(self, machine: Host, log: MemoryAcceptorLog, cluster_clock: ClusterClock | None, rng: Random) -> None:
@@ -167,7 +173,7 @@ class SimulatedProcess:
         self._consensus = machine.consensus
         self._state_checker = machine.state_checker
         self._trace = machine.trace
-        self._traced_durable_end = 0  # the first slot that the last traced database checkpoint does not cover
+        self._traced_durable_end = 0  # The `durable_end` of the last database checkpoint that was written to the trace.
 
         self.log = log
         self._acceptor_id = log.acceptor_id
@@ -178,9 +184,13 @@ class SimulatedProcess:
             on_apply=partial(machine.state_checker.on_apply, machine.id, acceptor_id=self._acceptor_id),
             on_state_commit=partial(machine.state_checker.on_state_commit, machine.id),
         )
-        self._traced_applied_end = Slot(self.store.applied_end)  # the first slot not yet traced as applied
-        start_id = hash(machine.clock.now())  # each start sets the clock to a random reading
-        # `recover_replica` appends these records to the log. The machine then reports them to the consensus checker.
+        # The first slot that the trace does not yet show as applied.
+        self._traced_applied_end = Slot(self.store.applied_end)
+        # The clock is set to a random reading whenever the node starts, so its hash serves as a random start id.
+        start_id = hash(machine.clock.now())
+        # A crash can leave log records that were committed to the state database, but never written to the acceptor
+        # log. `recover_replica` appends these records to the log. The machine then reports them to the consensus
+        # checker.
         self.completed_records = missing_records(log, self.store)
         self.replica = recover_replica(
             self.log,
@@ -205,14 +215,15 @@ class SimulatedProcess:
         self.divergence = Divergence(self._acceptor_id)
         self.peer_machines = machines_of_peers(self.log)
         self.peer_acceptors: dict[MachineId, AcceptorId] = {}
-        """The acceptor that was last connected on each machine."""
+        """For each other machine, the acceptor on it to which this process was most recently connected."""
 
         self.failpoint: Failpoint | None = None
         self._ended = False
         self.is_paused = False
         self.inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
         self._iteration_scheduled = False
-        # The scheduler cannot cancel a timer. Instead, a timer does nothing if this id has changed since it was set.
+        # The scheduler cannot cancel a timer. Instead, each timer remembers the value of `_timer_id` with which it was
+        # set, and does nothing if the value has changed.
         self._timer_id = 0
         self._causes: tuple[int, ...] = ()  # ids of the messages received in this iteration, for the trace
         if settings.monitors_hosts:
@@ -257,8 +268,8 @@ class SimulatedProcess:
         return self.paxos
 
     def post(self, item: ReceivedMessage | Callable[[float], object]) -> None:
-        """Queue a message, or a callback that takes the node's time, for the next iteration."""
-        # An Accepted message for slots that are already decided is not worth an iteration.
+        """Queue a message or a callback for the next iteration. A callback is passed the time on the node's clock."""
+        # Drop an Accepted message for slots that are already decided, so that it does not cause a needless iteration.
         if isinstance(item, ReceivedMessage) and self.replica.is_redundant_vote(item.message):
             return
         self.inbox.append(item)
@@ -294,7 +305,10 @@ class SimulatedProcess:
         return rejection
 
     def learn_configuration(self, configuration: ClusterConfiguration | None) -> None:
-        """Pass the configuration from a handshake or a rejection to the replica, if it differs from the known one."""
+        """Give the replica a configuration that was received from a peer, unless the replica already has it.
+
+        Peers send their configuration in handshakes and in rejections of handshakes.
+        """
         if configuration != self.replica.membership.configuration:
             self.post(lambda _now: self.replica.membership.learn(configuration))
 
@@ -455,7 +469,11 @@ class SimulatedProcess:
         self._hit_failpoint("send.after")
 
     def _append(self, write: LogWrite) -> None:
-        """Commit a log write. If the disk is full, release the reserve file, and crash if that does not help."""
+        """Commit a log write.
+
+        If the disk is full, delete the reserve file, which was preallocated for this case. If the write still does not
+        fit, crash the process.
+        """
         self._hit_failpoint("log_write.before")
         volume = self._disk.volume
         has_space = volume.take_space(write)
@@ -479,7 +497,7 @@ class SimulatedProcess:
         self.post(self.replica.on_state_checkpointed)
 
     def _hit_failpoint(self, point: str) -> None:
-        """Crash if a fault has been set to trigger at this named place, and then run that fault's callback."""
+        """Count a visit to the failpoint `point`. If a planned crash is now due, crash and then call its callback."""
         failpoint = self.failpoint
         if failpoint is None or failpoint.point != point:
             return
@@ -493,8 +511,9 @@ class SimulatedProcess:
 
     def _on_effects(self, effects: Effects) -> None:
         """Report the decided slots and confirmed reads in one batch of Paxos output to the checkers."""
-        # The decisions in this output may change the voters. The consensus checker also accepts a read that the earlier
-        # voters confirmed, and looks those voters up by the node's first undecided slot before this output.
+        # The decisions in this output may change the voters, but a read in the same output may have been confirmed by
+        # the earlier voters. The consensus checker allows that. To look up the earlier voters, it needs the node's
+        # `decided_end` from before this output.
         decided_end_before_paxos_output = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
             self._consensus.on_decide(self._acceptor_id, decided)

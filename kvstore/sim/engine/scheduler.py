@@ -1,6 +1,6 @@
 """Simulated time: the discrete-event scheduler, per-node clocks, and an asyncio loop that runs on them.
 
-*True* time is the scheduler's, as opposed to what a node's drifting clock shows.
+*True time* is the scheduler's time. A node's clock can drift, and so can show a different time.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ from random import Random
 from typing import Any, cast
 
 PostCallback = Callable[[Callable[[float], None]], None]
-"""Queues a callback, which takes the node's time, for the next iteration of the node's main loop."""
+"""Queues a callback for the next iteration of the node loop. The callback is passed the time on the node's clock."""
 
 
 def seeded_rng(seed: int, label: str) -> Random:
@@ -23,7 +23,10 @@ def seeded_rng(seed: int, label: str) -> Random:
 
 
 class Scheduler:
-    """A queue of timed callbacks. Ties run in scheduling order, which keeps a run deterministic."""
+    """A queue of timed callbacks.
+
+    Callbacks for the same time run in the order in which they were scheduled, which keeps a run deterministic.
+    """
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -82,7 +85,7 @@ class Clock:
         return self._lost_s + (self._scheduler.now - self._since) * max(0.0, 1 - self.rate)
 
     def reset(self, reading: float) -> None:
-        """Set the reading, as for a new process."""
+        """Set the clock to `reading`, for example when a new process starts."""
         self._gained_s = self.gained_s
         self._lost_s = self.lost_s
         self._since = self._scheduler.now
@@ -107,17 +110,17 @@ class Clock:
 def vary_clock_rate(
     scheduler: Scheduler, rng: Random, set_rate: Callable[[float], None], *, drift: float, period_s: float
 ) -> None:
-    """Set a random rate within `drift` of 1, now and about every `period_s` seconds."""
+    """Set a random clock rate between `1 - drift` and `1 + drift`, now and again about every `period_s` seconds."""
     set_rate(1.0 + drift * rng.choice((-1.0, 1.0, rng.uniform(-1.0, 1.0))))
     delay_s = period_s * rng.uniform(0.2, 2.0)
     scheduler.after(delay_s, lambda: vary_clock_rate(scheduler, rng, set_rate, drift=drift, period_s=period_s))
 
 
 class SimulatedEventLoop:
-    """The part of `asyncio.AbstractEventLoop` that tasks, futures and timers need, for one run of a process.
+    """The part of `asyncio.AbstractEventLoop` that tasks, futures and timers need. It lasts as long as one process.
 
-    Ready callbacks run at the end of an iteration of the node's main loop. Timers follow the node's clock and trigger
-    an iteration.
+    Callbacks that are ready run during an iteration of the node loop, which calls `run_ready`. Timers use the node's
+    clock, and a timer that fires triggers an iteration.
     """
 
     def __init__(self, scheduler: Scheduler, clock: Clock, post: PostCallback) -> None:
@@ -182,7 +185,11 @@ class SimulatedEventLoop:
         return handle
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Propagate a callback's exception. Ignore reports of unfinished tasks, which an aborted run leaves behind."""
+        """Re-raise an exception from a callback.
+
+        Ignore asyncio's other reports, such as the reports of unfinished tasks that an aborted simulation leaves
+        behind.
+        """
         if "handle" in context:
             raise context["exception"]
 

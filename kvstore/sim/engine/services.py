@@ -46,7 +46,7 @@ class SimulatedNode(ClientRequests):
     the production services reach the replica.
 
     Args:
-        checker: Is told about the backend's requests and their results.
+        checker: The checker to which this object reports each read, write and lease renewal, and its result.
         wake: Schedules an iteration of the node's loop.
     """
 
@@ -73,7 +73,8 @@ class SimulatedNode(ClientRequests):
         leases = LeaseService(backend, WritePath(backend))
         self._locks = LockService(kv, WaitQueues(backend, kv, leases, WatchService(backend)))
         self._tasks: dict[Hashable, asyncio.Task[Any]] = {}
-        self._responders: dict[Hashable, Callable[[Any], None]] = {}  # only for calls whose client still waits
+        # The function that answers each call. A call is listed only while its client still waits for the answer.
+        self._responders: dict[Hashable, Callable[[Any], None]] = {}
         self._session_writes: dict[tuple[int, int], asyncio.Future[Result]] = {}  # by (session, sequence number)
         # The store's `applied_end` when the apply listeners were last notified.
         self._notified_applied_end = self.store.applied_end
@@ -107,7 +108,7 @@ class SimulatedNode(ClientRequests):
         self._checker.on_read_allowed(self._machine_id, check_id, applied_end=self.store.applied_end)
 
     async def keep_alive(self, lease_ids: Sequence[int], *, is_urgent: bool = False) -> Mapping[int, int]:
-        """Renew one lease, and return its TTL in seconds by lease id. A negative TTL means that it was not found."""
+        """Renew one lease, and return `{lease id: TTL in seconds}`. The TTL is negative if the lease was not found."""
         (lease_id,) = lease_ids
         leases = self._checker.leases
         check_id = object()
@@ -120,13 +121,13 @@ class SimulatedNode(ClientRequests):
         return ttls_s
 
     def status(self) -> NodeStatus:
-        """Return the node's status, of which the lock service reads only whether there is a leader."""
+        """Return the node's status. The lock service uses it only to see whether there is a leader."""
         status = self.replica.status()
         leader = None if status.leader is None else node_id_of(status.leader)
         return NodeStatus(leader=leader, decided_end=status.decided_end, is_learner=False)
 
     def header_fields(self) -> HeaderFields:
-        """Return fields for a response header, which no checker reads."""
+        """Return placeholder fields for a response header. No checker reads them."""
         return HeaderFields(cluster_id=1, member_id=self._machine_id, raft_term=1)
 
     def cluster_version(self) -> int:
@@ -158,7 +159,7 @@ class SimulatedNode(ClientRequests):
         self._wake()
 
     def abandon(self, call_id: Hashable, reason: str) -> None:
-        """Answer a call with an unknown outcome and cancel its task, unless it has been answered."""
+        """Cancel a call's task. If the call has not been answered yet, tell its client that the outcome is unknown."""
         respond = self._responders.pop(call_id, None)
         if respond is not None:
             respond(Unknown(reason))
@@ -192,7 +193,10 @@ class SimulatedNode(ClientRequests):
                 assert_never(request)
 
     def _start_to_completion(self, call: Call, serve: Callable[[], Awaitable[Reply]]) -> None:
-        """Start a call that its client cannot cancel, so that the liveness check notices if it never completes."""
+        """Start a call that keeps running even if its client cancels it.
+
+        If the call never completes, it stays pending, and the liveness check reports it.
+        """
         self.start(object(), serve, call.respond)
 
     async def _write(self, entry: Entry) -> Reply:
@@ -282,6 +286,8 @@ class SimulatedNode(ClientRequests):
             self.abandon(call_id, "the node's process ended")
 
     def _on_requests_queued(self, _count: int) -> None:
-        if self._has_process_ended:  # A cancelled lock call would wait for ever for the deletion of its key.
+        # When the process ends, its lock calls are cancelled. A cancelled lock call submits a request to delete its
+        # key, and would wait forever for a replica that no longer runs. Fail that request instead.
+        if self._has_process_ended:
             raise ApiError(Code.UNAVAILABLE, "the process has ended")
         self.has_work = True

@@ -1,8 +1,9 @@
-"""The simulated `state.db` of a node: its key-value database, with the log slots below `applied_end` applied.
+"""The simulated `state.db` of a node: the key-value database that results from applying the slots below `applied_end`.
 
-Production does not sync this database on every commit, because the Paxos log is the durable copy. A process crash
-keeps the last commit, but a power loss may revert to any commit since the last complete checkpoint. The simulation
-takes checkpoints at random and may revert to one of the latest two.
+Production does not sync this database on every commit, because the Paxos log is the durable copy. The last commit
+survives a crash of the process. After a power loss, however, the database may revert to any commit since the last
+complete checkpoint. The simulation approximates this by taking checkpoints at random. After a power loss, its database
+is either at the last commit or at one of the latest two checkpoints.
 """
 
 import sqlite3
@@ -12,7 +13,7 @@ from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.store import Store
 
 _CHECKPOINTS_KEPT = 2
-_LAST_COMMIT_SURVIVES_CHANCE = 0.3  # in a power loss
+_LAST_COMMIT_SURVIVES_CHANCE = 0.3  # the probability that the last commit survives a power loss
 
 
 class StateFile:
@@ -24,7 +25,7 @@ class StateFile:
         self.connection = open_in_memory(None)
         self._checkpoints: list[bytes] = []
         self.durable_end = 0
-        """`applied_end` at the last checkpoint that the node asked for."""
+        """The `applied_end` at the last checkpoint that the node requested. Background checkpoints do not count."""
 
     def erase(self) -> None:
         """Start again with an empty database."""
@@ -67,7 +68,7 @@ class StateFile:
         if self._rng.random() < _LAST_COMMIT_SURVIVES_CHANCE:
             self.crash()
         else:
-            # Until there are enough checkpoints, the empty database (None) counts as one.
+            # If fewer than two checkpoints have been taken, the database may also revert to being empty (None).
             survivors: list[bytes | None] = [*self._checkpoints]
             if len(survivors) < _CHECKPOINTS_KEPT:
                 survivors.insert(0, None)
@@ -75,8 +76,8 @@ class StateFile:
 
     def rows_from_unapplied_slots(self) -> list[str]:
         """Describe the rows written by slots that, according to the `progress` table, have not been applied."""
-        # That table records the next slot to apply, the next row id in `revisions` and the number of
-        # sessions opened. It must be committed together with the rows, so anything reported here is a bug.
+        # The `progress` table records the next slot to apply, the next row id in `revisions` and the number of sessions
+        # opened. It must be committed together with the other tables' rows, so anything reported here is a bug.
         applied_end, next_row_id, sessions_opened = self.connection.execute(
             "SELECT applied_end, next_row_id, sessions_opened FROM progress"
         ).fetchone()
@@ -119,7 +120,7 @@ class StateFile:
         return problems
 
     def read_progress(self, limits: StateLimits) -> tuple[int, bytes]:
-        """Return the `applied_end` and the hash of all applied changes that a starting process would find."""
+        """Return the `applied_end` and the state hash that a starting process would find in the database."""
         store = Store(self.connection, limits)
         return store.applied_end, store.state_hash
 
@@ -130,7 +131,7 @@ class StateFile:
 
 
 def open_in_memory(content: bytes | None) -> sqlite3.Connection:
-    """Open a private copy of the database `content`, or an empty one."""
+    """Open an in-memory copy of the serialized database `content`, or an empty database if `content` is None."""
     connection = sqlite3.connect(":memory:", isolation_level=None, cached_statements=256)
     if content:
         connection.deserialize(content)

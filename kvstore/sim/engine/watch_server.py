@@ -18,7 +18,7 @@ class WatchServer:
     def __init__(self, machine_id: MachineId, store: StoreReader, rng: Random) -> None:
         self.store = store
         self._machine_id = machine_id
-        # Buffer sizes and work per call are often tiny, so that short runs reach these limits.
+        # The limits on buffer sizes and on the work per call are often tiny, so that even a short run reaches them.
         limits = WatchLimits(
             response_bytes_max=rng.choice((1, 100, 64 << 10)),
             fragment_bytes_max=rng.choice((1, 100, 2 << 20)),
@@ -36,7 +36,7 @@ class WatchServer:
         return HeaderFields(cluster_id=1, member_id=self._machine_id, raft_term=1)
 
     def on_iteration_end(self) -> None:
-        """Dispatch the events of the log entries that this pass of the node's loop applied."""
+        """Notify the watchers of the changes that this iteration of the node loop has applied."""
         self.hub.queue_new_changes()
         self.drain()
 

@@ -1,12 +1,14 @@
 """Linearizability checker that runs in O(n log n) time by ordering requests by their revisions.
 
-A history is linearizable if its requests have a total order that respects real time and in which the reference model
-returns every recorded response. Every response carries a revision, so only the writes with an unknown outcome still
-need a position in that order. The module `decided_log` takes their positions from the replicas' logs.
+A history is linearizable if its requests can be put in a total order with two properties. The order must respect real
+time, and the reference model must return every recorded response when it executes the requests in that order.
 
-The write that created revision r has position 2r, and the requests that read that revision have position 2r + 1. For
+There is no need to search for that order, because the revision in each response determines the request's position. The
+write that created revision r has position 2r, and the requests that read that revision have position 2r + 1. For
 example, a put that returns revision 5 has position 10, and a get that returns revision 4 has position 9. The get
 therefore comes first, which is a violation if the put had returned before the get was invoked.
+
+A write with an unknown outcome has no response. The module `decided_log` finds its position in the replicas' logs.
 
 An *operation* is one attempt by a client; a *request* groups an operation with its retries.
 """
@@ -32,7 +34,11 @@ def check(history: History, logs: Logs) -> Verdict:
 
 
 def check_order(requests: list[Request], unknown_writes: Mapping[int, Request]) -> list[Violation]:
-    """Check that revisions are unique and agree with real time. `unknown_writes` is keyed by the revision created."""
+    """Check that each write created a different revision, and that the order of revisions agrees with real time.
+
+    `unknown_writes` holds the writes that took effect although their clients got no response, keyed by the revision
+    that each write created.
+    """
     positions = [(request.linearization_position, request) for request in requests if request.response is not None]
     positions += [(2 * revision, request) for revision, request in unknown_writes.items()]
     return [*_check_unique_revisions(requests), *_check_real_time_order(positions)]
@@ -60,7 +66,8 @@ def _check_real_time_order(positions: Iterable[tuple[int, Request]]) -> Iterable
 
     Requests with equal positions read the same state and may be linearized in any order.
     """
-    last_invoked: Request | None = None  # The request invoked last among all lower positions.
+    # The request that was invoked last, among all requests whose position is lower than the current position.
+    last_invoked: Request | None = None
     latest_position = 0
     for position, group in itertools.groupby(sorted(positions, key=itemgetter(0)), key=itemgetter(0)):
         requests = [request for _, request in group]

@@ -3,10 +3,15 @@
 The pair (session, sequence) is a *write id*, which all retries of a write share. Session 0 means that the write has no
 id. A `Request` combines all attempts at one write, which the history records separately.
 
-The logs are compared slot by slot and replayed on the reference model. Each command is then matched to a request: by
-write id if the command has one, otherwise by revision if the request was acknowledged, otherwise by action. Identical
-writes with unknown outcomes are matched in the order in which they were invoked. Trying other orders is unnecessary:
-such writes have no end time, so the one invoked first can always be the first to take effect.
+The logs are compared slot by slot and replayed on the reference model. Each command is then matched to a request:
+
+1. A command with a write id is matched to the request with the same write id.
+2. Otherwise, it is matched to the acknowledged request that returned the revision that the command created.
+3. Otherwise, it is matched to a request that has the same action and an unknown outcome.
+
+In the third case, several requests may have the same action. They are matched in the order in which they were invoked.
+No other order needs to be tried: these requests have no end time, so the request that was invoked first can always be
+the first to take effect.
 """
 
 from collections import defaultdict
@@ -107,11 +112,13 @@ class _LogChecker:
         self.unknown_writes: dict[int, Request] = {}
         self._requests = requests
         self._model = Model(revision=history.revision, entries=history.entries)
-        # The replayed commands, by write id if they have one, and by the revision that they created, if any.
+        # The replayed commands. The first dict has the commands with a write id. The second has the commands that
+        # created a revision, keyed by that revision.
         self._by_write_id: dict[tuple[int, int], _Execution] = {}
         self._by_revision: dict[int, _Execution] = {}
         self._matched_revisions: set[int] = set()
-        # Keyed by revision. A write that has no write id and changed nothing is checked like a read.
+        # The reads that have not been checked yet, by the revision that they returned. A write counts as a read here if
+        # it has no write id and changed nothing.
         self._unchecked_reads: dict[int, list[Request]] = defaultdict(list)
         for request in requests:
             if request.response is not None and not request.changed_state and not request.write_id:
@@ -119,7 +126,7 @@ class _LogChecker:
         self._check_reads()
 
     def replay(self, slot: int, command: Command) -> None:
-        """Apply a command, unless it is a retry, and check the reads of the resulting revision."""
+        """Apply a command to the model, unless it is a retry. Then check the reads that returned the new revision."""
         write_id = (command.session, command.sequence)
         is_retry = write_id in self._by_write_id
         if command.rejected or is_retry or isinstance(command.action, NoKeyChange):
@@ -133,7 +140,7 @@ class _LogChecker:
             self._check_reads()
 
     def match_requests(self) -> None:
-        """Pair requests with the replayed commands, and report the requests and commands that lack a partner."""
+        """Match the requests with the replayed commands, and report each request or command that has no match."""
         for request in self._requests:
             if request.write_id is not None:
                 self._match_by_write_id(request, request.write_id)

@@ -1,4 +1,4 @@
-"""Client histories, the input of the linearizability checkers, and the verdicts that the checkers return.
+"""Client histories, which are the input of the linearizability checkers, and the verdicts that the checkers return.
 
 An operation has one of three outcomes:
 
@@ -6,11 +6,13 @@ An operation has one of three outcomes:
 - `Failed`: it did not take effect and never will.
 - `Unknown`: it may take effect at most once, at any time after its invocation.
 
-Operations with the same (session, sequence) are attempts of one `Request`, which must take effect at most once and have
-one response. A retry without a session is a separate request; record the first attempt as `Unknown`.
+Operations with the same (session, sequence) are attempts of one `Request`. The request must take effect at most once,
+and all its successful attempts must get the same response. A retry without a session is a separate request. In that
+case, record the first attempt as `Unknown`.
 
-A history must include every writer, because a change without a matching operation is reported as a *phantom write*. A
-history must not include serializable reads or reads of past revisions. All times must come from one monotonic clock.
+A history must include the operations of every client that writes, because a change without a matching operation is
+reported as a *phantom write*. A history must not include serializable reads or reads of past revisions. All times must
+come from one monotonic clock.
 """
 
 import functools
@@ -167,8 +169,12 @@ class Verdict:
 class Request:
     """An operation merged with its retries.
 
-    The request takes effect between `invoked_at`, the start of the first attempt that may have reached the store, and
-    `returned_at`, the arrival of the first response (infinite if none arrived). `write_id` is (session, sequence).
+    The request takes effect at some time between `invoked_at` and `returned_at`.
+
+    Attributes:
+        invoked_at: The start of the first attempt that may have reached the store.
+        returned_at: The arrival time of the first response, or infinity if no response arrived.
+        write_id: The pair (session, sequence), or None if the request has no session.
     """
 
     operations: tuple[Operation, ...]
@@ -198,8 +204,8 @@ class Request:
             case Delete():
                 return bool(response.count)
             case CompareAndSwap():
-                # A value of None deletes the key. If its version or revision matched an expected 0, the key did not
-                # exist, so nothing was deleted.
+                # A successful compare-and-swap creates a revision, unless it deletes a key that does not exist. A value
+                # of None means a deletion, and an expected version or revision of 0 means that the key did not exist.
                 return bool(response.succeeded) and (action.value is not None or action.expected != 0)
 
     @property
@@ -210,7 +216,10 @@ class Request:
 
     @property
     def linearization_position(self) -> int:
-        """Sort key in the linearization: 2r for the write that created revision r, 2r + 1 for requests that read it."""
+        """The request's position in the linearized order.
+
+        The write that created revision r has position 2r, and the requests that read revision r have position 2r + 1.
+        """
         return 2 * self.revision if self.changed_state else 2 * self.revision + 1
 
     def check_response(self, expected: Response) -> Violation | None:
@@ -278,7 +287,7 @@ def _check_retries(attempts: list[Operation]) -> Iterable[Violation]:
 
 
 def _fill_missing_fields(response: Response, other: Response) -> Response:
-    """Return `response`, taking from `other` the fields that are None because the client did not record them."""
+    """Return a copy of `response` in which each unrecorded field (None) is filled in from `other`."""
     return Response(
         response.revision,
         other.entries if response.entries is None else response.entries,

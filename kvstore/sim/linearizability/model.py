@@ -52,12 +52,13 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class CompareAndSwap:
-    """A transaction that writes `value` (None deletes the key) if the field named by `compare` equals `expected`.
+    """A transaction that writes `value` to `key` if the key's field named by `compare` equals `expected`.
 
-    A missing key has version and revisions 0, and fails every value comparison.
+    If `value` is None, the transaction deletes the key instead. For a missing key, the version and both revisions are
+    0, and every comparison of the value fails.
 
-    `queue` is set only by the lock service, to the key prefix of a lock's waiters. The transaction then also fails if
-    `key` is the oldest key with that prefix, which is the key that holds the lock.
+    Only the lock service sets `queue`, which is the key prefix of a lock's waiters. The oldest key with that prefix
+    holds the lock. If `key` is that oldest key, the transaction fails even if the comparison holds.
     """
 
     key: bytes
@@ -102,7 +103,7 @@ class Response:
     succeeded: bool | None = None
 
     def matches(self, expected: "Response") -> bool:
-        """Return whether every recorded field has the same value in `expected`."""
+        """Return whether every field that is not None in this response has the same value in `expected`."""
         return (
             self.revision == expected.revision
             and (self.entries is None or self.entries == expected.entries)

@@ -19,7 +19,7 @@ from kvstore.state.auth.access_control import ROOT
 from kvstore.state.results import Rejection
 
 USERS: Final = ("alice", "bob")
-"""The users as whom the other workloads' clients act. Each user has a role of the same name."""
+"""The users that the clients of the other workloads log in as. Each user has a role of the same name."""
 
 _PREFIXES: Final = (KEY_PREFIX, LOCK_NAME, b"ttl/")  # these cover all keys that the other workloads write
 _GRANT_CHANCE: Final = 0.7  # grants are likelier than revocations, so that most writes still succeed
@@ -29,7 +29,9 @@ def manage_access(client: Client, *, timeout_s: float) -> Script:
     """Create the users and enable authentication, then grant and revoke permissions at random."""
     for command in _setup():
         reply = None
-        while not isinstance(reply, AuthStatusResponse | Rejection):  # a repeated command is rejected, which is fine
+        # Retry until the store answers. A rejection counts as success, because it can mean that an earlier attempt was
+        # applied: for example, the user already exists.
+        while not isinstance(reply, AuthStatusResponse | Rejection):
             if client.stopping:
                 return
             if reply is not None:

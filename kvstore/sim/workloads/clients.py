@@ -1,11 +1,13 @@
 """Simulated clients and the random key-value workload.
 
-A client runs a script: a generator that yields a `Sleep` or an `Attempt` (one request to one node) and is sent the
-reply. Operations are recorded in a history for the linearizability checker. A `Reply` is whatever ends an attempt,
-including a failure or a timeout; a `Response` is a successful result in the checker's model.
+A client runs a *script*, which is a generator. The script yields either a `Sleep` or an `Attempt` (one request to one
+node), and the `yield` of an attempt evaluates to its reply. Operations are recorded in a history for the
+linearizability checker. A `Reply` is any result of an attempt, including a failure or a timeout. A `Response` is a
+successful result, in the terms of the checker's model.
 
-A worker without a session retries only writes that definitely failed. A worker with a session retries the same sequence
-number at any node, and sometimes resends a completed write to check that it is applied only once.
+A `Worker` provides the script of the random workload. A worker without a session retries only writes that definitely
+failed. A worker with a session also retries writes whose outcome is unknown, with the same sequence number and on any
+node. It sometimes resends a completed write too, to check that the write is applied only once.
 """
 
 from collections.abc import Callable, Generator, Iterator, Mapping
@@ -73,12 +75,15 @@ class ClientContext:
 
 
 class Client:
-    """Runs one script. Setting `stopping` asks the script to finish, and `done` is set when it has."""
+    """A simulated client, which runs one script.
+
+    Set `stopping` to ask the script to finish. `done` becomes True when the script has finished.
+    """
 
     def __init__(self, name: str, context: ClientContext, rng: Random) -> None:
         self.name = name
         self.user = ROOT
-        """The user as whom the client acts while authentication is on."""
+        """The user on whose behalf the client sends its requests while authentication is on."""
         self.rng = rng
         self.stopping = False
         self.done = False
@@ -187,7 +192,8 @@ class Worker:
         self._think_time_s = think_time_s
         self._timeout_s = timeout_s
         self._node = client.any_node()
-        # The id of the open session, or 0 if there is none, and the number of the last write in that session.
+        # `_session` is the id of the open session, or 0 if there is none. `_sequence` is the number of the last write
+        # in that session.
         self._session = 0
         self._sequence = 0
         self._values_written = 0
@@ -200,7 +206,8 @@ class Worker:
             if self._client.stopping:
                 return
             if self._uses_session and not self._session:
-                # When a session is lost, its successor is transient about half of the time.
+                # The first session is not transient. A session that replaces a lost session is transient about half of
+                # the time.
                 request = OpenRetrySession(is_transient=self._sequence % 2 == 1)
                 reply = yield Attempt(self._node, request, self._timeout_s)
                 if isinstance(reply, RetrySessionOpened):
@@ -236,7 +243,7 @@ class Worker:
         return self._compare_and_swap(key)
 
     def _compare_and_swap(self, key: bytes) -> CompareAndSwap:
-        """Compare with the last read of the key, so that the comparison often succeeds."""
+        """Build a compare-and-swap that expects what this worker last read from `key`, so that it often succeeds."""
         value = None if self._rng.random() < 0.1 else self._unique_value()
         last_read = self._last_reads.get(key)
         kv = last_read.entries[0] if last_read is not None and last_read.entries else None
@@ -285,8 +292,8 @@ class Worker:
                 return
             self._switch_node()
             never_proposed = never_proposed and isinstance(reply, Failed)
-            # The store may refuse a write, for example because the session expired. Without a session, a retry of a
-            # write that may have been proposed could be applied twice.
+            # Give up if the store rejected the write, for example because the session expired. Also give up if the
+            # write has no session and may have been proposed, because a retry could then be applied twice.
             is_retry_safe = bool(session) or never_proposed
             if isinstance(reply, Rejection) or not is_retry_safe:
                 self._client.record_return(operation, Unknown(str(reply)))

@@ -30,17 +30,17 @@ from kvstore.sim.workloads.clients import KEY_PREFIX, Client, Script, Sleep
 from kvstore.state.leases import lifetime_ms
 
 LEASE_TTL_S: Final = 2
-"""The minimum lease TTL."""
+"""The TTL of every lease in this workload. It is the shortest TTL that the store allows."""
 _MEAN_PAUSE_S: Final = LEASE_TTL_S / 4
 _LEASE_IDS: Final = 3
-"""The number of lease ids that a holder keeps reusing."""
+"""The number of different lease ids from which a holder picks. Ids are therefore often reused."""
 
 
 class LeaseHolder:
-    """One user of leases and of the lock.
+    """A simulated application that uses leases and the lock.
 
     Args:
-        holder_id: Distinguishes this holder's client names, keys and lease ids.
+        holder_id: A number that makes this holder's client names, keys and lease ids unique.
         keys: Number of keys to choose from.
         timeout_s: Time limit of a request.
     """
@@ -85,7 +85,8 @@ class LeaseHolder:
 
             request = LeaseGrantRequest(ID=self._first_lease_id + self._rng.randrange(_LEASE_IDS), TTL=LEASE_TTL_S)
             put = {"key": b"ttl/%d" % request.ID, "lease": request.ID}
-            # A lease with an odd id is granted in one transaction with a put, as kvclient does it.
+            # If the lease id is odd, grant the lease and put a key in one transaction, as kvclient does for a key with
+            # a TTL.
             txn = TxnRequest(success=[{"request_lease_grant": request}, {"request_put": put}])
             requested_at = self._scheduler.now
             reply = yield Attempt(self._owner.any_node(), txn if request.ID % 2 else request, self._timeout_s)
@@ -110,12 +111,16 @@ class LeaseHolder:
                     self._switch_lease_ids()
 
     def _hold_lock(self) -> Script:
-        """Try to acquire the lock. Sometimes leave it locked until the lease ends."""
+        """Try to acquire the lock, hold it for a while, and then usually unlock it.
+
+        Sometimes the lock is not unlocked, and so stays held until the lease ends.
+        """
         request = LockRequest(name=LOCK_NAME, lease=self._lease)
         response = yield Attempt(self._owner.any_node(), request, LEASE_TTL_S)
         if not isinstance(response, LockResponse):
             return
-        # `until` is the earliest time at which the lease can expire. The lock is held until then or its release.
+        # `until` is the earliest time at which the lease can expire. The checker counts this client as the lock's
+        # holder until that time, or until the client releases the lock.
         self._lock_checker.on_acquire(
             self._owner.name, response, now=self._scheduler.now, until=self._renewed_at + LEASE_TTL_S
         )
@@ -131,7 +136,7 @@ class LeaseHolder:
         self._first_lease_id += _LEASE_IDS
 
     def _put(self) -> Script:
-        """Put a key with the lease. The key either ends in this holder's id or is shared by all holders."""
+        """Put a key that is attached to the current lease. The key is either private to this holder or shared."""
         key = b"%d" % self._rng.randrange(self._keys)
         if self._rng.random() < 0.7:
             key += b"/of%d" % self._holder_id
@@ -159,7 +164,7 @@ class LeaseHolder:
                 self._lease = 0
 
     def _next_renewal_delay_s(self) -> float:
-        """Draw the time until the next renewal. About half of the renewals aim at the moment of expiry."""
+        """Draw the time until the next renewal. About half of the renewals are timed to coincide with the expiry."""
         rng = self._renewer.rng
         now = self._scheduler.now
         near_expiry = self._renewed_at + lifetime_ms(LEASE_TTL_S) / 1000 + rng.uniform(-0.005, 0.01)

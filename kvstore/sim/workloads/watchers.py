@@ -19,10 +19,10 @@ from kvstore.sim.events import MachineId
 
 
 class Watcher:
-    """Watches [key, range_end) from the first revision.
+    """A client that watches the keys in [key, range_end), starting at the first revision.
 
     Args:
-        nodes: Returns the nodes to choose from.
+        nodes: Returns the nodes to which the watcher may connect.
         is_history_compacted: Whether a compaction may have removed an event's previous value.
 
     Attributes:
@@ -66,7 +66,8 @@ class Watcher:
         # The machine to which the current stream was opened, or 0 before the first `connect`.
         self._node = 0
         self._stream: WatchStream | None = None
-        # The events received so far of a response that the server has split into fragments.
+        # The server can split a response into fragments. This list collects their events until the last fragment
+        # arrives.
         self._fragments: list[WatchEvent] = []
         # Whether the server has canceled the current watch because of a compaction.
         self._canceled = False
@@ -82,7 +83,10 @@ class Watcher:
         self._scheduler.after(self._rng.uniform(0.1, 1.0) * self.reconnect_interval_max_s, self._reconnect)
 
     def check(self, all_events: Iterable[WatchEvent]) -> None:
-        """Check the received events against `all_events`. Compaction may remove an event's previous value."""
+        """Check that the watcher received exactly the events in `all_events` that it must receive, in order.
+
+        If the history is compacted, a received event may lack its previous value.
+        """
         expected = [event for event in all_events if self._must_receive(event)]
         self._tracker.checks["Watch delivery"] += len(expected)
         for number, (actual, event) in enumerate(zip(self.events, expected, strict=False)):

@@ -1,1 +1,1 @@
-"""Users, roles and tokens, and what each request needs to be allowed. Start with `access_control`."""
+"""Users, roles and tokens, and the permissions that each request needs. Start with `access_control`."""

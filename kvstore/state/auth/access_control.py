@@ -1,12 +1,13 @@
 """The replicated users, roles and tokens, and the authorization of log entries.
 
-A *principal* is a number that says who sent a request and how they proved it. Each user has two: the user's id stands
-for a client certificate, and a second number for the current password. Numbers are never reused, so changing a
-password or deleting a user invalidates every token, open stream and unapplied log entry that carries the old number.
+A *principal* is a number that says which user sent a request and how the user authenticated. Each user has two
+principals. The user's id is the principal of requests that use a client certificate. A second number is the principal
+of logins with the current password. Numbers are never reused. Changing a password or deleting a user therefore
+invalidates every token, open stream and unapplied log entry that carries the old number.
 
 A write is authorized twice, by the same rule. The receiving node checks first, so that it spends no work or memory on a
-forbidden write. Every replica checks again when it applies the write, in log order. The write is therefore rejected
-even if the receiving node had not yet heard that the permission was revoked.
+forbidden write. Every replica checks again when it applies the write, in log order. If a permission was revoked earlier
+in the log, the write is therefore rejected even if the receiving node had not yet heard of the revocation.
 
 All data is held in memory, and stored as JSON in the rows of the `meta` table whose names start with `auth/`. Every
 change of a row is added to the hash by which replicas compare their states. Passwords and tokens are stored only as
@@ -39,13 +40,13 @@ INTERNAL_PRINCIPAL: Final = 1
 """The principal of a node that acts on its own behalf. No client can obtain it."""
 
 ROOT: Final = "root"
-"""The name of the role that may do everything, and of the user that must have it."""
+"""The name of the role that may do everything. It is also the name of the user that must have this role."""
 
 TOKENS_MAX: Final = 10_000
-USERS_AND_ROLES_BYTES_MAX: Final = 4 << 20  # stored size of all users and roles
+USERS_AND_ROLES_BYTES_MAX: Final = 4 << 20  # the limit on the stored size of all users and roles
 AUTH_TOKEN_ROWS_GLOB: Final = "auth/token/*"  # noqa: S105 - a pattern of row names
 
-_CACHE_MAX: Final = 4096  # principals whose permissions are cached
+_CACHE_MAX: Final = 4096  # the number of principals whose permissions are cached
 _QUICK_CHECK_STEPS: Final = 64  # `Auth.permits` gives up on a check that needs more steps
 _NODE_COMMANDS: Final = frozenset({"publish_member", "disk_alarm", "open_session", "expire_sessions", "update_leases"})
 """Commands that only nodes construct, and that therefore carry no principal.
@@ -55,7 +56,7 @@ _NODE_COMMANDS: Final = frozenset({"publish_member", "disk_alarm", "open_session
 
 
 class AuthRejected(RequestRejected):
-    """One of etcd's auth errors. Clients compare its code and text."""
+    """One of etcd's auth errors. Clients recognize it by its code and text, so both must match etcd's."""
 
     def __init__(self, text: str, code: Code = Code.FAILED_PRECONDITION) -> None:
         self.code = code
@@ -141,7 +142,10 @@ class Auth:
         self._reset_caches()
 
     def _reset_caches(self) -> None:
-        """Reset the caches. They may depend only on the users and roles, which change only in `apply`."""
+        """Reset the caches.
+
+        Only `apply` calls this after a change, so the caches must depend on nothing but the users and roles.
+        """
         self._owners: dict[int, User] = {}  # the user of each valid principal
         for user in self.users.values():
             self._owners[user.id] = user
@@ -177,18 +181,18 @@ class Auth:
         return permissions
 
     def check(self, principal: int, request: Message | Footprint) -> None:
-        """Raise `AccessDenied` unless the principal permits the keys that `request` names."""
+        """Raise `AccessDenied` unless the principal has permission for the keys in `request`."""
         if self.is_enabled and not self.permissions(principal).allows(request):
             raise PermissionDenied
 
     def denial(self, principal: int) -> AccessDenied:
-        """Return the error for a request that the principal does not permit."""
+        """Return the error with which to deny a request of this principal."""
         if principal in self._owners:
             return PermissionDenied()
         return NotAuthenticated() if principal == ANONYMOUS else InvalidToken()
 
     def check_get(self, principal: int, key: bytes) -> None:
-        """Raise `AccessDenied` unless the principal permits reading `key`."""
+        """Raise `AccessDenied` unless the principal may read `key`."""
         if not self.permissions(principal).readable.covers(key):
             raise PermissionDenied
 
@@ -198,12 +202,13 @@ class Auth:
             raise PermissionDenied
 
     def check_lease(self, principal: int, lease_id: int, *, read: bool = False) -> Resumable[None]:
-        """Raise `AccessDenied` unless the principal may write all keys of a lease (read them, if `read`)."""
+        """Raise `AccessDenied` unless the principal may write all keys of a lease, or read them if `read` is set."""
         permissions = self.permissions(principal)
         if permissions.is_root:
             return
         permitted = permissions.readable if read else permissions.writable
-        # Check one key per permitted interval. Otherwise attaching n keys to a lease would take n² checks.
+        # Once a key is found in a permitted interval, skip the lease's other keys in that interval. If every key were
+        # checked, attaching n keys to a lease one after another would take n² checks.
         start: bytes | None = b""
         while start is not None:
             keys = self._keyspace.index.lease_page(lease_id, start, 1)
@@ -223,7 +228,7 @@ class Auth:
             return False
 
     def may_get(self, principal: int, keys: Sequence[bytes]) -> bool:
-        """Return whether the principal permits reading all `keys`. Faster than `check_get` for each."""
+        """Return whether the principal may read all `keys`. This is faster than calling `check_get` for each key."""
         try:
             permissions = self.permissions(principal)
         except AccessDenied:
@@ -231,7 +236,7 @@ class Auth:
         return permissions.is_root or permissions.readable.covers_all(keys)
 
     def may_put(self, principal: int, keys: Sequence[bytes]) -> bool:
-        """Return whether the principal permits puts to all `keys`, assuming that they use no lease or `prev_kv`."""
+        """Return whether the principal may put all `keys`, assuming that the puts use no lease or `prev_kv`."""
         try:
             permissions = self.permissions(principal)
         except AccessDenied:
@@ -242,7 +247,9 @@ class Auth:
         """Raise `AccessDenied` unless the entry, which is about to be applied, is permitted."""
         command = entry.WhichOneof("command")
         if command is None or command in _NODE_COMMANDS:
-            return  # None is a command from a newer release: the replica stops instead of applying it
+            # None means a command from a newer release. It needs no check, because the replica stops instead of
+            # applying it.
+            return
         yield from self.check_in_steps(entry.principal, getattr(entry, command))
 
     def permits(self, principal: int, request: Any) -> bool | None:
@@ -264,7 +271,7 @@ class Auth:
         return True
 
     def check_in_steps(self, principal: int, request: Any) -> Resumable[None]:
-        """Raise `AccessDenied` unless the principal permits the keys and the leases that `request` names."""
+        """Raise `AccessDenied` unless the principal has permission for the keys and the leases in `request`."""
         permissions = self.permissions(principal)
         kind = type(request)
         if permissions.is_root:
@@ -417,7 +424,7 @@ class Auth:
                 self._put_role(name, other_grants)
 
     def _protect_root(self, *names: str) -> None:
-        """Refuse to remove the root user, the root role or the link between them while authentication is on."""
+        """While authentication is on, refuse to delete the root user or role, or to revoke that role from that user."""
         if self.is_enabled and all(name == ROOT for name in names):
             raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)
 
@@ -451,7 +458,8 @@ class Auth:
         if new_digest in self.tokens:
             self._unindex_token(new_digest, self.tokens[new_digest])
         elif len(self.tokens) >= TOKENS_MAX:
-            # Evict from the user with the most tokens, so that one user's repeated logins lock out nobody else.
+            # Evict a token of the principal that has the most tokens, so that a user who logs in repeatedly does not
+            # push out the tokens of other users.
             busiest_principal = max(sorted(index), key=lambda owner: len(index[owner]))
             _, first_to_expire = index[busiest_principal][0]
             self._drop_tokens([first_to_expire])
@@ -528,17 +536,20 @@ def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
 
 
 def read_auth_rows(connection: sqlite3.Connection) -> dict[str, dict[str, Any]]:
-    """Read and verify the auth rows.
+    """Read and verify the rows of the `meta` table that hold the auth state.
 
     Returns:
-        Their values, by kind and name. The single "status" row has an empty name. It holds the counters and says
-        whether authentication is enabled.
+        The decoded values, by kind ("status", "user", "role" or "token") and then by name. There is only one "status"
+        row, whose name is empty. It holds the counters and says whether authentication is enabled.
 
     Raises:
-        StateCorrupt: If a row is damaged or missing. A lost status row must not silently disable authentication.
+        StateCorrupt: If a row is damaged, or if the number of users or roles differs from the count in the status row.
+            A missing status row counts as zero users, and authentication needs at least the root user. Losing that row
+            therefore raises this error, instead of silently disabling authentication.
     """
     rows: dict[str, dict[str, Any]] = {"status": {}, "user": {}, "role": {}, "token": {}}
-    for path, value in META.read(connection, "NOT INDEXED"):  # a damaged index could hide all auth rows
+    # Scan the table instead of using its index, because a damaged index could hide all auth rows.
+    for path, value in META.read(connection, "NOT INDEXED"):
         if path.startswith("auth/"):
             _, kind, name = path.split("/", 2)
             rows[kind][json.loads(name)] = json.loads(value)

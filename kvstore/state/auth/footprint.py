@@ -1,4 +1,4 @@
-"""The footprint of a valid transaction: the keys and leases that any of its branches names, and whether it writes.
+"""The footprint of a valid transaction: the keys and leases in all its branches, and whether it can write.
 
 A footprint is computed without looking at stored data. The node that receives a transaction walks the protobuf message
 only once, in `check_txn`. The node's later checks, such as authorization, use the footprint instead of the message.
@@ -11,21 +11,24 @@ from kvproto.etcd.rpc_pb2 import Compare
 from kvstore.state.operations import EXTENSIONS
 from kvstore.state.transactions.validation import ParsedTxn
 
-_CHEAP_READS_MAX: Final = 10  # this many values of the largest size fit into a response
+# With the default limit on the request size, this many values always fit into one response.
+_CHEAP_READS_MAX: Final = 10
 _VALUE: Final = Compare.VALUE  # cached, because looking up an enum value on a protobuf class is slow
 
 
 class Footprint:
-    """A summary of `txn`.
+    """A summary of the transaction `txn`.
 
     Attributes:
         parts: The comparisons and operations that need a permission, as `permissions.flatten_txn` lists them.
         leases: The ids of the leases that the transaction attaches keys to.
         is_read_only: Whether no branch can write, so that the transaction can bypass the log.
-        is_serializable: Whether the transaction has ranges, and all of them allow stale state. Unlike in etcd, a
-            transaction with only comparisons is linearizable, because the client did not opt out.
+        is_serializable: Whether the transaction has at least one Range operation, and all its Range operations set
+            `serializable`. Unlike in etcd, a transaction with only comparisons is linearizable, because the client has
+            not asked for a serializable read.
         read_keys: The keys whose values the transaction may read. None if the transaction has a range of keys, a nested
-            transaction, or more than `_CHEAP_READS_MAX` reads. Only a dry run can then tell its cost.
+            transaction, or more than `_CHEAP_READS_MAX` reads. The cost of such a transaction can be measured only by a
+            dry run.
     """
 
     def __init__(self, txn: ParsedTxn) -> None:
@@ -34,7 +37,7 @@ class Footprint:
         self.leases: set[int] = set()
         self.is_read_only = True
 
-        # `_add` collects these, and `is_serializable` and `read_keys` are derived from them.
+        # `_add` fills in the next four attributes, from which `is_serializable` and `read_keys` are derived.
         self._allows_stale: list[bool] = []  # for each range, whether it is serializable
         self._keys: list[bytes] = []  # the keys whose values may be read
         self._reads = 0  # the number of compares, extensions and operations that read a value

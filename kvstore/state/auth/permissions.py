@@ -1,8 +1,8 @@
-"""Maps each request to the permissions that it needs. `kvstore.state.auth.access_control` applies these rules to users.
+"""Maps each request to the permissions that it needs. `access_control` applies these rules to users.
 
-The rules are etcd's. A range must be permitted as a whole, whichever keys exist in it. A transaction needs the
-permissions of its comparisons and of both branches. A write with `prev_kv` also needs read permission, because it
-returns the old value. Anything that no rule permits is denied.
+The rules are etcd's. A request for a range needs permission for the whole range, regardless of which keys exist in it.
+A transaction needs the permissions for its comparisons and for both branches. A write with `prev_kv` also needs read
+permission, because it returns the old value. Anything that no rule permits is denied.
 """
 
 from bisect import bisect_right
@@ -54,9 +54,10 @@ class KeySet:
         return map(Interval, self._starts, self._ends)
 
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
-        """Return whether the set contains `key` and, given a request's `range_end`, the whole range.
+        """Return whether the set contains `key` or, if `range_end` is given, the whole range that starts at `key`.
 
-        A range that ends before its start is never contained, although it is empty. etcd also denies some such ranges.
+        `range_end` has the same meaning as in a request. If it is below `key`, the result is False, although the range
+        is empty. etcd also denies some of these reversed ranges.
         """
         index = bisect_right(self._starts, key)
         if not index:
@@ -94,11 +95,13 @@ class Permissions:
     def allows(self, request: Any) -> bool:
         """Return whether the keys in `request` are permitted. Request types not handled here need the root role.
 
-        Lease requests name no keys. `kvstore.state.auth.access_control` checks the keys that are attached to a lease.
+        A request to grant or revoke a lease contains no keys, and so passes this check. The keys that are attached to
+        the lease are checked in `kvstore.state.auth.access_control`.
         """
         if self.is_root:
             return True
-        kind = type(request)  # `match` is several times slower, and every replica runs this for every write
+        # A `match` statement would be several times slower, and every replica runs this code for every write.
+        kind = type(request)
         if kind is rpc.PutRequest:
             return self.writable.covers(request.key) and (not request.prev_kv or self.readable.covers(request.key))
         if kind in _READS:  # an empty key stands for the smallest valid key, a zero byte
@@ -127,7 +130,7 @@ UNRESTRICTED: Final = Permissions([ROOT_GRANT], is_root=True)
 def flatten_txn(txn: rpc.TxnRequest) -> list[Message | Access]:
     """Return the comparisons and operations of both branches, including those of nested transactions.
 
-    An extension is represented by the access that it needs.
+    For an extension (an operation that etcd lacks), the list holds an `Access` with the permissions that it needs.
     """
     parts: list[Message | Access] = [*txn.compare[:]]  # slicing a repeated field is faster than iterating over it
     for operation in txn.success[:] + txn.failure[:]:

@@ -1,9 +1,9 @@
 """Checkpoints of `state.db` on another thread, so that a running node's event loop never waits for their syncs.
 
-A checkpoint copies SQLite's write-ahead log (WAL) into the database, with three syncs. SQLite starts the WAL afresh
-only if no transaction was open meanwhile, so the store's own connection must not write until the checkpoint has ended.
-That connection can still read. Pausing the writes also avoids a bug of SQLite up to 3.51.2, in which a write during a
-checkpoint can be lost.
+A checkpoint copies SQLite's write-ahead log (WAL) into the database file, which takes three syncs. Afterwards, SQLite
+restarts the WAL from its beginning, but only if no transaction was open during the checkpoint. The store's own
+connection must therefore not write until the checkpoint has finished, although it can still read. Pausing the writes
+also avoids a bug in SQLite up to 3.51.2, in which a write during a checkpoint can be lost.
 """
 
 import os
@@ -18,7 +18,8 @@ from kvstore.system import platform
 from kvstore.system.sqlite import is_disk_full, restart_wal
 
 # The layout of a WAL (https://sqlite.org/fileformat2.html#walformat): a header, then *frames* that each hold one page.
-# The header has a *salt*, which changes whenever the WAL starts afresh. A frame is in use if it has the same salt.
+# The header has a *salt*, a value that changes whenever the WAL is restarted. A frame is in use if its salt equals the
+# header's salt.
 _HEADER_BYTES: Final = 32
 _HEADER_SALT_OFFSET: Final = 16
 _FRAME_HEADER_BYTES: Final = 24
@@ -27,7 +28,7 @@ _SALT_BYTES: Final = 8
 
 
 class Checkpointer:
-    """Checkpoints the database of `writer` through a second connection, and disables automatic checkpoints.
+    """Checkpoints the database through a second connection, and disables the automatic checkpoints of `writer`.
 
     Attributes:
         is_blocked: Whether a reader or a full disk kept the last checkpoint from copying the whole WAL.
@@ -64,7 +65,8 @@ class Checkpointer:
 
     def is_due(self) -> bool:
         """Return whether the WAL has grown by `CHECKPOINT_BYTES` since the last checkpoint."""
-        # SQLite does not report the WAL's length, so check whether the frame at that distance is in use.
+        # SQLite does not report the WAL's length. Instead, find the frame that the WAL reaches when it has grown by
+        # `CHECKPOINT_BYTES`, and check whether that frame is in use.
         try:
             salt = self._read_salt(_HEADER_SALT_OFFSET)
             frames = CHECKPOINT_BYTES // self._page_bytes
@@ -90,7 +92,7 @@ class Checkpointer:
             try:
                 self._last_salt = self._read_salt(_HEADER_SALT_OFFSET)
                 self.is_blocked = not self._copy_wal()
-                if self.is_blocked:  # SQLite may then not have synced the WAL
+                if self.is_blocked:  # after an incomplete checkpoint, SQLite may not have synced the WAL
                     platform.fdatasync(self._wal_fd)
                 else:
                     restart_wal(self._connection)

@@ -19,13 +19,16 @@ from kvstore.system import platform
 from kvstore.system.sqlite import APPLICATION_ID
 
 _CACHE_KIB = 16 * 1024  # SQLite's page cache
-PAGE_BYTES = 16 << 10  # SQLite's default of 4 KiB would fit only one 2 kB value per page, and need more system calls
+# The size of a database page. With SQLite's default of 4 KiB, a page would hold only one 2 kB value, and more system
+# calls would be needed.
+PAGE_BYTES = 16 << 10
 CHECKPOINT_BYTES = 4 << 20  # the growth of the WAL that triggers a checkpoint
-WAL_BYTES = 5 << 20  # the size to which the WAL is preallocated, and to which a larger WAL shrinks again
+WAL_BYTES = 5 << 20  # The WAL is preallocated to this size. If it grows larger, it is later truncated to this size.
 
 _SYNCHRONOUS_NORMAL = 1  # the value that `PRAGMA synchronous` reads back for NORMAL
 _INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
-# Vacuuming keeps one free page for this many used ones, so that the next writes need not grow the file again.
+# Vacuuming leaves one free page in the file for every four used pages, so that the next writes need not grow the file
+# again.
 _USED_PAGES_PER_FREE_PAGE = 4
 
 
@@ -80,7 +83,7 @@ def create_scratch_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
 
 def _configure_file(connection: sqlite3.Connection) -> None:
     platform.enable_full_fsync(connection)
-    # These affect only a new file.
+    # The next two settings take effect only in a new file.
     connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
     connection.execute(f"PRAGMA auto_vacuum = {_INCREMENTAL_VACUUM}")
 
@@ -92,9 +95,11 @@ def _configure_connection(connection: sqlite3.Connection, path: str | os.PathLik
 
     (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
     connection.execute(f"PRAGMA wal_autocheckpoint = {CHECKPOINT_BYTES // page_bytes}")
-    connection.execute("PRAGMA secure_delete = FAST")  # some builds would write zeros to every freed page
+    # Without this setting, some builds of SQLite would overwrite every freed page with zeros.
+    connection.execute("PRAGMA secure_delete = FAST")
     connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
-    connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")  # shrink a WAL that grew in a long read
+    # A long read keeps the WAL from being restarted, so the WAL file grows. This setting shrinks the file afterwards.
+    connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")
 
     found = (journal_mode, synchronous)
     expected = ("wal", _SYNCHRONOUS_NORMAL)
@@ -112,7 +117,10 @@ def _has_invalid_version_bytes(path: str | os.PathLike[str]) -> bool:
 
 
 def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:
-    """Preallocate the WAL, so that commits do not fail as soon as the disk is full. WAL recovery ignores the zeros."""
+    """Preallocate the WAL file, so that commits do not start to fail as soon as the disk is full.
+
+    The allocated space is filled with zeros, which SQLite ignores when it recovers the WAL.
+    """
     connection.execute("SELECT count(*) FROM sqlite_master").fetchone()  # creates the WAL file
     try:
         with open(wal, "r+b") as file:
@@ -125,7 +133,7 @@ class Database:
     """Wraps a connection with error handling, checkpoints and vacuuming. Methods may raise `StateUnusable`.
 
     Args:
-        refuse_additions: Raises `StateSchemaExtended` if another program has added to the schema.
+        refuse_additions: A function that raises `StateSchemaExtended` if another program has added to the schema.
 
     Attributes:
         failure: The error that caused the connection to be closed, if any.
@@ -137,11 +145,12 @@ class Database:
         self.failure: StateUnusable | None = None
 
     def on_error(self, error: sqlite3.Error) -> StateUnusable:
-        """Translate an SQLite error. Unless it reports corruption, close the connection, so that later use fails.
+        """Translate an SQLite error, and close the connection unless the error reports corruption.
 
-        On a full disk or an I/O error, SQLite rolls back the open transaction, even if the failing statement is a read.
-        Only the reading client would see that error, so if the connection stayed open, a later commit would record the
-        rolled-back slots as applied.
+        Closing the connection makes all later use fail. That is necessary because SQLite rolls back the open
+        transaction on a full disk or an I/O error, even if the failing statement is a read. Only the client that sent
+        the read would see the error. If the connection stayed open, a later commit would record the rolled-back slots
+        as applied.
 
         Returns:
             The error to raise. Once the connection is closed, this is always `self.failure`.
@@ -153,7 +162,11 @@ class Database:
         return failure
 
     def _find_additions(self, error: sqlite3.Error) -> StateSchemaExtended | None:
-        """Explain an error that a foreign column, unique index or trigger can cause, if there is such an addition."""
+        """Return a `StateSchemaExtended` if another program's addition to the schema may explain `error`.
+
+        An added column, unique index or trigger can make a statement fail. Return None if the error is of another kind,
+        or if the schema has no additions.
+        """
         if getattr(error, "sqlite_errorcode", 0) & 0xFF in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_ERROR):
             try:
                 with suppress(sqlite3.Error, UnicodeDecodeError):
@@ -173,7 +186,7 @@ class Database:
     def checkpoint(self) -> bool:
         """Make all commits durable, and copy the WAL into the file. Return False if a reader prevented a full copy."""
         is_busy, frames, copied_frames = self._pragma_row("wal_checkpoint(PASSIVE)")
-        if is_busy or copied_frames < frames:  # SQLite has then not synced the WAL either
+        if is_busy or copied_frames < frames:  # after an incomplete checkpoint, SQLite may not have synced the WAL
             *_, path = self._pragma_row("database_list")
             try:
                 with open(f"{path}-wal", "rb") as wal:
@@ -195,7 +208,8 @@ class Database:
         """Release free pages in the caller's transaction."""
         with self.translated_errors():
             for _ in range(pages):
-                self.connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 releases only one page per call
+                # Python's sqlite3 module releases only one page per call, hence the loop.
+                self.connection.execute("PRAGMA incremental_vacuum(1)")
 
     def size_bytes(self) -> int:
         """Return the size of all pages, which excludes the WAL."""

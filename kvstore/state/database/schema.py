@@ -1,18 +1,23 @@
 """The file format of `state.db`, and the code that creates and validates it.
 
 - `revisions`: every change of a key, in the order of application. `previous` is the id of the key's preceding row.
-- `leases`: the leases, without their keys. Only an index in memory lists keys by lease or in sorted order.
-  `ttl_s` is negated for a lease that ends with its last key. `expires_at_ms` is 2**62 while it is delegated.
+- `leases`: the leases, without their keys. `ttl_s` is negated for a lease that is deleted when it loses its last key.
+  `expires_at_ms` is 2**62 while the lease is delegated, which means that the leader renews it in memory.
 - `retry_sessions`, `responses`: the clients' sequence numbers and cached responses.
 - `members`, `configurations`, `alarms`: cluster metadata.
-- `authors`, `time_resets`: the names and time corrections for the stamps in `revisions` (`kvstore.state.mvcc.stamps`).
-- `runs`: who proposed the applied slots, which peers compare (`kvstore.state.slots.timeline`).
-- `progress`: one row of counters, updated in the same transaction as the data, so that the two agree after a crash.
+- `authors`, `time_resets`: the authors' names and the time corrections for the stamps in `revisions`
+  (`kvstore.state.mvcc.stamps`).
+- `runs`: who proposed the applied slots. Peers compare this information (`kvstore.state.slots.timeline`).
+- `progress`: one row of counters. It is updated in the same transaction as the data, so that the counters match the
+  data after a crash.
 - `meta`: the format version, the limits that all replicas must share (`StateLimits`), a schema fingerprint, users,
   roles and the hashes of tokens.
 
-The views `current_keys` and `history` exist for inspection with SQLite tools. The server does not read them.
-Such tools may add views and statistics, which are ignored. Any other addition is refused: it could change a write.
+The file has no index that lists the keys in sorted order or by lease. That index exists only in memory.
+
+The views `current_keys` and `history` exist for inspection with SQLite tools. The server does not read them. Such tools
+may add views and statistics, which the server ignores. The server refuses a database with any other addition, because
+the addition could change the effect of a write.
 """
 
 import re
@@ -44,7 +49,7 @@ FORMAT_VERSION: Final = 11
 OWN_NAMES: Final = frozenset(
     {"revisions", *(table.name for table in CHECKSUMMED_TABLES), "leases_by_expiry", "current_keys", "history"}
 )
-"""The names of all that `_create_schema` defines."""
+"""The names of all tables, indexes and views that `_create_schema` creates."""
 
 # The tables that SQLite creates for ANALYZE and AUTOINCREMENT.
 _SQLITE_TABLES: Final = (
@@ -57,13 +62,16 @@ _PROGRESS_ID = 0  # the primary key of the only row of `progress`
 
 _INSTALLED_END = "installed_snapshot_end"  # the `meta` row with the `applied_end` of the last snapshot from a peer
 BUMP_PENDING_ROW: Final = "revision_bump_pending"
-"""The `meta` row by which a restore asks the store to raise the revision. Its value is `applied_end` at the restore."""
+"""The `meta` row by which a restore asks the store to raise the revision at the node's first start.
+
+Its value is `applied_end` at the time of the restore.
+"""
 BUMPED_TO_ROW: Final = "revision_bumped_to"
 """The `meta` row that holds the first revision after a restore."""
 GC_RESUME_ROW: Final = "gc_resume_row"
 """The `meta` row that holds the row id at which garbage collection resumes after a restart.
 
-Without it, a node that runs only briefly each time would never finish a long pass.
+Without this row, a node that is restarted often would begin a long collection again each time, and never finish it.
 """
 
 
@@ -73,15 +81,15 @@ class Progress(NamedTuple):
     applied_end: int = 0
     revision: int = 1  # starts at 1 so that 0 can mean "now" in requests
     compacted_revision: int = 0
-    gc_revision: int = 0  # revision of the last completed garbage collection
-    next_row_id: int = 1  # in the `revisions` table; starts at 1 so that 0 can mean "none"
+    gc_revision: int = 0  # the compacted revision up to which garbage collection has finished
+    next_row_id: int = 1  # the id of the next row of `revisions`; starts at 1 so that 0 can mean "none"
     sessions_opened: int = 0
     clock_ms: int = 0  # this field and the next four hold the `LeaseClock`
     clock_round: int = 0
     clock_acceptor_id: int = 0
     clock_batches_end: int = 0
     clock_other_ballots_end: int = 0
-    time_ms: int = 0  # the time in the latest stamp
+    time_ms: int = 0  # the Unix time with which the latest batch stamped its changes
     state_hash: str = EMPTY_DIGEST.hex()
 
 
@@ -146,7 +154,7 @@ def check_format(connection: sqlite3.Connection) -> dict[str, str]:
 
 
 def refuse_additions(connection: sqlite3.Connection) -> None:
-    """Raise `StateSchemaExtended` if a state database has a foreign table, column, index or trigger."""
+    """Raise `StateSchemaExtended` if another program has added a table, column, index or trigger."""
     with closing(_new_database()) as own:
         problem = describe_additions(connection, own, file_name="state.db")
     if problem is not None:
@@ -154,10 +162,11 @@ def refuse_additions(connection: sqlite3.Connection) -> None:
 
 
 def check_untrusted_schema(connection: sqlite3.Connection) -> None:
-    """Raise `StateCorrupt` if a database defines anything that a state database does not.
+    """Raise `StateCorrupt` if an untrusted database defines anything that a state database does not define.
 
-    The fingerprint is no protection, because whoever made the file can also compute a matching fingerprint. A trigger,
-    a generated column or a view in place of a table would run as part of our queries, and could produce endless data.
+    A trigger, a generated column or a view in place of a table would run as part of our queries, and could produce
+    endless data. The schema's fingerprint is no protection against that, because whoever made the file can also compute
+    a matching fingerprint.
     """
     unknown_definitions = _definitions(connection).items() - _own_definitions().items()
     if unknown_definitions:
@@ -166,13 +175,16 @@ def check_untrusted_schema(connection: sqlite3.Connection) -> None:
 
 
 def _definitions(connection: sqlite3.Connection) -> dict[str, str]:
-    """Map the SQL of each table, index and view, without spaces and quotes, to its name."""
+    """Return the name of each object in the schema, keyed by its SQL text without spaces and quotes."""
     rows = _read_schema(connection)
     return {re.sub(r'[\s"\[\]]', "", str(sql)): name for _, name, _, sql in rows if sql is not None}
 
 
 def _read_schema(connection: sqlite3.Connection) -> list[tuple[str, str, str, str | None]]:
-    """Return the type, name, table and SQL of each object, except foreign views and the tables of SQLite itself."""
+    """Return the type, name, table and SQL of each object in the schema.
+
+    SQLite's own tables are left out, and so are the views that other programs have added.
+    """
     rows = connection.execute("SELECT type, name, tbl_name, sql FROM sqlite_master ORDER BY name")
     return [
         (kind, name, table, sql)
@@ -182,7 +194,10 @@ def _read_schema(connection: sqlite3.Connection) -> list[tuple[str, str, str, st
 
 
 def _is_foreign_name(name: object) -> bool:
-    """Return whether SQLite, which ignores case and ends a name at a zero byte, takes `name` for none of ours."""
+    """Return whether `name` is certain to differ from all of `OWN_NAMES` when SQLite compares names.
+
+    SQLite ignores case, and cuts a name off at a zero byte.
+    """
     return isinstance(name, str) and "\0" not in name and name.lower() not in OWN_NAMES
 
 
@@ -200,13 +215,15 @@ def _new_database() -> sqlite3.Connection:
 
 
 def drop_statistics(connection: sqlite3.Connection) -> None:
-    """Drop the tables that another program's ANALYZE has left, in the caller's transaction.
+    """Drop the statistics tables that another program's ANALYZE has created, in the caller's transaction.
 
-    Nothing would update them, and if a table was nearly empty then, SQLite would scan all of it for every lookup.
+    Nothing would update the statistics. If a table was nearly empty when it was analyzed, SQLite would keep scanning
+    the whole table for every lookup, however large the table became.
     """
     for (table,) in connection.execute("SELECT name FROM sqlite_master WHERE name GLOB 'sqlite_stat[14]'").fetchall():
         connection.execute(f"DROP TABLE {table}")
-        connection.execute("PRAGMA writable_schema = RESET")  # the connection would keep the numbers that it has loaded
+        # Reload the schema. Otherwise the connection would keep using the statistics that it has already loaded.
+        connection.execute("PRAGMA writable_schema = RESET")
 
 
 def write_fingerprint(connection: sqlite3.Connection) -> None:
@@ -246,7 +263,8 @@ def _create_views(connection: sqlite3.Connection) -> None:
     # The `record` column holds an encoded key-value pair, whose last bytes are the value.
     value = "substr(record, length(record) - value_length + 1)"
     pair = f"{_text_if_printable('r.key')} AS key, {_text_if_printable(value)} AS value"
-    # A key is live if its newest row is not a tombstone (version 0). No row names the newest row as its `previous`.
+    # A key is live if its newest row is not a tombstone (version 0). A row is the newest of its key if no other row
+    # refers to it as `previous`.
     connection.execute(
         f"CREATE VIEW current_keys AS SELECT {pair},"  # noqa: S608 - constants
         " create_revision, revision AS mod_revision, version, lease FROM revisions r"
@@ -297,9 +315,9 @@ def _text_if_printable(column: str) -> str:
 def mark_as_installed_snapshot(connection: sqlite3.Connection) -> None:
     """Mark a validated database as a snapshot received from a peer.
 
-    Values that this node accepted in the snapshot's slots may differ from the decided ones. Log truncation removes
-    them, but a crash may come first. The mark is part of the snapshot's file, so the next start finds it and can finish
-    the truncation.
+    For the slots that the snapshot covers, this node's acceptor log may hold accepted values that differ from the
+    decided values. Truncating the log removes them, but the node may crash before the truncation. The mark is part of
+    the snapshot's file, so the node finds the mark at its next start and can finish the truncation.
     """
     META.write(connection, [(_INSTALLED_END, str(read_progress(connection).applied_end))])
 

@@ -13,13 +13,14 @@ from zlib import crc32
 
 from kvstore.state.errors import StateCorrupt
 
-# The characters that `_literal` escapes in a string, and the escapes that are not of the form \xNN.
+# The characters that `_literal` escapes in a string. Most are written as \xNN, and the exceptions are in
+# `_NAMED_ESCAPES`.
 _ESCAPED_ASCII: Final = re.compile(r"[\x00-\x1f\x7f\\]")
 _NAMED_ESCAPES: Final = {"\t": r"\t", "\n": r"\n", "\r": r"\r", "\\": r"\\"}
 
 
 class ChecksummedTable:
-    """A table whose last column is a checksum of the others. Reads raise `StateCorrupt` on a mismatch.
+    """A table whose last column is a checksum of the other columns. Reads raise `StateCorrupt` on a mismatch.
 
     Args:
         columns: Names and types of the columns, excluding the checksum.
@@ -90,7 +91,7 @@ def _literal(value: object) -> str:
         return "(" + ", ".join(map(_literal, value)) + ")"
     if value is None:
         return "None"
-    return "?"  # damage has changed the column's type
+    return "?"  # only a corrupt row has a value of any other type
 
 
 def _escape(match: re.Match[str]) -> str:

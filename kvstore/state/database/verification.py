@@ -1,10 +1,10 @@
 """Incremental integrity check of the state database, without help from other nodes.
 
-Rows are checked against their checksums. A corrupt SQLite page can also hide rows silently, which only shows as a
-dangling reference, so the tables are checked against each other too:
+Rows are checked against their checksums. A corrupt SQLite page can also make rows disappear without an error. Such a
+loss shows only where other data refers to the missing rows, so these rules are checked too:
 
 - `revisions`, which holds one row per change of a key, has as many rows as were written and not garbage-collected.
-- After the compacted revision, row ids have no gaps and the previous row of each row's key exists.
+- After the compacted revision, the row ids have no gaps, and each row's predecessor for the same key exists.
 - The lease of every live key exists.
 - The counters in the one-row table `progress` match the other tables.
 
@@ -27,7 +27,8 @@ from kvstore.state.mvcc.history_table import check_rows
 class _Rule:
     """A consistency rule.
 
-    `violation` is an SQL condition that holds if row `t` breaks the rule. Its parameters are the `progress` counters.
+    `violation` is an SQL condition that is true if the row `t` breaks the rule. The condition can use the counters of
+    the `progress` table as named parameters, such as `:applied_end`.
     """
 
     message: str
@@ -36,7 +37,7 @@ class _Rule:
 
 @dataclass(frozen=True, slots=True)
 class _TableScan:
-    """A scan of one table in primary key order. `check` verifies the checksums of the rows in a FROM clause."""
+    """A scan of one table in primary key order. `check` verifies the checksums of the rows that a clause selects."""
 
     table: str
     key: tuple[str, ...]
@@ -65,7 +66,7 @@ class _TableScan:
         return last_key
 
     def verify(self, connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
-        """Verify the checksums and the rules for the rows that `clause`, a FROM and a WHERE, selects."""
+        """Verify the checksums and the rules for the rows that `clause`, an SQL `FROM ... WHERE ...`, selects."""
         key = ", ".join(self.key)
         self.check(connection, clause, parameters)
         for rule in self.rules:
@@ -101,7 +102,9 @@ _MISSING_ROW_RULES: Final = (
         "gap in row ids",
         "t.id > 1 AND t.revision > :compacted_revision AND NOT EXISTS (SELECT 1 FROM revisions WHERE id = t.id - 1)",
     ),
-    _Rule(  # version 1 is exempt: its predecessor is a tombstone, which may have been collected
+    # The next rule exempts a row with version 1, which created its key. Its predecessor, if any, is a tombstone that
+    # garbage collection may have deleted.
+    _Rule(
         "previous row of the key is missing",
         "t.version != 1 AND t.revision > :compacted_revision"
         " AND NOT EXISTS (SELECT 1 FROM revisions p WHERE p.id = t.previous AND p.key = t.key)",
@@ -111,7 +114,8 @@ _TABLES: Final = tuple(
     _TableScan(table.name, table.key, _RULES.get(table.name, ()), table.check) for table in CHECKSUMMED_TABLES
 )
 _HISTORY: Final = _TableScan("revisions", ("id",), _MISSING_ROW_RULES, check_rows)
-# These rules need the whole of `revisions` in one transaction, so they run once, for the single row of `progress`.
+# The next two rules must see the whole `revisions` table in one transaction. They are therefore attached to the
+# `progress` table, which has a single row, so that they run exactly once.
 _ROW_COUNT: Final = _Rule(
     "rows are missing from revisions",
     "t.next_row_id - 1 != (SELECT count(*) FROM revisions)"
@@ -120,7 +124,7 @@ _ROW_COUNT: Final = _Rule(
 _LEASES_EXIST: Final = _Rule(
     "key is attached to a missing lease",
     "EXISTS (SELECT 1 FROM revisions r WHERE r.lease != 0 AND r.lease NOT IN (SELECT id FROM leases)"
-    # A row that no other row names as its `previous` is the newest of its key.
+    # A row is the newest of its key if no other row refers to it as `previous`.
     " AND r.id NOT IN (SELECT previous FROM revisions))",
 )
 
@@ -148,11 +152,12 @@ def count_steps(connection: sqlite3.Connection, *, rows_max: int) -> int:
 
 
 class Verification:
-    """One pass over all tables.
+    """One verification pass over all tables.
 
     Args:
-        with_history: False skips the rows of `revisions`. That is safe for a database that a `Store` has just opened:
-            loading the key index has found every row, and values are verified whenever they are read.
+        with_history: Whether to verify the rows of `revisions`. Skipping them is safe for a database that a `Store` has
+            just opened, because the store has checked that no row is missing while it loaded the key index. Values are
+            verified whenever they are read.
     """
 
     def __init__(self, *, with_history: bool = True) -> None:
@@ -170,7 +175,8 @@ class Verification:
             try:
                 self._after = self._scans[0].step(connection, self._after, rows_max)
                 if self._after is None and self._scans[0].table == "meta":
-                    read_auth_rows(connection)  # `meta` holds the users and roles; this raises if one is missing
+                    # `meta` holds the users and roles. Reading them raises `StateCorrupt` if any is missing.
+                    read_auth_rows(connection)
             finally:
                 connection.execute("ROLLBACK")
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:

@@ -1,13 +1,19 @@
 """Limits on how much one command, and all the commands of one slot together, may read and return.
 
-A command is measured before it writes anything, so a rejection needs no rollback. The measurement reads lengths
-instead of values, stops at the first limit, and gives an upper bound on what the command then costs.
+What a command reads is counted in *points* and in bytes. Points are the same on every replica and can reject a command,
+whereas work units, write units, and slices and turns serve to schedule work. The table in the section "How the cost of
+a request is measured" of `docs/internals/architecture.md` compares the four measures.
+
+A command is measured before it writes anything, so a rejection needs no rollback. The measurement looks at the lengths
+of values without reading the values, and stops as soon as a limit is exceeded. Its result is an upper bound on what the
+command costs when it runs.
 
 Every replica must get the same result. Only logical quantities are therefore counted: live keys, the lengths of keys
-and values, and history since the compacted revision. Rows awaiting garbage collection, caches and encoded sizes never
+and values, and history since the compacted revision. Caches, encoded sizes and rows that await garbage collection never
 count. Any change to a limit or to the way of counting needs a new cluster version.
 
-The work units that the generators yield never affect an outcome.
+The generators in this module also yield work units, so that a long measurement can pause. Work units never affect a
+command's result.
 """
 
 from bisect import bisect_left
@@ -32,24 +38,29 @@ from kvstore.state.mvcc.ranges import match_filters
 from kvstore.state.resumable import STEP_WORK_MIN, Resumable
 from kvstore.state.transactions.intervals import Interval, interval
 
-# Reads are priced in *points*. Visiting an entry of the key index costs one point, which is the whole price of counting
-# a key or of skipping a deleted key.
+# The prices of reads, in points. Visiting an entry of the key index costs one point. Counting a key or skipping a
+# deleted key needs nothing more, and so costs one point in total.
 _KEY_POINTS: Final = 20  # to read a key
 _SCAN_POINTS: Final = 4 * _KEY_POINTS  # to start a scan
 _HISTORY_POINTS: Final = 8  # to look up an older row
 _POINTS_MAX: Final = READ_KEYS_MAX * _KEY_POINTS  # the limit for one command
-_SMALL_POINTS: Final = 256 * _KEY_POINTS  # the limit for a *small* command, which is accepted even in a full slot
+# A command up to this many points can count as *small*. Small commands are accepted even after the slot has reached its
+# limits.
+_SMALL_POINTS: Final = 256 * _KEY_POINTS
 
 _SLOT_LIMIT_FACTOR: Final = 4
-"""A slot may cost as much as this many commands at their limits. Beyond that, only small commands are accepted."""
+"""The limits of a slot are this many times the limits of one command.
+
+Once a slot has reached one of its limits, it accepts only small commands.
+"""
 
 _SKIPPED_VALUE_DIVISOR: Final = 256
-"""A scan that skips a value is charged the value's length divided by this number."""
+"""If a scan passes a key without reading its value, the value's length divided by this number counts as read."""
 
 _PAGE_KEYS: Final = 1024  # the most keys that a scan visits between two pauses
 
 _TOMBSTONES_PASSED_MAX: Final = 500_000
-"""Number of compacted tombstones that a slot's scans may skip before they start to garbage-collect them."""
+"""The number of compacted tombstones that a slot's scans may skip before the scans run garbage collection."""
 
 _REVISION_AND_VERSION: Final = header_fields("revision", "version")
 
@@ -57,13 +68,14 @@ _REMEDY: Final = "use narrower ranges, or read the keys with paginated Range req
 
 
 class CostBudget:
-    """Account for the commands of one slot, one command at a time.
+    """Tracks the cost of the commands of one slot, one command at a time.
 
     Methods that scan are generators, which pause after each page. Any `charge_` method may raise `LimitExceeded`.
 
     Args:
-        gc: Removes compacted rows. Background collection waits while a slot is being applied, so scans may have to
-            run it themselves. None for a read-only transaction, during which background collection continues.
+        gc: The garbage collector, which deletes compacted rows. Background collection waits while a slot is being
+            applied, so a scan may have to run the collector itself. Pass None for a read-only transaction, because
+            background collection continues during such a transaction.
 
     Attributes:
         work: The work units that have been spent but not yet yielded.
@@ -77,7 +89,8 @@ class CostBudget:
 
     def begin_slot(self) -> None:
         """Reset all counters."""
-        # A compaction within this slot does not lower the charges until the next slot.
+        # The charges use the compacted revision from the start of the slot. A compaction within the slot lowers them
+        # only from the next slot on.
         self._compacted = self._keyspace.compacted_revision
         self._tombstones_passed = 0
 
@@ -107,14 +120,14 @@ class CostBudget:
         self._actual_response_bytes = 0
 
     def take_work(self) -> int:
-        """Remove and return the whole units of `work`."""
+        """Return the whole work units that have accumulated in `work`, and keep only the fraction."""
         units, self.work = divmod(self.work, 1)
         return int(units)
 
     # Before a command runs
 
     def charge_put(self, request: PutRequest) -> int:
-        """Charge for the previous value if the put needs it, and return the length of the value it will store."""
+        """Charge for the previous value if the put reads it. Return the length of the value that the put will store."""
         if request.prev_kv or request.ignore_value:
             previous_length = self._charge_key(request.key, with_value=True, returned=request.prev_kv)
             if request.ignore_value:
@@ -127,7 +140,10 @@ class CostBudget:
             yield from self._charge_range(RangeRequest(key=request.key, range_end=request.range_end))
 
     def charge_compare(self, compare: Compare) -> Resumable[None]:
-        """Charge for a compare of a range or of a value. Other compares are free and must not be passed in."""
+        """Charge for a compare that covers a range of keys or that reads a value.
+
+        Other compares are free, and must not be passed in.
+        """
         if compare.range_end:
             keys_only = compare.target != Compare.VALUE
             scan = RangeRequest(key=compare.key, range_end=compare.range_end, keys_only=keys_only)
@@ -143,13 +159,15 @@ class CostBudget:
     def charge_operations(
         self, operations: Iterable[tuple[str, Any]], planned: Iterable[tuple[bytes, int]] = ()
     ) -> Resumable[None]:
-        """Charge for the operations that a transaction will run, given in order and including nested ones.
+        """Charge for the operations that a transaction will run.
 
-        Each operation is the name of its field in `RequestOp`, and its request.
-        `planned` has the key and value length of each write that the transaction's extensions have planned. Those
-        writes are assumed to come first.
+        Args:
+            operations: The operations in order, including nested operations. Each is a pair of its field name in
+                `RequestOp` and its request.
+            planned: The key and the value length of each write that the transaction's extensions have planned. These
+                writes are charged as if they came before all `operations`.
         """
-        puts = sorted(planned)  # key and value length
+        puts = sorted(planned)  # the (key, value length) of each put so far, sorted
         deletes: list[Interval] = []
         after_write = bool(puts)
         for kind, request in operations:
@@ -183,7 +201,7 @@ class CostBudget:
 
     @property
     def response_bytes_left(self) -> int:
-        """How much the response may still grow. Only a read-only transaction can make this negative."""
+        """The bytes by which the response may still grow. This can be negative only in a read-only transaction."""
         return RESPONSE_BYTES_MAX - self._actual_response_bytes
 
     def add_to_response(self, size_bytes: int) -> None:
@@ -193,7 +211,8 @@ class CostBudget:
     def check_read_only_response_size(self) -> None:
         """Raise `LimitExceeded` if the response of a read-only transaction exceeded the size limit.
 
-        Such a transaction is measured on the newest state, which can hold less data than the revision that it reads.
+        The measurement in advance is not enough for such a transaction. It is measured on the newest state, but reads
+        the revision at which it started, and that revision can hold more data.
         """
         if self.response_bytes_left < 0:
             self._charge(response_bytes=self._actual_response_bytes)
@@ -202,7 +221,8 @@ class CostBudget:
         """Count the cached response to a retried write, whose size was not charged in advance.
 
         Raises:
-            ResponseDropped: If the slot holds too many such responses. The state is the same either way.
+            ResponseDropped: If this response is large, and the cached responses that the slot returns exceed their
+                limit. The error replaces only the response, and does not affect the replicated state.
         """
         self._cached_response_bytes += size_bytes
         if size_bytes > SMALL_COMMAND_BYTES and self._cached_response_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX:
@@ -221,12 +241,16 @@ class CostBudget:
         return length
 
     def _charge_range(self, request: RangeRequest, *, after_write: bool = False) -> Resumable[None]:
-        """Charge for reading a range and for its response. `after_write` says that the transaction writes first."""
+        """Charge for reading a range and for its response.
+
+        `after_write` says whether the transaction has a write that comes before this range.
+        """
         if not request.range_end and request.revision <= 0:
             self._charge_key(request.key, with_value=_reads_values(request), returned=not request.count_only)
             return
-        # Earlier writes of the transaction can change which keys come first. In that case, assume that a range with a
-        # limit returns its largest key-value pairs.
+        # A range with a limit normally returns its first keys, so the scan can stop early. That does not work if the
+        # range is sorted by a field other than the key, or if earlier writes of the transaction can change which keys
+        # come first. In those cases, scan the whole range, and assume that it returns its largest key-value pairs.
         in_key_order = request.sort_target == RangeRequest.KEY and not after_write
         sizes = yield from self._charge_scan(request, matches_max=request.limit if in_key_order else 0)
         if request.limit > 0:
@@ -236,7 +260,8 @@ class CostBudget:
     def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Resumable[list[int]]:
         """Charge for reading a range.
 
-        With a positive `matches_max`, keys beyond that many matches cost only their index entries, as in a count.
+        If `matches_max` is positive, the scan stops reading keys once it has found that many matches. Each of the
+        remaining keys costs only the visit to its index entry, as it does in a count.
 
         Returns:
             The response size in bytes of each key that passes the range's filters.
@@ -245,12 +270,14 @@ class CostBudget:
         is_historical = 0 < request.revision < keyspace.revision
         keyspace.check_readable(request.revision, current=keyspace.revision)
         revision = request.revision if is_historical else keyspace.revision
-        with keyspace.pin(revision):  # writes and compaction continue while a read-only transaction is measured
+        # Pin the revision, because writes and compaction continue while a read-only transaction is measured.
+        with keyspace.pin(revision):
             row_id_end = keyspace.first_row_id_after(revision)
             keys = interval(request.key, request.range_end)
             entries, changed = yield from self._charge_index(keys, row_id_end if is_historical else None)
             if request.revision > 0:
-                self._charge(entries * _HISTORY_POINTS)  # even counting has to look up each key's row
+                # At a given revision, even a count has to look up each key's row.
+                self._charge(entries * _HISTORY_POINTS)
             if changed:
                 self._charge_newer_rows(request, row_id_end, changed_keys=changed)
             if request.count_only or not entries:
@@ -258,7 +285,10 @@ class CostBudget:
             return (yield from self._charge_pairs(request, keys, row_id_end, matches_max=matches_max))
 
     def _charge_newer_rows(self, request: RangeRequest, row_id_end: int, *, changed_keys: int) -> None:
-        """Charge for going back from the newest rows of the changed keys to their rows below `row_id_end`."""
+        """Charge for finding the older rows of the keys that have changed since the requested revision.
+
+        For each such key, the read walks back from the newest row to the last row with an id below `row_id_end`.
+        """
         newer_rows = self._keyspace.rows.next_row_id - row_id_end
         header = None if request.range_end else self._keyspace.live_header(request.key)
         if header is not None and header.create_revision <= request.revision:
@@ -270,9 +300,12 @@ class CostBudget:
     def _charge_pairs(
         self, request: RangeRequest, keys: Interval, row_id_end: int, *, matches_max: int
     ) -> Resumable[list[int]]:
-        """Charge for reading each of `keys` as it was below `row_id_end`, and return the sizes of those that match.
+        """Charge for reading each key in `keys` as it was before the row `row_id_end` was written.
 
-        This cannot share the walk of `RangeScan`, which drops the keys that fail the filters: they are charged too.
+        This cannot reuse `RangeScan`, which leaves out the keys that fail the filters. Those keys must be charged too.
+
+        Returns:
+            The response size in bytes of each key that passes the range's filters.
         """
         sizes: list[int] = []
         reads_values = _reads_values(request)
@@ -291,7 +324,9 @@ class CostBudget:
                 if not matches:
                     continue
                 if matches_max > 0 and len(sizes) == matches_max:
-                    return sizes  # the range reads one more match to learn whether there are more
+                    # A range reads one match beyond its limit to learn whether to set `more`. That match has now been
+                    # charged.
+                    return sizes
                 value_bytes = 0 if keys_only else value_length
                 sizes.append(len(key) + value_bytes + ITEM_OVERHEAD_BYTES)
             yield self.take_work()
@@ -306,8 +341,9 @@ class CostBudget:
         self._charge(_SCAN_POINTS)
         index = self._keyspace.index
         compacted = self._compacted
-        # Page boundaries depend on garbage collection, so they differ between replicas. To get the same cost on every
-        # replica, charge once after the loop, and for at most one entry more than the limit allows.
+        # Page boundaries depend on garbage collection, so they differ between replicas. The cost must not depend on the
+        # page at which the loop stops. It is therefore charged once, after the loop, and is capped at one entry more
+        # than the limit allows.
         points_max = _SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS
         entries_max = points_max - self._points + 1
 
@@ -337,22 +373,24 @@ class CostBudget:
         return entries, changed
 
     def _assist_gc(self, gc: GarbageCollector, garbage: int) -> int:
-        """Collect garbage after a scan has skipped `garbage` compacted tombstones, and return the work units spent.
+        """Account for `garbage` compacted tombstones that a scan has skipped, and return the work units spent.
 
-        The command cannot be charged for these tombstones, because other replicas may have removed them already.
-        Without this collection, a command could therefore pass over them thousands of times for free.
+        Once the slot's scans have skipped more than `_TOMBSTONES_PASSED_MAX` tombstones, this also runs garbage
+        collection. A command cannot be charged points for these tombstones, because other replicas may have deleted
+        them already. If they were not collected here, a command could scan them thousands of times for free.
         """
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
             return work_units.skip_tombstones(garbage)
         rows = garbage // 2 + 1
-        # Keep the rows that a compaction within this slot has discarded: the slot's scans are still charged for them.
+        # Do not collect the rows that a compaction within this slot has discarded, because the slot's scans are still
+        # charged for them.
         with self._keyspace.pin(self._compacted):
             gc.step(rows)
         return work_units.for_rows(rows)
 
     def _charge_own_puts(self, request: RangeRequest, puts: list[tuple[bytes, int]]) -> None:
-        """Charge for the keys in a range that the same transaction has put before."""
+        """Charge a range for the keys that earlier operations of the same transaction put into it."""
         keys = interval(request.key, request.range_end)
         start = bisect_left(puts, (keys.start,))
         end = len(puts) if keys.end is None else bisect_left(puts, (keys.end,))
@@ -363,7 +401,11 @@ class CostBudget:
             self._charge(_KEY_POINTS, read_bytes=size, response_bytes=response_bytes)
 
     def _charge_overlaps(self, deletes: list[Interval]) -> Resumable[None]:
-        """Charge for the keys that several deletes pass over. Only the first pass over a key is free."""
+        """Charge for the overlaps between a transaction's range deletes.
+
+        Deleting is free. But if several deletes cover the same keys, each delete after the first is charged for
+        scanning those keys again.
+        """
         covered_end: bytes | None = b""  # the furthest end of the deletes so far; None is unbounded
         for start, end in sorted(deletes, key=lambda keys: keys.start):
             is_contained = covered_end is None or (end is not None and end < covered_end)

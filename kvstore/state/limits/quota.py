@@ -2,8 +2,8 @@
 
 `kvstore.state.alarms` uses the estimates to reject the commands that do not fit.
 
-Deletes count as nothing, so that they can always make room. The estimates decide the outcome of commands, so they must
-never change.
+A delete counts as zero bytes, so that deleting is always possible when the quota is exhausted. The estimates decide the
+outcome of commands, so they must never change.
 """
 
 from collections.abc import Iterable, Sequence
@@ -17,8 +17,8 @@ from kvstore.state.operations import EXTENSIONS
 from kvstore.state.operations.base import NewRow
 from kvstore.state.operations.increment import new_rows_of_increment
 
-# The charge for a row, besides its key and value. It exceeds the `ROW_OVERHEAD_BYTES` that the row counts once it is
-# written, so an admitted command does fit.
+# The charge for a row, besides its key and value. Once the row is written, it counts only `ROW_OVERHEAD_BYTES` towards
+# the database's size. The charge is higher, so a command that is admitted really fits the quota.
 _ROW_CHARGE_BYTES: Final = 160
 
 
@@ -56,7 +56,7 @@ def _put_bytes(put: PutRequest, index: KeyIndex) -> int:
 
 
 def _txn_bytes(txn: TxnRequest, index: KeyIndex) -> int:
-    """Return the size of the larger branch, as etcd does."""
+    """Return the estimate for the branch that adds more data, as etcd does."""
     return max(_branch_bytes(txn.success, index), _branch_bytes(txn.failure, index))
 
 
@@ -77,7 +77,8 @@ def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
 def drop_values(entry: Entry) -> None:
     """Clear the values of the puts in `entry`, for a command that is certain to be rejected for lack of space.
 
-    The command's rows and keys still count against the quota, so the command is still rejected.
+    Even without its values, the command counts against the quota with its keys and the overhead of its rows. It is
+    therefore still rejected.
     """
     match entry.WhichOneof("command"):
         case "put":

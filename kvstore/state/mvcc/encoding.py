@@ -1,12 +1,12 @@
 """Records: key-value pairs in the form in which they are both stored and sent.
 
-A *record* is etcd's `KeyValue` message, encoded as field 2 of an enclosing message. That is the field number of
-`RangeResponse.kvs`, `Event.kv` and `PutResponse.prev_kv`, and protobuf parsers merge concatenated messages, so a
-response is built by joining records.
+A *record* is etcd's `KeyValue` message, encoded as field 2 of an enclosing message. `RangeResponse.kvs`, `Event.kv` and
+`PutResponse.prev_kv` all have the field number 2. Protobuf parsers merge concatenated messages, so a response can be
+built by concatenating records.
 
-Records are encoded by hand to put the value last, where Python and SQL can slice it off without parsing. The protobuf
-library would put the lease last, and does not promise the same bytes in every release, which the state hash needs. The
-library also made applying a put about 9 % slower.
+Records are encoded by hand, for three reasons. The value must come last, so that Python and SQL can slice it off
+without parsing, but the protobuf library would put the lease last. The state hash needs the same bytes in every
+release, which the library does not promise. And the library made applying a put about 9 % slower.
 
 Each field starts with a tag byte, `field number << 3 | wire type` (https://protobuf.dev/programming-guides/encoding/):
 
@@ -51,7 +51,7 @@ def encode_record(  # noqa: PLR0917 - hot path; keyword arguments are slower
     return b"".join((b"\x12", VARINTS[len(encoded) + len(value)], encoded, value))
 
 
-@lru_cache(maxsize=1024)  # lease ids are long, and many keys share one
+@lru_cache(maxsize=1024)  # cached, because lease ids are long and many keys share the same lease
 def _encode_lease(lease: int) -> bytes:
     """Encode the lease field. protobuf encodes a negative int64 as its two's complement."""
     return b"\x30" + varint(lease % (1 << 64))
@@ -69,7 +69,8 @@ def encode_tombstones(keys: list[bytes], revision: int) -> list[bytes]:
 
 def encode_txn_response(revision: int, puts: int, *, succeeded: bool) -> bytes:
     """Encode the `TxnResponse` of a branch that consists of `puts` puts without `prev_kv`."""
-    # With protobuf, applying a transaction took 12 % more CPU time for one put, and 5 % more for ten.
+    # This is encoded by hand for speed. With the protobuf library, applying a transaction took 12 % more CPU time for
+    # one put, and 5 % more for ten puts.
     encoded_revision = varint(revision)
     header = b"\x0a%c\x18%b" % (len(encoded_revision) + 1, encoded_revision)  # header { revision }
     put = b"\x1a%c\x12%c%b" % (len(header) + 2, len(header), header)  # responses { response_put { header } }

@@ -1,9 +1,9 @@
 """Scans of the history in revision order: the events for watches, etcd's HashKV, and the usage by prefix.
 
-A *row* is one change of a key. Row ids increase in the order of the changes, so these scans go by row id.
+A *row* is one change of a key. Row ids increase in the order of the changes, so these scans read the rows by id.
 
-After a compaction, garbage collection deletes old rows gradually. All changes from the garbage collector's
-`first_intact_revision` on still exist.
+After a compaction, garbage collection deletes old rows gradually. It has not deleted any change at or after the
+revision `GarbageCollector.first_intact_revision`.
 """
 
 import sqlite3
@@ -48,13 +48,15 @@ class ChangeReader:
             StateCorrupt: If a row is missing.
         """
         keyspace = self._keyspace
-        # Compacted changes stay readable until they are collected, so an up-to-date watcher never misses any.
+        # Compacted changes stay readable until garbage collection deletes them, so a compaction does not make an
+        # up-to-date watcher miss any change.
         if from_revision < self._gc.first_intact_revision:
             raise Compacted(first_revision=keyspace.compacted_revision)
         if from_revision > keyspace.revision:
             return []
 
-        # Garbage collection leaves gaps in the row ids before `first_intact_revision`. Any other gap is corruption.
+        # Garbage collection leaves gaps in the row ids before `first_intact_revision`, so a read that starts at that
+        # revision may begin in a gap. Any other gap is corruption.
         may_start_late = not from_row and from_revision == self._gc.first_intact_revision
         try:
             start = from_row or self._first_row_id(from_revision)
@@ -121,7 +123,10 @@ class ChangeReader:
         return (last.revision, row) if is_same_revision else (last.revision + 1, 0)
 
     def encoded_prev_kv(self, change: Change) -> bytes:
-        """Return the record that `change` replaced, or empty bytes if the key was absent or the record is gone."""
+        """Return the record that `change` replaced.
+
+        The result is empty if the key did not exist before, or if garbage collection has deleted the record.
+        """
         if change.version == 1 or not change.previous_row:
             return b""
         rows = self._keyspace.rows
@@ -137,12 +142,13 @@ class ChangeReader:
 class KvHash:
     """A resumable computation of etcd's `Maintenance.HashKV`.
 
-    The hash covers the contents of all rows that survive garbage collection, so collection must be complete before
-    hashing starts, and the caller must pin `compacted_revision` until it ends.
-    Two hashes are comparable if both `hashed_revision` and `compacted_revision` are equal.
+    The hash covers the contents of all rows that survive garbage collection. Collection must therefore be complete
+    before hashing starts, and the caller must pin `compacted_revision` until hashing has finished.
+
+    Two hashes are comparable if they have the same `hashed_revision` and the same `compacted_revision`.
 
     Args:
-        revision: Last revision to include; zero or less means the current one.
+        revision: Last revision to include; zero or less means the current revision.
 
     Raises:
         Compacted: If `revision` is not newer than the compacted revision, as in etcd.
@@ -170,7 +176,13 @@ class KvHash:
 
 @dataclass(slots=True)
 class Usage:
-    """The number of live keys in a group, and the lengths of the keys and values in its live and older rows."""
+    """The space that a group of keys takes.
+
+    Attributes:
+        keys: The number of live keys.
+        live_bytes: The total length of the live keys and their current values.
+        history_bytes: The total length of the keys and values in all other rows: old versions and deletions.
+    """
 
     keys: int = 0
     live_bytes: int = 0
@@ -178,7 +190,10 @@ class Usage:
 
 
 def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, Usage]]:
-    """Measure the space that the keys under `prefix` take, grouped by their text up to the next slash.
+    """Measure the space that the keys under `prefix` take, in groups that resemble subdirectories.
+
+    A key's group is named by the key up to the first slash after `prefix`. For example, with the prefix `/app/`, the
+    keys `/app/users/1` and `/app/users/2` are both in the group `/app/users/`.
 
     If there are more than `_PREFIXES_MAX` groups, the longest names are shortened until enough groups have merged. That
     bounds the memory and keeps the sums exact. A value that is overwritten during the scan may count as history.

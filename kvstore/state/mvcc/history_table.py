@@ -1,20 +1,21 @@
 """The append-only `revisions` table, with its write buffer, checksums and caches.
 
 A *row* is one change of one key. It holds the key, a few integers (its *header*, a `RowHeader`) and a *record*, which
-is the encoded key-value pair (see `encoding`). The row of a deletion is a *tombstone*. *Row ids* increase with each
-change, and so with revisions. In this package, an integer named `row` is a row id. Rows never change, so the caches
-need no invalidation.
+is the encoded key-value pair (see `encoding`). The row of a deletion is a *tombstone*. Each change gets the next *row
+id*, so a later revision always has higher row ids. In this package, an integer named `row` is a row id. Rows never
+change, so the caches need no invalidation.
 
-Each row has separate checksums, so that the key index can be loaded without reading any value:
+Each row has three separate checksums, so that the key index can be loaded without reading any value:
 
 - `header_checksum` is a CRC-32 of the packed header and the key, seeded with the row id.
-- `record_checksum` is the record's 64-bit XXH3, seeded with the row id. It also stands for the row in the state hash.
+- `record_checksum` is the record's 64-bit XXH3, seeded with the row id. It is also what the row contributes to the
+  state hash.
 - `stamp_checksum` covers the row's time and author (`kvstore.state.mvcc.stamps`).
 
 Keys, headers and records are verified whenever they are read: a wrong or missing row raises `StateCorrupt`.
 
-Only this module knows the positions of a header's fields. Others use `unpack_header`, or pick fields by name with
-`header_fields` and `header_slice`.
+Only this module knows the positions of a header's fields. Other modules use `unpack_header`, or pick fields by name
+with `header_fields` and `header_slice`.
 """
 
 import sqlite3
@@ -35,14 +36,16 @@ from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_
 from kvstore.state.resumable import Resumable
 from kvstore.state.slots.state_hash import StateHash
 
-KEY_CHANGES_PER_SKIP_LINK = 64  # the most rows of one key that a read of an old revision jumps back at once
+# The most rows of one key that a read of an old revision goes back in one step (see `RowHeader`).
+KEY_CHANGES_PER_SKIP_LINK = 64
 
 
 class RowHeader(NamedTuple):
     """A row without its key and value. A `version` of 0 marks a tombstone.
 
-    A historical read walks back along `previous`. As in a skip list, `skip_link` is a shortcut that leads through
-    every 64th row of the key, so going back n changes takes at most n/64 + 64 steps.
+    To read an old revision, a read walks back through the key's rows by following `previous`. As in a skip list, there
+    are shortcuts: every 64th row of a key is a target for `skip_link`, and each row links to the nearest earlier
+    target. Going back n changes therefore takes at most n/64 + 64 steps.
     """
 
     row: int  # id in the `revisions` table
@@ -53,7 +56,7 @@ class RowHeader(NamedTuple):
     previous: int  # id of the key's preceding row, or 0
     value_length: int
     skip_link: int  # id of the key's last earlier row with a `skip_count` of 0, or 0 if there is none
-    skip_count: int  # counts the key's rows, modulo `KEY_CHANGES_PER_SKIP_LINK`
+    skip_count: int  # the row's position among the key's rows, modulo `KEY_CHANGES_PER_SKIP_LINK`
 
 
 class HeaderColumns(NamedTuple):
@@ -70,8 +73,9 @@ class HeaderColumns(NamedTuple):
     skip_counts: Sequence[int]
 
 
-# The `struct` format of each field of a *packed* header, which takes a third of a `RowHeader`'s memory. The row id
-# comes first and is big-endian, so packed headers compare like their row ids.
+# A *packed* header is a header encoded as bytes, which takes a third of the memory of a `RowHeader`. This is the
+# `struct` format of each field. The row id comes first and is big-endian, so packed headers sort in the order of their
+# row ids.
 _FIELD_FORMATS: Final = dict.fromkeys(RowHeader._fields, "q") | {"value_length": "I", "skip_count": "B"}
 
 
@@ -138,9 +142,9 @@ class Pair(NamedTuple):
 
 
 class PairColumns:
-    """Several pairs without their keys, with one list for each other field of `Pair`.
+    """Several key-value pairs without their keys, stored as one list for each remaining field of `Pair`.
 
-    The lists are copied into a response whole, which halves the time to answer 64 gets.
+    Each list is copied into a response in one call, which halves the time to answer 64 gets.
     """
 
     def __init__(self) -> None:
@@ -162,8 +166,8 @@ class Change(NamedTuple):
     record: bytes
 
 
-# Header fields that also have their own columns, for SQL queries. Only `check_rows` verifies these copies, because
-# responses are not built from them.
+# The header fields that are also stored in columns of their own, for SQL queries. Responses are not built from these
+# copies, so only `check_rows` verifies them.
 _SQL_FIELDS: Final = ("revision", "create_revision", "version", "lease", "previous", "value_length")
 # The record comes last, because SQLite has to pass over a long column to reach the columns after it.
 # The column `header` holds the packed `RowHeader`.
@@ -181,8 +185,8 @@ _GARBAGE_COLLECTED_COUNT_KEY: Final = "garbage_collected_count"
 _PENDING_BYTES_MAX = 4 << 20  # the write buffer is flushed at this size
 _PENDING_ROW_BYTES = 2048  # added to each buffered row's size, so that the byte limit also bounds the row count
 _ROWS_PER_INSERT = 64
-# A multi-row INSERT copies all its records at once. Above this size the copies would not fit the CPU cache, so the
-# rows are inserted one by one.
+# A multi-row INSERT copies all its records at once. If their total size exceeds this limit, the copies would not fit
+# into the CPU cache, so the rows are inserted one by one instead.
 _COPIED_BYTES_MAX = 256 << 10
 
 # Sizes for reading.
@@ -201,8 +205,8 @@ _COPIES_MATCH = (
     f"max({', '.join(_SQL_FIELDS)}) < '' AND"
     f" hex(substr(header, 1, 52)) = printf('{'%016X' * 6}%08X', t.id, {', '.join(_SQL_FIELDS)})"
 )
-# A stamp's checksum is a remainder modulo a prime: it detects any flipped bit, takes three bytes, and SQLite can
-# compute it too.
+# A stamp's checksum is computed from its time and author, modulo a prime. This checksum detects any single flipped bit,
+# takes only three bytes, and can also be computed in SQL.
 _AUTHOR_FACTOR = 1_000_003
 _STAMP_MODULUS = 8_388_593
 _STAMP_MATCHES = (
@@ -220,7 +224,7 @@ _INSERT_MANY = _INSERT + f", {_VALUES}" * (_ROWS_PER_INSERT - 1)
 
 
 class _Cache:
-    """Byte strings by row id. The oldest entries are evicted beyond `bytes_max`."""
+    """A cache of byte strings by row id. When it grows beyond `bytes_max`, the oldest entries are evicted."""
 
     def __init__(self, bytes_max: int) -> None:
         self.entries: dict[int, bytes] = {}
@@ -286,7 +290,10 @@ class HistoryTable:
         version: int,
         lease: int,
     ) -> bytes:
-        """Buffer and hash a row, and return its packed header. `previous` is the key's newest packed header so far."""
+        """Append a row to the write buffer, add it to the state hash, and return its packed header.
+
+        `previous` is the packed header of the key's preceding row, or `NO_HEADER` if the key has no rows.
+        """
         row = self.next_row_id
         length = len(value)
         previous_row, old_skip_link, old_skip_count = _unpack_skip_fields(previous)
@@ -347,7 +354,11 @@ class HistoryTable:
         leases: list[int],
         lengths: list[int],
     ) -> HeaderColumns:
-        """Return headers with the next row ids, linked to the rows `previous` as in `append`."""
+        """Build the headers for the next rows of the table.
+
+        `previous` has the header of each key's preceding row. The new headers link to those rows in the same way as in
+        `append`.
+        """
         count = len(previous.rows)
         links = zip(previous.rows, previous.skip_links, previous.skip_counts, strict=True)
         return HeaderColumns(
@@ -363,7 +374,10 @@ class HistoryTable:
         )
 
     def _extend(self, keys: list[bytes], headers: HeaderColumns, records: list[bytes]) -> list[bytes]:
-        """Buffer and hash many rows without a Python loop, and return their packed headers."""
+        """Add many rows to the write buffer and to the state hash, and return their packed headers.
+
+        For speed, this works on whole columns instead of looping over the rows in Python.
+        """
         rows = headers.rows
         packed = list(map(_pack, *headers))
         if self.observer is not None:
@@ -435,9 +449,10 @@ class HistoryTable:
         return [hit or loaded.get(row) or self.record(row) for row, hit in zip(rows, cached, strict=True)]
 
     def pairs(self, headers: Iterable[bytes | None], bytes_max: int, *, as_records: bool) -> PairColumns:
-        """Read the pair of each packed header, and stop once the values exceed `bytes_max`.
+        """Read the key-value pair for each packed header, and stop once the values exceed `bytes_max` in total.
 
-        None or a tombstone gives an empty value and zeros. With `as_records`, records take the place of the values.
+        If a header is None or a tombstone, its pair has an empty value and 0 in all other fields. With `as_records`,
+        the list of values holds the whole records instead.
         """
         pairs = PairColumns()
         for packed in headers:
@@ -484,7 +499,10 @@ class HistoryTable:
         return [hit or loaded[row] for row, hit in zip(rows, cached, strict=True)]
 
     def walk_back(self, headers: list[bytes], row_id_end: int) -> Resumable[list[bytes]]:
-        """Replace each header by its key's last header before row `row_id_end`, or by empty bytes for an absent key."""
+        """Replace each packed header by the header that its key had before the row `row_id_end` was written.
+
+        If the key did not exist at that point, its header is replaced by empty bytes.
+        """
         # Each round takes one step back for all the keys that are still unresolved, and reads their rows together.
         positions: Sequence[int] = range(len(headers))
         while positions:
@@ -520,7 +538,10 @@ class HistoryTable:
         return self._connection.execute(f"{columns} {_BY_IDS}", (str(sorted(rows)),))
 
     def page(self, start: int, end: int, *, rows_max: int, bytes_max: int) -> list[tuple[bytes, RowHeader]]:
-        """Return the keys and headers of the first rows in [`start`, `end`). `bytes_max` counts keys and values."""
+        """Return the keys and headers of the first rows with ids in [`start`, `end`).
+
+        The page ends after `rows_max` rows, or once the rows' keys and values reach `bytes_max` in total.
+        """
         if end > self._first_buffered_row:
             self.flush()
         page = []
@@ -600,7 +621,7 @@ def expected_row_count(connection: sqlite3.Connection, *, next_row_id: int) -> i
 
 
 def check_row_count(connection: sqlite3.Connection, *, count: int, last: int, next_row_id: int) -> None:
-    """Raise `StateCorrupt` if a full scan, which found `count` rows and ended at the id `last`, has missed rows."""
+    """Raise `StateCorrupt` if a full scan has missed rows. The scan found `count` rows, the last with id `last`."""
     expected = expected_row_count(connection, next_row_id=next_row_id)
     if (count, last) != (expected, next_row_id - 1):
         raise StateCorrupt(f"found {count} rows up to id {last}, expected {expected} up to id {next_row_id - 1}")
@@ -608,8 +629,8 @@ def check_row_count(connection: sqlite3.Connection, *, count: int, last: int, ne
 
 def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
     """Verify all columns of the rows selected by `clause`, which starts with `FROM revisions t`."""
-    # A node that sends a snapshot spends most of its time here. For speed, SQLite and not Python therefore compares the
-    # header's fields with their columns.
+    # A node that sends a snapshot spends most of its time here. The header's fields are therefore compared with their
+    # columns in SQL, which is faster than in Python.
     query = f"{_CHANGES}, {_COPIES_MATCH} AND {_STAMP_MATCHES} {clause}"
     for columns in connection.execute(query, parameters):
         row, header_checksum, header, key, record_checksum, record, copies_match = columns

@@ -4,12 +4,12 @@ As in etcd, the index is never stored. It is derived from the `revisions` table 
 only appends to that table.
 
 A *row* is one change of a key, and its *header* holds the row's id, revisions, version, lease and value length (see
-`history_table`). The index holds the header of each key's newest row, packed into bytes: an object per key would triple
+`history_table`). The index holds the header of each key's newest row, packed into bytes. An object per key would triple
 the memory and lengthen the pauses of Python's garbage collector.
 
 A deleted key stays in the index until compaction removes its *tombstone*, the row of the deletion. Deleted keys are
-listed apart from the live keys. Counting live keys and finding a page of them therefore take O(log n), however many
-keys were deleted.
+kept in a separate list from the live keys. Counting live keys and finding a page of them therefore take O(log n),
+however many keys were deleted.
 
 The index also estimates sizes for the quotas. A row stores its key twice, hence the `2 * len(key)` in those estimates.
 """
@@ -31,7 +31,9 @@ _KEY_OVERHEAD_BYTES: Final = 210
 _LEASE_OVERHEAD_BYTES: Final = 60
 """Additional memory for a key that has a lease, not counting the copy of the key in `KeyIndex._leased`."""
 
-_SHARDS: Final = 64  # growing a single dict of millions of keys would stall the node for longer than a heartbeat
+# The index is split into this many dicts, because resizing a single dict of millions of keys would stall the node for
+# longer than a heartbeat interval.
+_SHARDS: Final = 64
 _PAGE_KEY_BYTES = 1 << 20  # approximate limit on the total length of the keys in a page
 _LARGE_DELETE_BYTES = 4 << 10  # `KeyIndex.deleted_bytes` may return 0 instead of a size below this
 
@@ -51,16 +53,18 @@ _VERSION_LEASE_LENGTH: Final = header_fields("version", "lease", "value_length")
 
 
 class KeyIndex:
-    """Maps keys to packed headers, and lists them by key range and by lease.
+    """Maps keys to packed headers, and lists the keys by range and by lease.
 
     Attributes:
         memory_bytes: Estimated memory of the index.
-        last_tombstone_row: Id of the newest tombstone row, or an upper bound of it.
-        detached_leases: The ids of the leases that have lost a key, as an ordered set. The executor empties the set
-            after each command.
-        live_bytes: The size of the live keys' newest rows in the database.
-        history_in_database: The size of the rows that are superseded, and of tombstones.
-        history_in_index: The part of `memory_bytes` that deleted keys take. Recreated keys still count.
+        last_tombstone_row: Id of the newest tombstone row, or an upper bound on that id.
+        detached_leases: The ids of the leases that have lost a key, as an ordered set. `Executor` empties the set after
+            each command.
+        live_bytes: The size in the database of the newest rows of the live keys.
+        history_in_database: The size in the database of the history: all tombstones, and all rows that a newer row of
+            their key has superseded.
+        history_in_index: The part of `memory_bytes` that deleted keys take. A deleted key is still counted here after
+            it has been created again.
     """
 
     def __init__(self) -> None:
@@ -73,15 +77,16 @@ class KeyIndex:
         self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # selected by the key's hash
         self._live: SortedList[bytes] = SortedList()
         self._deleted: SortedList[bytes] = SortedList()
-        self._leased: SortedList[bytes] = SortedList()  # the packed lease id, followed by the key
-        # The keys created (+1) and deleted (-1) from row `_journal_start` on, in three parallel lists.
-        # Subtracting them from the current count of a range gives its count at an older revision.
+        # One entry per key with a lease: the packed lease id, then the key.
+        self._leased: SortedList[bytes] = SortedList()
+        # The *journal* lists the keys that were created (+1) or deleted (-1) from row `_journal_start` on, in three
+        # parallel lists. To count a range at an older revision, the later deltas are subtracted from its current count.
         self._journal_rows: list[int] = []
         self._journal_keys: list[bytes] = []
         self._journal_deltas: list[int] = []
         self._journal_start = 0
         self._journal_bytes = 0
-        self._deleted_bytes: dict[int, int] = {}  # by ascending revision; see `deleted_bytes`
+        self._deleted_bytes: dict[int, int] = {}  # what `deleted_bytes` reports, in order of revision
 
     def _finish_loading(self, keys: list[bytes], deleted_or_leased: dict[bytes, bytes], newest: bytes) -> None:
         """Derive the rest of the index, after `KeyIndexLoader` has filled the shards.
@@ -101,7 +106,8 @@ class KeyIndex:
         live_key_bytes = key_bytes - sum(map(len, deleted))
         self.live_bytes += live_count * ROW_OVERHEAD_BYTES + 2 * live_key_bytes
         self.memory_bytes = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES
-        # Each entry of `leased` starts with a lease id, whose bytes are already part of the overhead.
+        # Each entry of `leased` starts with a lease id. `_LEASE_OVERHEAD_BYTES` already includes the id's bytes, so
+        # subtract them once.
         self.memory_bytes += sum(map(len, leased)) + len(leased) * (_LEASE_OVERHEAD_BYTES - len(_ZERO))
 
         self._leased.update(leased)
@@ -132,7 +138,7 @@ class KeyIndex:
         return len(self._live) + len(self._deleted)
 
     def newest_rows(self) -> Iterator[tuple[bytes, int]]:
-        """Yield each key with the id of its newest row, in no order. Changes that are made meanwhile may be missed."""
+        """Yield each key with the id of its newest row, unordered. Changes during the iteration may be missed."""
         for shard in self._shards:
             for key, header in shard.copy().items():
                 yield key, int.from_bytes(header[_ROW])
@@ -150,7 +156,7 @@ class KeyIndex:
     def page(
         self, keys: Interval, size: int, *, descending: bool = False, with_deleted: bool = False
     ) -> tuple[list[bytes], Interval | None]:
-        """Return the first keys of an interval, and the rest of the interval or None.
+        """Return the first keys of an interval, and the remaining interval, which is None if no keys remain.
 
         Args:
             size: The maximum number of keys to return. Fewer are returned if the keys are long.
@@ -183,21 +189,24 @@ class KeyIndex:
         return _count(self._deleted, keys)
 
     def is_unchanged_since(self, keys: Interval, revision: int, *, keys_max: int) -> bool:
-        """Return whether no key in an interval has a row from `revision` on. False if it has over `keys_max` keys."""
+        """Return whether no key in an interval has been put or deleted at `revision` or later.
+
+        If the interval has more than `keys_max` keys, including deleted keys, return False without checking them.
+        """
         if self.count(keys) + self.count_deleted(keys) > keys_max:
             return False
         page, rest = self.page(keys, keys_max, with_deleted=True)
         return rest is None and all(int.from_bytes(header[_REVISION]) < revision for header in self.headers(page))
 
     def deleted_bytes(self, revision: int) -> int:
-        """Return the memory of the keys whose newest row is a tombstone of `revision`.
+        """Return the index memory taken by the keys that were deleted at `revision` and not created again.
 
         A total below `_LARGE_DELETE_BYTES` may be reported as 0.
         """
         return self._deleted_bytes.get(revision, 0)
 
     def count_live_before_row(self, keys: Interval, row_id_end: int) -> tuple[int, int] | None:
-        """Count the keys that were live before row `row_id_end` was written.
+        """Use the journal to count the keys of an interval that were live before row `row_id_end` was written.
 
         Returns:
             The count and the number of journal entries that were scanned. None if the journal does not reach back to
@@ -237,7 +246,7 @@ class KeyIndex:
             packed = entry[: len(_ZERO)]
             lease_id = int.from_bytes(packed, signed=True)
             yield lease_id
-            if lease_id == -1:  # the highest prefix
+            if lease_id == -1:  # this id packs to the highest possible prefix, so no lease follows
                 return
             start = (int.from_bytes(packed) + 1).to_bytes(len(_ZERO))
 
@@ -257,7 +266,9 @@ class KeyIndex:
         is_live = version != 0
         row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
 
-        if old_header is not None:  # a tombstone without a predecessor is from a compacted revision
+        # A key's first row supersedes nothing, so it adds nothing to the history's size. It is not counted even if it
+        # is a tombstone, because a tombstone without a predecessor belongs to a compacted revision.
+        if old_header is not None:
             self._count_history(key, old_header, header)
             if old_header[_VERSION] == _ZERO:
                 self._subtract_deleted_bytes(old_header, key)
@@ -279,7 +290,7 @@ class KeyIndex:
             source, target = (self._deleted, self._live) if is_live else (self._live, self._deleted)
             source.remove(key)
             target.add(key)
-            del shard[key]  # so that the dict and the list share one copy of the key
+            del shard[key]  # Remove the dict's old key object, so that the dict and the list share one copy of the key.
             self._add_to_journal(header, key, 1 if is_live else -1)
         shard[key] = header
 
@@ -325,7 +336,7 @@ class KeyIndex:
         self._extend_journal(headers[0], keys, 1)
 
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
-        """Store the tombstones of live keys. They must have one revision and consecutive row ids."""
+        """Store the tombstones of live keys. The tombstones must share a revision and have consecutive row ids."""
         shards = self._shards
         remove = self._live.remove
         add = self._deleted.add
@@ -359,7 +370,7 @@ class KeyIndex:
         revision = int.from_bytes(tombstone[_REVISION])
         # When a new revision begins, drop the previous revision's total if it is small.
         if sizes and revision not in sizes and next(reversed(sizes.values())) < _LARGE_DELETE_BYTES:
-            sizes.popitem()  # an entry for every small delete would take much memory itself
+            sizes.popitem()  # keeping an entry for every small delete would take too much memory
         sizes[revision] = sizes.get(revision, 0) + size_bytes
 
     def _subtract_deleted_bytes(self, tombstone: bytes, key: bytes) -> None:
@@ -372,7 +383,10 @@ class KeyIndex:
                 del sizes[revision]
 
     def _extend_journal(self, first_header: bytes, keys: list[bytes], delta: int) -> None:
-        """Record the creation (`delta` 1) or deletion (-1) of `keys`, in consecutive rows from `first_header` on."""
+        """Record in the journal that `keys` were created (`delta` is 1) or deleted (`delta` is -1).
+
+        The changes are in consecutive rows, the first of which has the header `first_header`.
+        """
         first_row = int.from_bytes(first_header[_ROW])
         self._journal_rows += range(first_row, first_row + len(keys))
         self._journal_keys += keys
@@ -391,7 +405,7 @@ class KeyIndex:
             self.memory_bytes += len(key) + _LEASE_OVERHEAD_BYTES
 
     def _add_to_journal(self, header: bytes, key: bytes, delta: int) -> None:
-        """Record that the row `header` created (`delta` 1) or deleted (-1) the key."""
+        """Record in the journal that the row `header` created the key (`delta` is 1) or deleted it (`delta` is -1)."""
         row = int.from_bytes(header[_ROW])
         self._journal_rows.append(row)
         self._journal_keys.append(key)
@@ -476,13 +490,14 @@ class KeyIndexLoader:
                 was_deleted_or_leased = deleted_or_leased.pop(key, None)
                 if was_deleted_or_leased or not version:
                     count_history(key, old_header, header)
-                else:  # `count_history`, inlined: a million old versions load in 0.6 s instead of 1.0
+                # This is `count_history`, inlined for speed: a million old versions load in 0.6 s instead of 1.0 s.
+                else:
                     history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + old_length
                     if history.total_bytes >= history.next_mark_bytes:
                         history.mark(from_bytes(header[_REVISION]))
             if not version or lease != 0:
                 deleted_or_leased[key] = header
-        self._index.live_bytes += value_bytes  # `finish` adds the keys and the overhead of each row
+        self._index.live_bytes += value_bytes  # `finish` adds the sizes of the keys and the overhead of each row
         self._newest_header = headers[-1]
 
     def finish(self) -> KeyIndex:

@@ -13,8 +13,9 @@ A write appends a row to the table, and points the index at it. The writes betwe
     4       4         a    0        3             delete a
 
 A read at an older revision first converts the revision to `row_id_end`, the id of the first row that is too new. It
-then starts from the index, and follows each key's rows back to the last one before `row_id_end`. Above, revision 2 has
-a `row_id_end` of 2, so a read of `a` goes from row 4 through row 3 to row 1.
+then starts at each key's newest row, which the index has, and follows the key's rows back to the last row before
+`row_id_end`. In the example, revision 2 has a `row_id_end` of 2, so a read of `a` at that revision goes from row 4
+through row 3 to row 1.
 """
 
 from collections import Counter
@@ -46,13 +47,14 @@ from kvstore.state.slots.state_hash import StateHash
 from kvstore.state.transactions.intervals import Interval
 
 BULK_ROWS_MIN = 8
-"""From this many rows on, it is faster to build them together, column by column, than one row at a time."""
+"""With at least this many rows, it is faster to build them column by column than one row at a time."""
 
 _PAGE_ROWS = 512
 _PAGE_BYTES = 1 << 20
 _CACHED_ROW_ID_ENDS_MAX = 1024
 
-# What a put needs from its key's previous header. With a whole `RowHeader`, overwriting took 3 to 7 % more CPU time.
+# The fields that a put needs from its key's previous header. Unpacking the whole `RowHeader` made overwriting a key
+# take 3 to 7 % more CPU time.
 _PUT_FIELDS = header_fields("create_revision", "version", "lease", "value_length")
 
 
@@ -71,7 +73,7 @@ class Keyspace:
     Attributes:
         revision: Revision of the last finished write transaction.
         compacted_revision: The oldest readable revision, or 0 before the first compaction.
-        put_count: Puts appended through this object. It is only a metric, and not part of the state.
+        put_count: The number of puts since this object was created. It is only a metric, and not part of the state.
     """
 
     def __init__(
@@ -104,7 +106,7 @@ class Keyspace:
     # Writing
 
     def put(self, key: bytes, value: bytes, lease: int, revision: int | None = None) -> None:
-        """Append the key's next version. `revision` defaults to that of the write transaction in progress."""
+        """Append the key's next version. By default, it gets the revision of the write transaction in progress."""
         if revision is None:
             revision = self.revision + 1
         self.put_count += 1
@@ -214,7 +216,7 @@ class Keyspace:
         return Pair(key, value, header.create_revision, header.revision, header.version, header.lease)
 
     def get_first(self, keys: Sequence[bytes], bytes_max: int, *, as_records: bool) -> PairColumns:
-        """Read `keys` in order like `get`, until the values exceed `bytes_max`. See `HistoryTable.pairs`."""
+        """Read `keys` in order like `get`, and stop once the values exceed `bytes_max`. See `HistoryTable.pairs`."""
         return self.rows.pairs(map(self._finished_header, keys), bytes_max, as_records=as_records)
 
     def _finished_header(self, key: bytes) -> bytes | None:
@@ -227,7 +229,7 @@ class Keyspace:
     # Scanning
 
     def page(self, span: Interval, row_id_end: int, size: int, *, descending: bool = False) -> Resumable[KeyPage]:
-        """Examine up to `size` keys of an interval as they were before row `row_id_end`.
+        """Examine up to `size` keys of an interval, and return those that were live before row `row_id_end`.
 
         The caller must `pin` the revision that it reads.
         """
@@ -236,7 +238,8 @@ class Keyspace:
         keys, rest = self.index.page(span, size, descending=descending, with_deleted=with_deleted)
         headers = self.index.headers(keys)
         yield work_units.index_page(len(keys))
-        # Packed headers compare like their row ids, so `max` finds the newest.
+        # Walk back only if some key may have changed from `row_id_end` on. Packed headers sort in the order of their
+        # row ids, so `max` finds the newest.
         if headers and (with_deleted or row_id_of(max(headers)) >= row_id_end):
             headers = yield from self.rows.walk_back(headers, row_id_end)
             keys = list(compress(keys, headers))
@@ -244,7 +247,10 @@ class Keyspace:
         return KeyPage(keys, headers, rest)
 
     def count(self, span: Interval, row_id_end: int) -> Resumable[int]:
-        """Count the keys of an interval that were live before row `row_id_end`. Like `page`, this needs a pin."""
+        """Count the keys of an interval that were live before row `row_id_end`.
+
+        The caller must `pin` the revision that it reads.
+        """
         # The index can often derive the count from its list of recent changes. Otherwise, scan the interval.
         index_result = self.index.count_live_before_row(span, row_id_end)
         if index_result is not None:
@@ -260,7 +266,7 @@ class Keyspace:
         return count
 
     def live_key_pages(self, span: Interval | None) -> Iterator[list[bytes]]:
-        """Yield the live keys of an interval in pages. The caller may delete those that it has received."""
+        """Yield the live keys of an interval in pages. The caller may delete the keys that it has already received."""
         while span is not None:
             keys, span = self.index.page(span, _PAGE_ROWS)
             yield keys
@@ -273,10 +279,10 @@ class Keyspace:
             start = keys[-1] + b"\0"
 
     def lease_keys(self, lease_id: int) -> Resumable[list[bytes]]:
-        """List the keys attached to a lease, sorted, as of the revision at which the work starts.
+        """List the keys attached to a lease, sorted, as of the revision at which the listing starts.
 
-        The index has only each key's current lease. If a key changes during the scan, its lease is therefore read from
-        the last row that it had before the scan.
+        The index has only each key's current lease. If a key changes during the listing, its lease is therefore read
+        from the last row that the key had before the listing started.
         """
         row_id_end = self._first_unfinished_row
         keys: dict[bytes, None] = {}
@@ -288,7 +294,8 @@ class Keyspace:
                         keys[key] = None
                     yield work_units.for_rows(1, len(key))
 
-            # Then look at the keys that have changed. `replaced` maps each key's last row before the scan to the key.
+            # Then look at the keys that have changed. `replaced` maps the id of each key's last row from before the
+            # scan to that key.
             for page in self.pages_by_id(range(row_id_end, self.rows.next_row_id)):
                 replaced = {
                     header.previous: key for key, header in page if header.version != 1 and header.previous < row_id_end
@@ -321,7 +328,11 @@ class Keyspace:
             raise Compacted(first_revision=self.compacted_revision)
 
     def first_row_id_after(self, revision: int) -> int:
-        """Return the exclusive upper bound of the ids of all rows up to and including `revision`."""
+        """Return the row id at which `revision` ends.
+
+        The rows of `revision` and of earlier revisions have lower ids. The rows of later revisions have this id or a
+        higher id.
+        """
         if revision >= self.revision:
             return self._first_unfinished_row if revision == self.revision else self.rows.next_row_id
         if revision not in self._row_id_ends:
@@ -360,12 +371,13 @@ class Keyspace:
             raise FutureRevision
         self.compacted_revision = revision
         self._hash.add_event("compacted", revision)
-        # Record the history's exact size, so that compacting at the current revision reports a size of exactly 0.
+        # The history's size is normally recorded only now and then. Record it now, so that a compaction at the current
+        # revision leaves a reported size of exactly 0.
         self.index.history_in_database.mark(self.revision)
 
     @contextmanager
     def pin(self, revision: int) -> Iterator[None]:
-        """Keep garbage collection from deleting the rows that reads at `revision` or later need, in a `with` block."""
+        """During a `with` block, keep garbage collection from deleting rows that reads at `revision` or later need."""
         self._pins[revision] += 1
         try:
             yield

@@ -4,9 +4,12 @@ The key index supplies the keys and their *headers*, which hold each key's revis
 and `keys_only` need nothing else. Values come from *records*, the stored and already encoded key-value pairs, which are
 concatenated into a response without being parsed.
 
-`count` is the number of keys in the range, regardless of `limit` and the revision filters. There are two differences
-from etcd. Ties in the sort order are broken by key, so that all replicas agree. And the limit always applies after
-sorting, whereas etcd applies the limit first if a request has a sort target but no sort order.
+A response's `count` is the number of keys in the range, regardless of `limit` and the revision filters.
+
+There are two differences from etcd:
+
+- Ties in the sort order are broken by key, so that all replicas agree.
+- The limit always applies after sorting. etcd applies the limit first if a request has a sort target but no sort order.
 """
 
 from bisect import bisect_right
@@ -60,13 +63,14 @@ class RangeScan:
 
     Args:
         request: A validated request.
-        current_revision: The newest revision to see. None includes the writes of the command being applied.
-        bytes_max: End the response early, with `more` set, once `response_bytes` exceeds this. If None, a scan that
-            holds more than `RANGE_BYTES_MAX` raises `LimitExceeded`.
+        current_revision: The newest revision that the scan may see. If None, the scan also sees the writes of the
+            command that is being applied.
+        bytes_max: Once `response_bytes` exceeds this size, the scan stops early and sets `more`. If None, the scan
+            never stops early, but raises `LimitExceeded` once it holds more than `RANGE_BYTES_MAX`.
 
     Attributes:
-        parts: The pairs, as encoded `RangeResponse` messages without other fields.
-        response_bytes: The size of the pairs' keys and values, plus `ITEM_OVERHEAD_BYTES` each.
+        parts: The key-value pairs that were read, as encoded `RangeResponse` messages in which only `kvs` is set.
+        response_bytes: The size of the pairs' keys and values, plus `ITEM_OVERHEAD_BYTES` for each pair.
 
     Raises:
         FutureRevision: If the requested revision does not exist yet.
@@ -95,7 +99,7 @@ class RangeScan:
         self._count = 0
 
     def run(self, *, with_count: bool = True) -> Resumable[None]:
-        """Read the range. Without `with_count`, `count` is only the number of pairs returned."""
+        """Read the range. If `with_count` is False, the response's `count` is only the number of pairs returned."""
         request = self._request
         keyspace = self._keyspace
         has_filters = has_revision_filters(request)
@@ -143,7 +147,7 @@ class RangeScan:
     def _read_by_key(self, rest: Interval | None) -> Resumable[None]:
         """Read the interval `rest` in key order, page by page, until the interval ends or the response is full."""
         descending = self._request.sort_order == _DESCEND
-        size = self._remaining + 1  # one more key shows whether to set `more`
+        size = self._remaining + 1  # read one key beyond the limit, to learn whether to set `more`
         while rest is not None and not self._more:
             size = min(size, _PAGE_ROWS)
             page = yield from self._page(rest, size, descending=descending)
@@ -152,16 +156,17 @@ class RangeScan:
             size *= 4  # if this page had too few matching keys, examine more at once
 
     def _read_sorted(self, rest: Interval | None) -> Resumable[None]:
-        """Read the range sorted by a field other than the key, dropping rows as they fall beyond the request's limit.
+        """Read the range sorted by a field other than the key.
 
-        The rows arrive in key order and the sort is stable, so ties are broken by key.
+        To save memory, rows are dropped as soon as a sort shows that they are beyond the request's limit. The rows
+        arrive in key order and the sort is stable, so ties are broken by key.
         """
         field = _SORT_FIELDS.get(self._request.sort_target)  # None when sorting by value
         rows: list[_RowToSort] = []
         held_bytes = 0
 
         def sort() -> int:
-            """Sort the rows, keep one more than the limit, and return the bytes freed."""
+            """Sort the rows, keep only the first `limit` + 1 rows, and return the bytes freed."""
             rows.sort(key=attrgetter("sort_value"), reverse=self._request.sort_order == _DESCEND)
             freed_bytes = sum(row.size_bytes for row in rows[self._remaining + 1 :])
             del rows[self._remaining + 1 :]
@@ -185,7 +190,8 @@ class RangeScan:
                     held_bytes -= sort()
                 if held_bytes > RANGE_BYTES_MAX and self._bytes_max is None:
                     held_bytes -= sort()
-                    # Fail unless there is room to grow by an eighth, or every further row could cause another sort.
+                    # Fail unless the rows can still grow by an eighth within the limit. If they stayed just below the
+                    # limit, every further row could cause another sort.
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
                     yield work_units.for_rows(1, size)

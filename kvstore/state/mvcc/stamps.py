@@ -1,12 +1,13 @@
 """Stamps: when each change of a key was made, and by whom.
 
 Each *row* of the history (one change of a key) stores a stamp. The time comes from the log: the leader writes it into
-each batch (see `ClusterClock`). A later revision never has an earlier time, so the revision for a time is found by
-bisection.
+each batch (see `ClusterClock`). A later revision never has an earlier time, so the revision for a given time is found
+by binary search.
 
-If most clocks were once far ahead, never going back would freeze the time in the stamps for years. A leader that
-detects this orders a *reset* to the correct time. Rows never change, so the reset is recorded separately. When an
-earlier row is read, its time is capped at the time of the reset.
+Because the time in the stamps never goes back, there is a problem if most of the cluster's clocks were once far ahead,
+say by years. After the clocks are corrected, new stamps would keep the wrong time until the real time caught up with
+it. A leader that detects this situation orders a *reset* to the correct time. Rows never change, so the reset is
+recorded in a separate table. When a row from before the reset is read, its time is capped at the time of the reset.
 """
 
 from bisect import bisect_left
@@ -35,14 +36,17 @@ _TIME_MAX_MS: Final = 253_402_300_799_000  # the end of the year 9999, beyond wh
 
 
 class Stamp(NamedTuple):
-    """A change's Unix time and its author's name. The time is 0 if unknown; the name is "" without authentication."""
+    """The Unix time of a change, and the name of its author.
+
+    The time is 0 if it is unknown. The name is "" if a client made the change while authentication was disabled.
+    """
 
     time_ms: int = 0
     author: str = ""
 
 
 class _Reset(NamedTuple):
-    """No change up to `revision` is reported as later than `time_ms`."""
+    """A reset of the time: every change up to `revision` is reported with a time of at most `time_ms`."""
 
     revision: int
     time_ms: int
@@ -61,12 +65,12 @@ class Stamps:
         self._database = database
         self._connection = database.connection
         self._keyspace = keyspace
-        resets = TIME_RESETS.read(self._connection, "ORDER BY revision")  # their times increase too
+        resets = TIME_RESETS.read(self._connection, "ORDER BY revision")  # this also sorts the resets by time
         self._resets = [_Reset(*row) for row in resets]
         self.time_ms = time_ms
 
     def _capped(self, revision: int, time_ms: int) -> int:
-        """Return the stored `time_ms` of `revision`, capped by the first reset at or after that revision."""
+        """Return `time_ms`, the stored time of `revision`, capped by the first reset at or after that revision."""
         index = bisect_left(self._resets, revision, key=lambda reset: reset.revision)
         if index == len(self._resets):
             return time_ms
@@ -96,14 +100,14 @@ class Stamps:
         return start if header is None else header.row
 
     def oldest_time_ms(self) -> int:
-        """Return the time of the compacted revision, or 0 if the history is complete."""
+        """Return the time of the compacted revision, or 0 if no history has been compacted away."""
         if self._keyspace.compacted_revision <= 1:
             return 0
         with self._database.translated_errors():
             return self._read(self._first_readable_row()).time_ms
 
     def revision_at(self, time_ms: int) -> int | None:
-        """Return the newest revision made at or before a Unix time, or None if it has been compacted."""
+        """Return the newest revision made at or before a Unix time, or None if that revision has been compacted."""
         keyspace = self._keyspace
         with self._database.translated_errors():
             rows = range(self._first_readable_row(), keyspace.first_row_id_after(keyspace.revision))
@@ -122,7 +126,8 @@ class Stamps:
         last_key = None
         header = None
         with keyspace.pin(compacted):
-            for key, revision in sorted(set(changes), reverse=True):  # so that each key's rows are walked only once
+            # Sort by key and newest first, so that one walk back through a key's rows finds all its changes.
+            for key, revision in sorted(set(changes), reverse=True):
                 if key != last_key:
                     packed = keyspace.index.get(key)
                     last_key = key
@@ -131,7 +136,8 @@ class Stamps:
                     header = self._step_back(header, revision, first_row=first_row, compacted=compacted)
                     yield work_units.HEADER_READ
                 if header is not None and header.revision == revision:
-                    # A tombstone from before the compaction may or may not have been collected.
+                    # A tombstone from before the compacted revision may or may not have been collected yet. Treat it as
+                    # missing in both cases.
                     is_garbage = not header.version and revision < compacted
                     if not is_garbage:
                         stored = self._read(header.row)
@@ -142,8 +148,9 @@ class Stamps:
     def _step_back(self, header: RowHeader, revision: int, *, first_row: int, compacted: int) -> RowHeader | None:
         """Return the header of an earlier row of the same key, one step closer to `revision`.
 
-        The step follows the row's skip link unless that leads too far. Return None if the key has no earlier row that
-        is still readable. `first_row` is `_first_readable_row`, and `compacted` is the compacted revision.
+        The step follows the row's skip link, unless the link leads to a row before `revision`. Return None if the key
+        has no earlier row that is still readable. `first_row` is the result of `_first_readable_row`, and `compacted`
+        is the compacted revision.
         """
         if header.skip_link >= first_row:
             skip_target = self._header(header.skip_link)
@@ -158,7 +165,7 @@ class Stamps:
 
 
 class Stamper(Stamps):
-    """Stamps the rows that are appended."""
+    """Sets the time and the author that are stored with each new row."""
 
     def __init__(self, database: Database, state_hash: StateHash, keyspace: Keyspace, time_ms: int) -> None:
         super().__init__(database, keyspace, time_ms)
@@ -183,7 +190,10 @@ class Stamper(Stamps):
             self._keyspace.rows.set_stamp(self.time_ms, author)
 
     def _reset(self, time_ms: int) -> None:
-        """Set the time back to `time_ms`, and record a reset. It supersedes all resets to the same or a later time."""
+        """Set the time back to `time_ms`, and record the reset.
+
+        The new reset replaces every recorded reset whose time is `time_ms` or later.
+        """
         self.time_ms = time_ms
         revision = self._keyspace.revision
         self._resets = [reset for reset in self._resets if reset.time_ms < time_ms]

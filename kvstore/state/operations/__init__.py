@@ -7,21 +7,22 @@ To add an operation NAME:
 
 1. Add the fields `request_NAME` to `RequestOp` and `response_NAME` to `ResponseOp` in `protos/kvproto/etcd/rpc.proto`,
    and run `make protos`.
-2. Write the module `NAME.py` here, with a subclass of `base.Extension` whose instance is `RULES`. `count.py` is an
-   example that reads, and `increment.py` is an example that writes.
-3. Raise `LATEST_CLUSTER_VERSION` in `kvstore/system/versions.py`, and return it from `required_version`: a node that
-   lacks the operation would reject it and diverge. A test reminds you.
-4. Offer it in the Python client, under `client/kvclient`. Search there for `Increment`, which is the example:
-   - `model/transaction.py`: write its class, and add that to `Operation` and to the check in `TransactionBuilder._add`.
-   - `_connection/calls.py`: add a case to `_encode_operation`, and one to `_parse_operation`.
+2. Write the module `NAME.py` here, with a subclass of `base.Extension`, and assign an instance of it to `RULES`.
+   `count.py` is an example that reads, and `increment.py` is an example that writes.
+3. Raise `LATEST_CLUSTER_VERSION` in `kvstore/system/versions.py`, and return the new version from `required_version`.
+   Otherwise a node that lacks the operation would reject it, and diverge from the other nodes. A test reminds you.
+4. Add the operation to the Python client, under `client/kvclient`. Search there for `Increment` as an example:
+   - `model/transaction.py`: write a class for the operation, and add the class to `Operation` and to the check in
+     `TransactionBuilder._add`.
+   - `_connection/calls.py`: add a case to both `_encode_operation` and `_parse_operation`.
    - `__init__.py`: export the class.
-   - `_connection/retry.py`: name it in the error for a server that lacks it.
-   - `model/results.py`: if its result has a new type, add that to `OperationResult`.
+   - `_connection/retry.py`: mention the operation in the error that is raised if the server does not support it.
+   - `model/results.py`: if the operation's result has a new type, add that type to `OperationResult`.
 5. Document its field under "Extensions" in `docs/reference/etcd-compatibility.md`, and its class in
    `docs/reference/python/index.md` and `docs/reference/python/types.md`. Add a line to `CHANGELOG.md`.
 
 A missing module or rule is an error when this package is imported. `tests/state/differential` and
-`tests/callers/test_every_call.py` find the operation by its fields, and check that its behaviour matches its rules.
+`tests/callers/test_every_call.py` find the operation by its fields, and check that its behavior matches its rules.
 """
 
 from importlib import import_module

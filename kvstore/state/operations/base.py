@@ -1,14 +1,18 @@
-"""The base class of extensions. Its methods, the extension's *rules*, are all abstract, so none can be forgotten.
+"""The base class of extensions, which are the operations of a transaction that etcd lacks.
+
+The methods of the class are called the extension's *rules*. They are all abstract, so that none can be forgotten.
 
 A transaction runs in two phases, so that a rejection needs no rollback: *planning* checks it without writing, and
 *execution* writes. An extension's writes depend on the stored data, so the extension runs during planning and collects
 its writes in a `WriteSet`. Execution then applies those writes to the key space.
 
-An extension sees the state before the transaction, and no other operation may write the same keys. An extension's
-request and response must be small. Large values belong in etcd's operations, for which the node reserves memory.
+An extension sees the state before the transaction. No other operation of the transaction may write a key that the
+extension writes. An extension's request and response must be small. Large values belong in etcd's operations, for which
+the node reserves memory.
 
-All replicas must get the same answers from these rules, also when they replay the log of an earlier release (the
-invariant *Determinism*). The exception is `required_version`, which is called only on the node that receives a request.
+All replicas must get the same answers from these rules, even when they replay a log that an earlier release wrote. This
+is the invariant *Determinism* in `docs/internals/protocol.md`. It does not apply to `required_version`, which is called
+only on the node that receives a request.
 """
 
 from abc import ABC, abstractmethod
@@ -23,7 +27,7 @@ ResponseT = TypeVar("ResponseT", bound=Message)
 
 
 class Access(NamedTuple):
-    """The permissions that an operation needs on a key or, with `range_end` as in a request, on a range of keys."""
+    """The permissions that an operation needs on a key or a range. `key` and `range_end` are as in a request."""
 
     key: bytes
     range_end: bytes
@@ -39,19 +43,23 @@ class NewRow(NamedTuple):
 
 
 class Extension(ABC, Generic[RequestT, ResponseT]):
-    """The rules of one operation. Only `plan` may assume that its request has passed `check`."""
+    """The rules of one operation.
+
+    `plan` is called only with requests that have passed `check`. The other methods may be called with invalid requests
+    too.
+    """
 
     @abstractmethod
     def required_version(self, request: RequestT) -> int:
         """Return the lowest cluster version that supports both the operation and all fields that the request uses.
 
-        Until the cluster has reached that version, the request is refused before it enters the log, which the previous
-        release must still be able to apply. Return 0 if the first release supports the request.
+        Until the cluster has reached that version, the request is refused before it enters the log, because nodes of
+        the previous release must still be able to apply the log. Return 0 if the first release supports the request.
         """
 
     @abstractmethod
     def check(self, request: RequestT) -> None:
-        """Raise `RequestRejected` if the request is invalid, whatever the stored data."""
+        """Raise `RequestRejected` if the request is invalid. This check must not depend on the stored data."""
 
     @abstractmethod
     def access(self, request: RequestT) -> Access:
@@ -59,11 +67,15 @@ class Extension(ABC, Generic[RequestT, ResponseT]):
 
     @abstractmethod
     def plan(self, write_set: WriteSet, request: RequestT) -> ResponseT:
-        """Write to the write set and return the response, or raise `RequestRejected`.
+        """Add the operation's writes to `write_set` and return the response, or raise `RequestRejected`.
 
-        Charge each key that is read with `write_set.budget.charge_access`. The write set charges for its puts.
+        Call `write_set.budget.charge_access` for each key that the operation reads. Puts need no such call, because
+        `WriteSet.put` makes it.
         """
 
     @abstractmethod
     def new_rows(self, request: RequestT) -> list[NewRow]:
-        """Estimate the rows that count against the quota. A request without rows is applied even in a full store."""
+        """Estimate the rows that the request adds, which count against the quota.
+
+        If the list is empty, the operation is allowed even when the quota is exhausted.
+        """

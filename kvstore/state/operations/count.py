@@ -1,7 +1,7 @@
 """The extension that counts the keys of a range within a transaction.
 
-The count comes from the key index alone, and is charged as one key. A range would be charged for each key.
-`kvstore.state.operations.base.Extension` documents the methods.
+The count comes from the key index alone, so it costs as many points as reading one key. A Range operation, in contrast,
+is charged for each key in the range. `kvstore.state.operations.base.Extension` documents the methods.
 """
 
 from typing import Final

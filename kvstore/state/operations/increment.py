@@ -1,7 +1,8 @@
 """Counters: keys whose value is a signed 64-bit integer in decimal text, which the state machine adds to.
 
-An increment is an operation of a transaction (`IncrementOp`), or a command of its own (`Increment`), which can also
-give a new counter a lease. The command exists for speed: a contended counter takes a fifth less of the node's time.
+An increment has two forms. `IncrementOp` is an operation of a transaction. `Increment` is a command of its own, which
+can also attach a lease to a counter that it creates. The command exists for speed: for a counter that many clients
+increment at once, it takes a fifth less of the node's time than a transaction.
 """
 
 import re
@@ -21,7 +22,7 @@ _DECIMAL_BYTES_MAX: Final = 20  # a sign and 19 digits
 
 
 class IncrementRules(Extension[IncrementOp, IncrementResult]):
-    """Adds to a counter, which keeps its lease. `check` and `access` also accept the `Increment` command."""
+    """Adds to a counter without changing its lease. `check` and `access` also accept the `Increment` command."""
 
     def required_version(self, request: IncrementOp) -> int:
         return 0

@@ -20,7 +20,9 @@ class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
         return 0
 
     def check(self, request: LeaseGrantRequest) -> None:
-        pass  # `plan` checks the id and the TTL, just as etcd's own grant is checked when it is applied
+        # The id and the TTL are checked later, in `plan`. Likewise, a grant outside a transaction is checked only when
+        # it is applied.
+        pass
 
     def access(self, request: LeaseGrantRequest) -> Access:
         return Access(b"", b"", reads=False, writes=False)  # as in etcd, every user may grant a lease
@@ -28,7 +30,7 @@ class LeaseGrantRules(Extension[LeaseGrantRequest, LeaseGrantResponse]):
     def plan(self, write_set: WriteSet, request: LeaseGrantRequest) -> LeaseGrantResponse:
         if request.ID in write_set.leases:
             raise LeaseExists
-        write_set.budget.charge_access(0)  # a grant costs as much as one key of no bytes
+        write_set.budget.charge_access(0)  # a grant costs as much as reading one key, and no bytes
         ttl_s = write_set.keyspace.leases.check_grant(request.ID, request.TTL)
         write_set.leases[request.ID] = ttl_s, request.ends_with_keys
         return LeaseGrantResponse(ID=request.ID, TTL=ttl_s)

@@ -1,1 +1,1 @@
-"""What the state remembers about the applied slots: hashes that replicas compare, and records that the log lacks."""
+"""What the state keeps about the applied slots: hashes that replicas compare, and copies of unsynced log records."""

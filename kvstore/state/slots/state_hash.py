@@ -1,9 +1,11 @@
 """A running hash that replicas compare to detect divergence. It advances once per slot.
 
-Each slot's digest covers the previous digest, the slot number and the slot's effects, so it does not depend on how
-slots are grouped into SQLite transactions. A change of a key contributes the checksum of its row, so that each value
-is read only once. Other effects are hashed in a tagged encoding defined here, never through the protobuf library,
-whose output may differ between its versions.
+Each slot's digest covers the previous digest, the slot number and the slot's effects. The digest therefore does not
+depend on how slots are grouped into SQLite transactions.
+
+For a change of a key, the hash takes the checksum of the key's new row, so that the value need not be hashed a second
+time. Other effects are hashed in a tagged encoding that this module defines. The protobuf library is not used for that,
+because its output may differ between its versions.
 
 The hash is XXH3, which is not cryptographic: malicious nodes are outside the fault model.
 """
@@ -26,7 +28,8 @@ _EVENT_TAG = 1
 _INTEGER_TAG = 2
 _BYTES_TAG = 3
 _RESPONSES_TAG = 4
-# The encoding of the event "time" up to its value: two fields, the first of which is the four bytes of the kind.
+# The bytes that `add_event("time", time_ms)` hashes before the time itself: the header of an event with two fields, and
+# then the first field, which is the string "time".
 _TIME_EVENT = _EVENT.pack(_EVENT_TAG, 2) + _BYTES.pack(_BYTES_TAG, 4) + b"time"
 
 
@@ -41,7 +44,7 @@ class StateHash:
         """Add rows of the `revisions` table, given their concatenated record checksums."""
 
     def add_time(self, time_ms: int) -> None:
-        """Add a batch's time. This equals `add_event("time", time_ms)` but is much faster, and every batch needs it."""
+        """Add a batch's time, like `add_event("time", time_ms)` but much faster, because every batch needs it."""
         self._effects.update(_TIME_EVENT + _INTEGER.pack(_INTEGER_TAG, time_ms))
 
     def add_cached_responses(self, session: int, sequence: int, count: int) -> None:

@@ -1,14 +1,14 @@
 """The timeline: a compact summary of the applied slots, by which nodes check that they decided the same values.
 
-Paxos guarantees the same values unless an acceptor has forgotten votes, for example because its directory was restored
-from an old copy. The state hash cannot detect that when two nodes connect: state hashes are comparable only at the same
-slot, and one node may be ahead.
+Paxos guarantees that all nodes decide the same values, unless an acceptor has forgotten votes. That can happen if its
+directory was restored from an old copy, for example. When two nodes connect, they cannot use the state hash to detect
+such a divergence: state hashes are comparable only at the same slot, and one node may be ahead.
 
-A *run* is a maximal series of consecutive slots with the same *proposer*, which is one process in one ballot.
-Consecutive no-ops also form a run, as does a configuration. A proposer proposes only one value per slot. Two nodes have
-therefore applied the same values up to a slot if their runs start at the same slots with the same proposers. Each run's
-digest covers all runs before it, so one comparison is enough, however far apart the nodes are. Raft's log matching and
-Kafka's leader epochs rest on the same argument.
+A *proposer* here means one process in one ballot. A *run* is a maximal series of consecutive slots with the same
+proposer. Consecutive no-ops also form a run, and a slot with a configuration is a run of its own. A proposer proposes
+only one value per slot. Two nodes have therefore applied the same values up to a slot if their runs start at the same
+slots and have the same proposers. Each run's digest covers all runs before it, so comparing one digest is enough,
+however far apart the nodes are. Raft's log matching and Kafka's leader epochs rest on the same argument.
 """
 
 import sqlite3
@@ -24,7 +24,8 @@ from kvstore.state.database.tables import RUNS
 RUNS_MAX: Final = 4096
 """The number of runs that a node keeps.
 
-An election starts one or two runs, so a peer can be compared unless it has missed thousands of elections.
+An election starts one or two runs. A node can therefore compare its timeline with the timeline of a lagging peer,
+unless the peer has missed thousands of elections.
 """
 
 TAIL_RUNS_MAX: Final = 32
@@ -40,7 +41,7 @@ class Run(NamedTuple):
 
 
 class TimelineTail(NamedTuple):
-    """The part of its timeline that a node sends to peers: how far it has applied, and its newest runs, in order."""
+    """The part of a timeline that a node sends to its peers: how far it has applied, and its newest runs in order."""
 
     applied_end: int = 0
     runs: tuple[Run, ...] = ()
@@ -84,14 +85,16 @@ class Timeline:
         return self._runs[-1] if self._runs else None
 
     def tail(self, runs_max: int = TAIL_RUNS_MAX) -> TimelineTail:
-        """Return the end of the timeline, by default the part to send to a peer."""
+        """Return the newest `runs_max` runs of the timeline. The default is the number that is sent to a peer."""
         return TimelineTail(self._applied_end, tuple(self._runs[-runs_max:]))
 
     def find_divergence(self, peer: TimelineTail) -> int | None:
-        """Return a slot by which the peer's history differs from this node's, or None if no difference is found.
+        """Compare a peer's timeline with this node's timeline.
 
-        None is also the answer if the peer is more than `TAIL_RUNS_MAX` runs ahead. That peer then finds the divergence
-        when it gets this node's tail.
+        Returns:
+            A slot such that the two histories differ at or before it, or None if no difference is found. The result is
+            also None if the peer is more than `TAIL_RUNS_MAX` runs ahead. In that case, the peer finds any divergence
+            when it receives this node's tail.
         """
         end = min(self._applied_end, peer.applied_end)
         our_run = last_run_below(self._runs, end)
@@ -102,6 +105,9 @@ class Timeline:
 
 
 def last_run_below(runs: Sequence[Run], end: int) -> Run | None:
-    """Return the run of slot `end - 1`, which identifies all slots below `end`, or None if `runs` start later."""
+    """Return the run that contains slot `end - 1`, or None if all `runs` start after that slot.
+
+    That run's digest identifies the values of all slots below `end`.
+    """
     count = bisect_left(runs, (end,))
     return runs[count - 1] if count else None

@@ -1,17 +1,18 @@
 """Unlogged records: the log records of applied slots that this node's acceptor log does not have on disk yet.
 
-A node applies the slots that its peers have decided without waiting for its own log. Suppose that the state reached the
-disk, and the node crashed before the log did. The node would then report slots as decided but could not send them to a
-peer, which would need a snapshot instead. Each commit of the state therefore includes the unlogged records, and
-recovery appends them to the log. With a healthy disk there are few or none.
+A node applies the slots that its peers have decided without waiting for its own log to be synced. Suppose that the
+state reaches the disk, and the node crashes before the log does. After a restart, the node would report slots as
+decided that its log lacks. It could not send those slots to a peer, and the peer would need a snapshot instead. Each
+commit of the state therefore includes the unlogged records, and recovery appends them to the log. With a healthy disk
+there are few or no such records.
 
 `docs/internals/protocol.md` calls this invariant *Whole log*.
 
 The records are local to this node: they are not hashed, no quota counts them, and no snapshot or restore keeps them.
 
-They are copies of the records in `LogQueue`, which are either being synced or waiting for the next sync. The node takes
-in no further slots once the waiting records reach `backlog_bytes_max`. The unlogged records therefore take at most
-about twice that size.
+Their size is bounded. They are copies of the records in `LogQueue`, which are either being synced or waiting for the
+next sync. The node takes in no further slots once the waiting records reach `backlog_bytes_max`. The records that are
+being synced have waited under the same limit, so the unlogged records take at most about twice that size.
 """
 
 import sqlite3
@@ -22,7 +23,7 @@ from kvstore.state.database.tables import META
 
 _PREFIX: Final = "unlogged/"
 UNLOGGED_ROWS_GLOB: Final = f"{_PREFIX}*"
-"""Matches the names of the `meta` rows, one per slot."""
+"""Matches the names of the `meta` rows that hold the unlogged records. There is one row per slot."""
 
 
 class Unlogged(NamedTuple):
@@ -48,7 +49,7 @@ def save_unlogged(connection: sqlite3.Connection, unlogged: Unlogged) -> None:
 
 
 def load_unlogged(connection: sqlite3.Connection) -> list[tuple[int, bytes]]:
-    """Return the saved (slot, record) pairs in order. The log may have some of them by now."""
+    """Return the saved (slot, record) pairs in order. The log may have synced some of them since they were saved."""
     rows = META.read(connection, "WHERE name GLOB ? ORDER BY name", UNLOGGED_ROWS_GLOB)
     return [(int(name.removeprefix(_PREFIX)), record) for name, record in rows]
 

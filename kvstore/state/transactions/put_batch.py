@@ -12,7 +12,7 @@ from kvproto.etcd.rpc_pb2 import PutRequest, PutResponse
 
 from kvstore.state.results import CommandResult, PutBatchResult, Result
 
-# The options with which a put needs its key's previous state. A put batch has no fields for them.
+# The options that make a put read its key's previous state. A put batch has no fields for these options.
 _options = attrgetter("prev_kv", "ignore_value", "ignore_lease")
 
 
@@ -47,7 +47,8 @@ def split_entry(entry: Entry) -> Iterator[Entry]:
     for index, (key, value) in enumerate(zip(puts.keys, puts.values, strict=True)):
         yield Entry(
             session=entry.session,
-            # The cap makes the number fit its 64-bit field. So high a sequence is rejected when it is applied.
+            # Cap the sequence number so that it fits its 64-bit field. A put with such a high number is rejected when
+            # it is applied.
             sequence=min(entry.sequence + index, 2**64 - 1),
             acknowledged_below=0 if index else entry.acknowledged_below,
             principal=entry.principal,

@@ -75,7 +75,7 @@ def _reads_value(request: object) -> bool:
 
 
 def read_bytes_bound(index: KeyIndex, txn: ParsedTxn) -> int:
-    """Return the current size of the values that the single-key operations of all branches would read."""
+    """Return the current total size of the values that operations on single keys would read, over all branches."""
     size_bytes = 0
     for kind, operation in txn.success + txn.failure:
         if kind == "request_txn":
@@ -132,13 +132,14 @@ def plan_txn(
     """
     plan = yield from _choose_branches(keyspace, request, budget, pinned_revision)
     operations = list(_operations(plan)) if plan.nested else plan.operations
-    # A plain put adds only a fixed overhead to the response. Such puts are not charged to `budget`, provided that their
-    # response is small enough to be exempt from the limits.
+    # A plain put, which does not read the existing key, adds only a fixed overhead to the response. A transaction of
+    # plain puts is not charged to `budget`, provided that its response is small enough to be exempt from the limits.
     has_small_response = 0 < len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES
     plan.only_puts = has_small_response and _are_plain_puts(operations)
 
     write_set = None
-    # etcd checks all puts before any range, which determines the error if both are invalid.
+    # Check all puts before any range, as etcd does. If a put and a range are both invalid, the client gets the put's
+    # error.
     for kind, operation in operations:
         if kind in EXTENSIONS:
             write_set = write_set or WriteSet(keyspace, budget)
@@ -177,7 +178,10 @@ def _are_plain_puts(operations: list[Operation]) -> bool:
 
 
 def _plan_extension(write_set: WriteSet, kind: str, operation: ParsedExtension) -> int:
-    """Run an extension on `write_set`, store its response and keys in `operation`, and return the work units."""
+    """Plan an extension's writes in `write_set`, and return the work units spent.
+
+    The extension's response and the keys that it puts are stored in `operation`.
+    """
     keys_before = len(write_set.keys)
     bytes_before = write_set.budget.measured_bytes
     operation.response = EXTENSIONS[kind].plan(write_set, operation.request)
@@ -190,7 +194,8 @@ def _plan_extension(write_set: WriteSet, kind: str, operation: ParsedExtension) 
 def check_put_lease(keyspace: Keyspace, request: PutRequest) -> None:
     """Check the lease of a put.
 
-    etcd checks this before `check_key_exists_if_required` for a single put, but after it within a transaction.
+    The order of the checks follows etcd. For a single put, this check comes before `check_key_exists_if_required`.
+    Within a transaction, it comes afterwards.
 
     Raises:
         LeaseNotFound: If the put refers to an unknown lease.
@@ -322,7 +327,12 @@ def _check_revision(keyspace: Keyspace, revision: int) -> None:
 def execute_txn(
     keyspace: Keyspace, plan: Plan, budget: CostBudget, pinned_revision: int | None = None
 ) -> Resumable[TxnResponse]:
-    """Run the result of `plan_txn`. Only a read-only transaction may still raise `LimitExceeded`."""
+    """Execute the plan that `plan_txn` returned.
+
+    Raises:
+        LimitExceeded: If the response of a read-only transaction is too large. Other transactions cannot be rejected at
+            this point.
+    """
     response = TxnResponse()
     yield from _execute(keyspace, plan, response, budget, pinned_revision)
     if pinned_revision is not None:
@@ -402,7 +412,9 @@ def _compare_holds(keyspace: Keyspace, compare: Compare, header: RowHeader | Non
     """Evaluate a compare for one key. If the key is absent, a value compare fails and all other targets are zero."""
     target = compare.target
     holds = _OPERATORS[compare.result]
-    expected = getattr(compare, _OPERAND_FIELDS[target])  # zero or empty if another field is set, as in etcd
+    # A compare may set a field that does not match its target, such as `value` with the target VERSION. As in etcd, the
+    # expected value is then zero or empty.
+    expected = getattr(compare, _OPERAND_FIELDS[target])
     if header is None:
         return target != _VALUE and bool(holds(0, expected))
     actual = keyspace.value(header) if target == _VALUE else getattr(header, _HEADER_FIELDS[target])

@@ -1,8 +1,8 @@
 """Request checks that do not depend on the stored data.
 
-The API runs the checks before proposing, so an invalid request never enters the log. They run again on apply, because
-a release with different checks may have proposed the entry. Their order follows etcd, so a request with several defects
-gets the same error as in etcd. Every `check_` function raises a subclass of `RequestRejected`.
+The API runs the checks before proposing, so an invalid request never enters the log. The checks run again when the
+entry is applied, because a release with different checks may have proposed it. Their order follows etcd, so a request
+with several defects gets the same error as in etcd. Every `check_` function raises a subclass of `RequestRejected`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -90,7 +90,10 @@ message, except that a nested transaction is a `ParsedTxn` and an extension is a
 
 @dataclass(slots=True)
 class ParsedTxn:
-    """A `TxnRequest` as lists. Protobuf builds a new object at each access to a part, so this is faster to traverse."""
+    """A `TxnRequest` converted to Python lists.
+
+    Lists are faster to traverse, because protobuf builds a new Python object each time a part of a message is accessed.
+    """
 
     compares: list[Compare]
     success: list[Operation]
@@ -100,7 +103,10 @@ class ParsedTxn:
 
 @dataclass(slots=True)
 class ParsedExtension:
-    """An operation that etcd lacks. `plan_txn` fills in its `response`, its `write_set` and the `keys` that it puts."""
+    """An operation that etcd lacks.
+
+    `plan_txn` fills in `response`, `write_set` and `keys`. `keys` lists the keys that the operation puts.
+    """
 
     request: Any
     response: Any = None
@@ -109,11 +115,13 @@ class ParsedExtension:
 
 
 def check_txn(request: TxnRequest, limits: StateLimits, *, operations_max: int = 0) -> ParsedTxn:
-    """Check a transaction. Sizes are checked first, which bounds the search for duplicate keys.
+    """Check a transaction, and return it in parsed form.
+
+    The numbers of operations are checked first, so that the search for duplicate keys takes bounded time.
 
     Args:
         limits: The limits on operations and nesting.
-        operations_max: Overrides `limits.txn_operations_max`, unless it is 0.
+        operations_max: If not 0, this overrides `limits.txn_operations_max`.
     """
     written: list[bytes | None] = []
     parsed = _check_and_parse(
@@ -152,10 +160,11 @@ def _check_and_parse(
     failure_count = len(failure)
 
     longest_list = max(compare_count, success_count, failure_count)
-    # A put with a TTL consists of a lease grant and a put. It counts as one operation, so leave out the grants.
+    # A put with a TTL is sent as two operations, a lease grant and a put, but should count as only one. If a list is
+    # too long, count again without the grants.
     if operations_max < longest_list <= 2 * operations_max:
         longest_list = max(compare_count, _count_without_grants(success), _count_without_grants(failure))
-    # etcd has no depth limit, and hence no separate error for it.
+    # etcd has no depth limit and so no error for it. Nesting that is too deep is reported as too many operations.
     if longest_list > operations_max or depth_max == 0:
         raise TooManyOperations
     total = compare_count + success_count + failure_count
@@ -197,7 +206,8 @@ def _check_and_parse(
                 total += nested.total
                 parsed.append(("request_txn", nested))
             case None:
-                raise UnknownOperation if operation.ByteSize() else KeyNotFound  # etcd's error for an empty operation
+                # `KeyNotFound` is the error that etcd returns for an empty operation.
+                raise UnknownOperation if operation.ByteSize() else KeyNotFound
             case kind:
                 extension = getattr(operation, kind)
                 EXTENSIONS[kind].check(extension)
@@ -222,8 +232,8 @@ def check_cluster_version(parsed: ParsedTxn, version: int) -> None:
 
 def check_planned_writes(operations: list[Operation], keys: list[bytes]) -> None:
     """Raise `DuplicateKey` if a put or delete among `operations` writes one of the `keys` that extensions write."""
-    # Reuse the check of puts against deletes: etcd's writes act as the deletes of operation 0, and the extensions' keys
-    # as the puts of operation 1.
+    # Reuse `_check_overlaps`, which checks puts against deletes. Pass all ordinary puts and deletes as if they were
+    # deletes at position 0, and the extensions' keys as puts at position 1.
     written = [
         (interval(request.key, getattr(request, "range_end", b"")), 0)
         for kind, request in operations
@@ -235,11 +245,12 @@ def check_planned_writes(operations: list[Operation], keys: list[bytes]) -> None
 def _check_writes(branch: Iterable[Operation]) -> tuple[list[bytes], list[Interval]]:
     """Reject a branch that could write a key twice.
 
-    The two branches of a nested transaction do not conflict, since only one runs. Deletes may overlap. etcd misses one
-    case that is rejected here: a put in a nested transaction whose key a later nested transaction deletes.
+    The two branches of a nested transaction do not conflict with each other, since only one of them runs. Deletes may
+    overlap each other. One case is rejected here that etcd fails to detect: a nested transaction puts a key, and a
+    later nested transaction deletes that key.
 
     Returns:
-        The keys that the branch puts and the intervals that it deletes, nested ones included.
+        The keys that the branch puts and the intervals that it deletes, including those of nested transactions.
 
     Raises:
         DuplicateKey: If the branch could write a key twice.
@@ -268,9 +279,10 @@ def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]])
         DuplicateKey: If one operation puts a key that another deletes.
     """
     later_deletes = sorted(deletes, key=lambda delete: delete[0].start, reverse=True)
-    # Among the deletes that start at or before the key, `furthest_end` is the highest end, and `furthest_position` is
-    # the position of its operation in the branch. An operation does not conflict with itself, so `runner_up_end` holds
-    # the highest end among the other operations.
+    # For each key, consider the deletes that start at or before it. `furthest_end` is their highest end, and
+    # `furthest_position` is the position in the branch of the operation with that delete. A nested transaction is one
+    # operation that can both put and delete, and it does not conflict with itself. Its puts are therefore checked
+    # against `runner_up_end`, the highest end among the deletes of all other operations.
     furthest_end = _end_sort_key(b"")
     furthest_position = -1
     runner_up_end = furthest_end
@@ -297,7 +309,10 @@ def _end_sort_key(end: bytes | None) -> tuple[bool, bytes]:
 
 
 def _writes_of(operation: Operation) -> tuple[list[bytes], list[Interval]]:
-    """Return the keys that an operation may put and the intervals that it may delete. Check any nested branches."""
+    """Return the keys that an operation may put and the intervals that it may delete.
+
+    If the operation is a nested transaction, also check each of its branches with `_check_writes`.
+    """
     kind, request = operation
     match kind:
         case "request_put":

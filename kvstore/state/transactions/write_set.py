@@ -21,9 +21,9 @@ class WriteSet:
     Attributes:
         keyspace: The state before the transaction.
         budget: The command's budget, which is charged for each put.
-        puts: Maps each key to put to its (value, lease id).
+        puts: The planned puts. Each key maps to (value, lease id).
         keys: The keys of `puts`, in the order of the operations.
-        leases: Maps the id of each lease to grant to its (TTL in seconds, whether it ends with its keys).
+        leases: The planned lease grants. Each lease id maps to (TTL in seconds, `ends_with_keys`).
     """
 
     keyspace: Keyspace
@@ -46,7 +46,7 @@ class WriteSet:
         self.keys.append(key)
 
     def execute(self, keys: Iterable[bytes]) -> Resumable[None]:
-        """Grant the planned leases, and make the puts of `keys` part of the write transaction in progress."""
+        """Grant the planned leases, and execute the planned puts of `keys` in the write transaction in progress."""
         while self.leases:
             lease_id, terms = self.leases.popitem()
             self.keyspace.leases.add(lease_id, *terms)

@@ -43,7 +43,8 @@ class ClusterLayout:
         if base_port < 1 or last_port > 65535:
             raise ClusterError(f"ports {base_port} to {last_port} are not all between 1 and 65535")
         self.data_dir = data_dir.absolute()
-        self._base_port = base_port  # if it came from `free_base_port`, this reference keeps the ports reserved
+        # A port from `free_base_port` is an object that keeps its ports reserved for as long as it is referenced.
+        self._base_port = base_port
         self._is_secure = secure
         self._partitions: Partitions | None = None
         peers = ",".join(f"{i}={self._address(i, offset=1)}" for i in range(1, nodes + 1))
@@ -202,7 +203,10 @@ class Cluster(ClusterLayout, ABC):
         self._halted.add(node_id)
 
     def restart(self, node_id: int, *, environment: Mapping[str, str] | None = None) -> None:
-        """Start a node, first stopping it gracefully if it is running. `environment` applies to this start only."""
+        """Start a node. If it is running, first stop it gracefully.
+
+        `environment` has extra environment variables, which apply to this start only.
+        """
         with self._changing():
             self._stop_node(self._known(node_id), gracefully=True)
             self._check_ports_free(node_id)
@@ -235,7 +239,7 @@ class Cluster(ClusterLayout, ABC):
 
     def remove(self, node_id: int) -> None:
         """Remove a running or dead node from the cluster, and delete its data. The last voter cannot be removed."""
-        # Ask the other nodes first, because this one exits when it is removed.
+        # Send the request to the other nodes first, because the node exits when it is removed.
         others = [i for i in self.node_ids if i != node_id]
 
         def try_to_remove() -> bool:
@@ -247,7 +251,7 @@ class Cluster(ClusterLayout, ABC):
         try:
             with self._connect([*others, node_id]) as client, suppress(NotFound):
                 if not wait_until(try_to_remove, timeout_s=_STALL_S):
-                    client.cluster.remove_member(node_id)  # raises the reason
+                    client.cluster.remove_member(node_id)  # one last attempt, this time letting the error propagate
         except KvError as error:
             raise ClusterError(f"cannot remove node {node_id}: {error}") from error
         with self._changing():
@@ -275,10 +279,15 @@ class Cluster(ClusterLayout, ABC):
     def wait_settled(self, *node_ids: int, timeout_s: float = TIMEOUT_S) -> int:
         """Wait until the given nodes have settled, and return the id of their leader.
 
-        Nodes have *settled* when each is listed as a member by name, votes unless it is a learner, serves clients,
-        follows the same leader, and has applied every slot that was decided before this call. The default is all nodes
-        that have not been killed, terminated or paused. During a partition, pass only the nodes that can reach a
-        quorum.
+        Nodes have *settled* when they follow the same leader, and each of them:
+
+        - appears in the member list with its name,
+        - votes, unless it is a learner,
+        - serves clients, and
+        - has applied every slot that was decided before this call.
+
+        Without `node_ids`, wait for all nodes that have not been killed, terminated or paused. During a partition, pass
+        only the nodes that can reach a quorum.
 
         The first call after `start` also enables authentication in a secured cluster.
         """
@@ -326,7 +335,7 @@ class Cluster(ClusterLayout, ABC):
 
     @abstractmethod
     def _has_joined(self, node_id: int) -> bool:
-        """Return whether a node has published its name and, unless it is a learner, votes."""
+        """Return whether a node is in the member list with its name, and votes unless it is a learner."""
 
     @abstractmethod
     def _serves_linearizable_reads(self, node_id: int) -> bool: ...
@@ -374,17 +383,18 @@ class Cluster(ClusterLayout, ABC):
 
     def _check_running(self, node_ids: Iterable[int]) -> None:
         dead = [i for i in node_ids if not self.is_alive(i)]
-        self._check_nodes()  # after listing the dead nodes, so that none of their fatal errors is missed
+        self._check_nodes()  # check after listing the dead nodes, so that a fatal error of any of them is reported
         if dead:
             raise ClusterError(self._describe(dead[0], None))
 
     def _find_leader(self) -> int | None:
-        """Return the node that leads a majority, or None unless exactly one node appears to."""
+        """Return the node that leads a majority. Return None if no node or several nodes appear to lead a majority."""
         leaders = [i for i in self.node_ids if self.is_alive(i) and self._leads_majority(i)]
         return leaders[0] if len(leaders) == 1 else None
 
     def _connect(self, node_ids: Iterable[int]) -> Client:
-        # Use unary RPCs, because a pipelined client makes an extra write to open its retry session.
+        # Turn off `exactly_once`, so that the client uses unary RPCs. Otherwise it would make an extra write to open
+        # its session.
         return Client(
             map(self.endpoint, node_ids),
             timeout=_CALL_TIMEOUT_S,

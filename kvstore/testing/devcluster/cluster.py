@@ -125,7 +125,10 @@ class LocalCluster(Cluster):
         return ProcessState.PAUSED if is_paused(process) else ProcessState.RUNNING
 
     def exit_code(self, node_id: int) -> int | None:
-        """Return a node's exit code or negated signal number, or None if it is alive or another process's child."""
+        """Return a node's exit code, or the negated number of the signal that killed it.
+
+        Return None if the node is alive, or if another process started it.
+        """
         process = self.process(node_id)
         return processes.reap(process) if process else None
 
@@ -169,9 +172,9 @@ class LocalCluster(Cluster):
                 self._start_node(node_id, {})
 
     def _check_stored_ports(self) -> None:
-        """Raise `ClusterError` if nodes that were started by hand have left data with other peer ports.
+        """Raise `ClusterError` if the directory holds data of nodes that were started by hand with other peer ports.
 
-        The nodes would dial each other at those ports, and never elect a leader.
+        The new nodes would dial each other at the stored ports, and never elect a leader.
         """
         if any(flag.startswith("--peer-addresses") for flag in self._state.server_flags):
             return
@@ -191,7 +194,7 @@ class LocalCluster(Cluster):
                 )
 
     def _keep_layout_of(self, saved: _State) -> None:
-        """Use the nodes and the security of the earlier run, whose data is still in the directory."""
+        """Take the set of nodes and the `secure` option from the earlier run, whose data is still in the directory."""
         if saved.base_port != self._base_port:
             raise ClusterError(
                 f"the cluster in {self.data_dir} has base port {saved.base_port}, not {self._base_port}: "
@@ -201,7 +204,7 @@ class LocalCluster(Cluster):
         self._state.is_secure |= saved.is_secure
 
     def stop(self, *, timeout_s: float = TIMEOUT_S) -> tuple[int, ...]:
-        """Stop all nodes, keeping their data. Return the ids of those that had to be killed after `timeout_s`."""
+        """Stop all nodes, keeping their data. Return the ids of nodes that had to be killed after `timeout_s`."""
         with self._locked():
             state = _read(self.data_dir)
             if state is None:
@@ -284,8 +287,8 @@ class LocalCluster(Cluster):
         def claims_to_lead() -> bool:
             return "\netcd_server_is_leader 1" in self._get(node_id, "/metrics")
 
-        # A linearizable read makes the leader ask a majority. A follower serves such a read too, so check the node's
-        # claim again afterwards.
+        # A linearizable read succeeds only if a majority confirms the leader. But a follower serves such a read too, so
+        # check afterwards that the node still claims to lead.
         return claims_to_lead() and self._get(node_id, "/readyz/linearizable_read") == "ok\n" and claims_to_lead()
 
     def _describe(self, node_id: int, problem: str | None) -> str:

@@ -1,10 +1,12 @@
-"""Hands the calls of a blocking client to its background thread, which it starts and ends.
+"""Starts and stops the background thread of a blocking client, and hands the client's calls to that thread.
 
 The thread starts with the client's first call, and again with its first call in a forked child. A caller may be a
 thread or a gevent greenlet.
 
-The garbage collector runs finalizers on any thread and between any two lines, and they may call the client. Where the
-loop could never answer (`can_wait`), a release or a `close` happens in the background, and any other call is refused.
+The garbage collector runs finalizers on any thread and between any two lines, and a finalizer may call the client. If
+the finalizer has interrupted the client's own work, for example on the event loop's thread, waiting for the loop would
+deadlock. `Bridge.can_wait` detects this. A `close`, or the release of a lock or lease, then runs in the background, and
+any other call raises RuntimeError.
 """
 
 import asyncio
@@ -33,8 +35,8 @@ from kvclient.model.arguments import Duration
 T = TypeVar("T")
 
 _CANNOT_WAIT: Final = (
-    "a finalizer, callback or signal handler cannot wait for the client while it interrupts the client's own work, "
-    "so nothing was sent; make the call from another thread"
+    "this call comes from a finalizer, callback or signal handler that interrupted the client's own work; "
+    "it cannot wait for the client, so nothing was sent; make the call from another thread"
 )
 
 _new_reentrant_lock = unpatched_by_gevent("_thread", "RLock")
@@ -43,8 +45,9 @@ _new_reentrant_lock = unpatched_by_gevent("_thread", "RLock")
 class BlockingDispatcher:
     """The `Dispatcher` of a blocking client. Its coroutines block the thread instead of suspending.
 
-    Everything that a client creates refers to this object, but the background thread does not. So the connections
-    close when this object is garbage collected.
+    The client and every object that it creates, such as a lock or a watch, refer to this dispatcher, but the background
+    thread does not. So once the application has dropped them all, the dispatcher is garbage collected, and its
+    finalizer closes the connections.
     """
 
     def __init__(self, connections: ConnectionManager) -> None:
@@ -106,16 +109,20 @@ class Bridge:
         self._tasks: dict[Waiter, asyncio.Task[Any]] = {}
         self._inbox = Inbox(self._connections, lambda: self._loop)
         self._chain = WakeupChain(self._inbox)
-        self._close_waiter: Waiter | None = None  # the caller of `close`, if it waits for the thread to end
+        self._close_waiter: Waiter | None = None  # the caller of `close`, if it waits for the thread to exit
         return inherited
 
     def can_wait(self) -> bool:
-        """Return whether the loop can answer while the current thread is blocked."""
+        """Return whether the current thread can block on a call without keeping the loop from answering it."""
         reset_clients_if_forked()
-        if process.is_background_thread():  # only another client's loop may wait; a name lookup, say, may not
+        # A background thread may wait only if it runs the loop of another client. This client's loop would wait for
+        # itself. A helper thread, such as a name lookup, must not wait either, because this client's loop may be
+        # waiting for that thread.
+        if process.is_background_thread():
             return asyncio._get_running_loop() not in (None, self._loop)  # noqa: SLF001
         if self._loop is None:
-            return not _is_held_by_this_thread(self._lock)  # otherwise this thread is starting the loop
+            # If this thread holds `_lock`, it was interrupted while it was starting the loop.
+            return not _is_held_by_this_thread(self._lock)
         return not _is_held_by_this_thread(self._fork_lock) or process.is_another_greenlet_forking()
 
     # Key-value calls
@@ -124,11 +131,12 @@ class Bridge:
         """Submit `call` to the session stream and block until it returns a result or raises a `KvError`."""
         if not self.can_wait():
             raise RuntimeError(_CANNOT_WAIT)
-        # This uses the chain's fields directly. With 32 threads, methods would add 8% to the Python calls of a get.
+        # This code accesses the fields of `WakeupChain` directly, for speed. With 32 threads, wrapping them in methods
+        # would add 8% to the Python function calls of a get.
         thread = threading.get_ident()
         is_nested = self._chain.skip_interrupted_call()
         waiter = Waiter(self.pid, self._chain.finished, wakes_next=thread != self._main_thread and not is_nested)
-        is_chained = waiter.wakes_next  # a finalizer's call can still clear `wakes_next`
+        is_chained = waiter.wakes_next  # a copy, because a nested call from a finalizer can clear `wakes_next`
         call.future = waiter
         try:
             if is_chained:
@@ -136,12 +144,12 @@ class Bridge:
             with self._lock:
                 loop = self._ensure_loop()
                 self._inbox.calls.append(call)
-            if not waiter.wakes_next:  # the main thread or a greenlet
+            if not waiter.wakes_next:  # the main thread, a greenlet or a nested call
                 loop.notify()
             elif not self._chain.callers_to_wake:  # otherwise the last thread in the chain wakes the loop
                 self._inbox.schedule_drain()
             waiter.wait()
-        except BaseException:  # interrupted
+        except BaseException:  # interrupted, for example by KeyboardInterrupt
             if waiter.pid == self.pid:
                 self._call_on_loop(self._abandon, call)
             raise
@@ -158,7 +166,7 @@ class Bridge:
             if driver is not None:
                 driver.abandon(call)
 
-    # Other calls, whose tasks are started and cancelled on the loop's thread
+    # Other calls, which run as asyncio tasks. The tasks are started and cancelled on the loop's thread.
 
     def run_as_task(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` on the loop and block until it finishes. An interrupt cancels it."""
@@ -226,11 +234,13 @@ class Bridge:
             pass  # the loop is closed, and has failed all calls
 
     def close(self, *, wait: bool) -> None:
-        """Fail pending calls, close the connections and end the thread. A finalizer must not `wait` for that."""
+        """Fail pending calls, close the connections and stop the thread. A finalizer must pass `wait=False`."""
         if sys.is_finalizing():
             return
         interrupts_client = not self.can_wait() or _is_held_by_this_thread(self._lock)
-        if wait and interrupts_client:  # the new thread gets `_lock` once any call has been handed over whole
+        # If this call has interrupted the client's own work, close from a new thread. The new thread gets `_lock` only
+        # after the interrupted call has been completely handed to the loop.
+        if wait and interrupts_client:
             process.start_thread(lambda: self.close(wait=False))
             return
         self._chain.skip_interrupted_call()
@@ -245,11 +255,11 @@ class Bridge:
         if waiter is not None:
             waiter.wait()
 
-    # The loop's thread, from start to end
+    # Code that runs on the loop's thread
 
     def _run_loop(self, loop: NotifiableLoop, fork_lock: Any) -> None:
         """Run the loop until `close` stops it. Then shut down, and wake all callers that are still blocked."""
-        self._loop = loop  # for `can_wait`, as this thread may be ahead of the one that started it
+        self._loop = loop  # `can_wait` needs `_loop`, and this thread may get here before `_ensure_loop` has set it.
         with fork_lock:
             process.fork_locks.add(fork_lock)
             try:
@@ -278,10 +288,10 @@ def _is_held_by_this_thread(reentrant_lock: Any) -> bool:
 
 
 class _ForkSafeSelector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]
-    """Waits with `poll`, which unlike epoll has no kernel state for a child to inherit.
+    """A selector that waits with `poll`, which unlike epoll has no kernel state for a child process to inherit.
 
-    The loop's thread holds `fork_lock` except while it waits. The lock is taken before each fork, so that the process
-    forks only while that thread is idle.
+    The loop's thread holds `fork_lock` except while it waits for I/O. A hook acquires the same lock before each fork,
+    so that the process forks only while the loop's thread is idle.
     """
 
     if hasattr(selectors, "PollSelector"):

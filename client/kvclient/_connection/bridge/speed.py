@@ -41,7 +41,9 @@ class NotifiableLoop(asyncio.SelectorEventLoop):
         self.add_reader(receiver, on_readable)
 
     def notify(self) -> None:
-        with suppress(OSError):  # the loop has unread notifications, or is closed and has failed all calls
+        # If the send fails, either the socket is full of unread notifications, so the loop will wake anyway, or the
+        # loop is closed and has already failed all calls.
+        with suppress(OSError):
             self._sender.send(b"\0")
 
     def close(self) -> None:
@@ -51,12 +53,14 @@ class NotifiableLoop(asyncio.SelectorEventLoop):
 
 
 class Inbox:
-    """Carries key-value calls from any thread to the session driver, without an asyncio task for each.
+    """Carries key-value calls from any thread to the session driver, without creating an asyncio task for each call.
 
-    A task makes a get cost 1.3 times as much with one calling thread, and 2.5 times as much with 32.
+    With a task per call, a get would take 1.3 times the CPU time with one calling thread, and 2.5 times with 32
+    threads.
 
     Args:
-        get_loop: Returns the loop that calls `drain` when it is notified, or None if it has not started.
+        get_loop: Returns the event loop, or None if the loop has not started. The loop calls `drain` when it is
+            notified.
 
     Attributes:
         calls: The calls not yet submitted to the session driver.
@@ -71,7 +75,7 @@ class Inbox:
         self.has_concurrent_callers = False
 
     def schedule_drain(self) -> None:
-        """Have the loop call `drain`, unless it is about to."""
+        """Have the loop call `drain`, unless that call is already scheduled."""
         if not self._drain_scheduled and (loop := self._get_loop()) is not None:
             self._drain_scheduled = True
             loop.notify()
@@ -79,7 +83,7 @@ class Inbox:
     def drain(self) -> None:
         """Submit the calls to the session driver, and send them. Runs on the loop's thread."""
         # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch (4% less CPU time).
-        queue_length = 0 if self.has_concurrent_callers else 1  # a lone caller does not wait
+        queue_length = 0 if self.has_concurrent_callers else 1  # with a single caller, skip the wait below
         while len(self.calls) > queue_length:
             queue_length = len(self.calls)
             _sleep(0)
@@ -104,17 +108,18 @@ class WakeupChain:
 
     Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
     arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
-    which sends their new calls as one batch. With 32 threads, waking each directly takes 1.4 times the CPU time.
+    which sends their new calls as one batch. With 32 threads, waking each thread directly takes 1.4 times the CPU time.
 
-    KeyboardInterrupt can stop the main thread at any point, and a greenlet can be killed, so the chain never depends
-    on such a caller, whose `wakes_next` is false. The thread that wakes it also wakes the next caller, and each of
-    its calls wakes the loop directly.
+    The chain never relies on the main thread or on a greenlet to wake the next caller, because KeyboardInterrupt can
+    stop the main thread at any point, and a greenlet can be killed. Such a caller has `wakes_next` set to False.
+    Whichever thread wakes that caller also wakes the next one. When such a caller makes a call, it wakes the loop
+    directly.
 
     Attributes:
         finished: The callers that got their result in this iteration of the loop.
-        callers_to_wake: The rest of the running chain.
-        waiters_by_thread: The callers with `wakes_next`. Each adds itself before its call, and afterwards calls
-            `wake_next_caller` and removes itself.
+        callers_to_wake: The callers in the current chain that have not been woken yet.
+        waiters_by_thread: The callers that have `wakes_next` set, by thread id. Each caller adds itself before its
+            call. After the call, it calls `wake_next_caller` and removes itself.
     """
 
     def __init__(self, inbox: Inbox) -> None:
@@ -124,7 +129,10 @@ class WakeupChain:
         self.waiters_by_thread: dict[int, Waiter] = {}
 
     def start(self) -> None:
-        """Start the chain of wakeups just before the loop waits. A caller woken earlier would only block on the GIL."""
+        """Start the chain of wakeups. This is called just before the loop waits for I/O.
+
+        A caller that was woken earlier would only block on the GIL.
+        """
         if self.finished:
             self.callers_to_wake += self.finished
             self.finished.clear()
@@ -145,7 +153,11 @@ class WakeupChain:
             self._inbox.schedule_drain()
 
     def skip_interrupted_call(self) -> bool:
-        """Let the chain go on without a call of this thread that a finalizer has interrupted. Return whether it has."""
+        """If this thread is already inside a call, take that outer call out of the chain, and return True.
+
+        This happens when a finalizer interrupts a call and uses the client itself. The outer call cannot wake the next
+        caller until the finalizer returns, so the chain must continue without it.
+        """
         interrupted = self.waiters_by_thread.get(threading.get_ident())
         if interrupted is None:
             return False

@@ -1,4 +1,4 @@
-"""Blocks a caller until its result is there, in a way that works with signals, forks and gevent."""
+"""Blocks a caller until its result has arrived, in a way that works with signals, forks and gevent."""
 
 import importlib
 import os
@@ -8,13 +8,18 @@ from typing import Any, Final
 from kvclient._connection.process import unpatched_by_gevent, uses_gevent
 from kvclient.errors import Code, UnknownOutcome
 
-_SIGNAL_POLL_S: Final = 0.5  # a signal that arrives just as the main thread blocks is handled only when it wakes
+# How often the main thread wakes while it waits. If a signal arrives just as the thread blocks, the signal is not
+# handled until the thread next wakes.
+_SIGNAL_POLL_S: Final = 0.5
 
 _new_lock = unpatched_by_gevent("_thread", "allocate_lock")
 
 
 class Waiter:
-    """A minimal future for one blocked caller. Setting its result only adds it to `finished`, to be woken later.
+    """A minimal future for one blocked caller.
+
+    Setting the result does not wake the caller. It only adds the waiter to `finished`, and the `WakeupChain` wakes the
+    caller later.
 
     Attributes:
         lock: Starts out held. The caller blocks on this lock, so releasing it wakes the caller.
@@ -72,7 +77,7 @@ class Waiter:
 
 
 class _GreenletLock:
-    """A held lock that any thread may release, and that blocks only the greenlet that waits for it."""
+    """A lock that starts out held. Any thread may release it, and waiting for it blocks only the current greenlet."""
 
     def __init__(self) -> None:
         self._event = importlib.import_module("gevent.event").Event()

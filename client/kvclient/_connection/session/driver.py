@@ -3,12 +3,12 @@
 A batch is sent after the other tasks of the current loop iteration have run, so that their calls share it. Calls have
 no task or timer of their own: one timer tracks the earliest deadline.
 
-The driver connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for
-its calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
+The driver connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for its
+calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
 
-Opening a session is a write, so it is slow on every server if the nodes are far apart or their disks are slow. An
-attempt that has timed out (a *slow open*) therefore keeps running while the next endpoint is tried. The driver uses
-the first attempt that succeeds.
+Opening a session is a write. If the nodes are far apart or their disks are slow, it is slow on every server, so
+starting over elsewhere would not help. An attempt that has timed out (a *slow open*) therefore keeps running while the
+next endpoint is tried. The driver uses the first attempt that succeeds.
 """
 
 import asyncio
@@ -82,7 +82,7 @@ class SessionDriver:
     # Calls
 
     def submit(self, call: PendingCall, *, flush_soon: bool = True) -> None:
-        """Queue a call whose future will receive the outcome. Without `flush_soon`, the caller must `flush`.
+        """Queue a call, whose future will receive the outcome. If `flush_soon` is False, call `flush` afterwards.
 
         Raises:
             ResourceExhausted: If the queue is full.
@@ -155,9 +155,11 @@ class SessionDriver:
         else:
             # This calls `_on_cluster_changed` if the cluster id differs from the last one seen.
             self._context.cluster.record_and_check_id(batch.header.cluster_id, endpoint=stream.endpoint)
-            if stream is self._stream:  # a change of the cluster id drops all streams
+            if stream is self._stream:  # False if the cluster id has just changed, which drops all streams
                 self._activate(stream, batch)
-                # Only the session moves on to the leader. Watches and renewals stay spread over the nodes.
+                # Record the preferred endpoint here, but not after a switch to the leader. That way only the session
+                # moves to the leader, and the watches and lease renewals of different clients stay spread over the
+                # nodes.
                 self._context.preferred_endpoint = stream.endpoint
         self._advance()
 
@@ -181,9 +183,9 @@ class SessionDriver:
                 self.is_supported = False
                 self._shut_down(failure, failure.as_error(StreamUnsupported))
                 return
-            # A server that rejects the client's cluster id names its own in the error.
+            # A server that rejects the client's cluster id includes the id of its own cluster in the error.
             self._context.cluster.record_and_check_id(failure.new_cluster_id, endpoint=stream.endpoint)
-            if stream is not self._stream:  # a change of the cluster id drops all streams
+            if stream is not self._stream:  # the cluster id has just changed, which dropped all streams
                 return
 
             if stream.has_timed_out:
@@ -253,7 +255,8 @@ class SessionDriver:
 
         addresses = self._context.allowed_addresses(leader.client_urls)
         target = self._hints.choose_leader_address(addresses, connected=stream.endpoint, now=self.loop.time())
-        if target is not None and not self._context.is_transient:  # one command is not worth a second connection
+        # A client that exists for one shell command is too short-lived to benefit from a second connection.
+        if target is not None and not self._context.is_transient:
             self._leader_stream = self._open(target)
 
     def _abort_switch(self, stream: "_SessionStream") -> None:
@@ -290,11 +293,14 @@ class SessionDriver:
     def _fail_over(self, failure: Failure) -> None:
         """Close the streams and move on to the next endpoint. If no other server could help, fail all calls."""
         self._drop_streams()
-        # A leader's advertised address is not tried again, so its failure would be reported long after it was true.
+        # The engine remembers the failure, and reports it when a call times out. Do not give it the failure of a
+        # leader's advertised address: that address is not tried again, so the failure would be out of date by the time
+        # it was reported.
         is_tried_again = failure.endpoint in self._context.endpoints
         self._engine.on_stream_lost(failure if is_tried_again else None, self.loop.time())
         try:
-            backoff_s = self._failover.on_failure(failure, Request.STREAM)  # each call has a deadline of its own
+            # No time limit is passed, because each call has its own deadline.
+            backoff_s = self._failover.on_failure(failure, Request.STREAM)
         except KvError:
             self._engine.fail_all(failure)
             return
@@ -406,7 +412,7 @@ class _SessionStream:
         return self._pool.on_failure(self._rpc, failure)
 
     async def finish(self, timeout_s: float) -> None:
-        """Half-close the RPC, and give the server `timeout_s` to end it too before the connection is closed."""
+        """Half-close the RPC, and wait up to `timeout_s` for the server to close its side. Then cancel the RPC."""
         self._rpc.send(b"", is_last=True)
         await asyncio.wait([self._task], timeout=timeout_s)
         await asyncio.wait([self.stop()])
@@ -440,7 +446,11 @@ class _SessionStream:
             self._driver.on_failure(self, self.report_to_pool(status))
 
     def _check_opened(self, is_new_session: bool) -> None:
-        """Handle the timeout for opening the session: fail the RPC, unless it is open or is kept as a slow open."""
+        """Handle the timeout for opening the session.
+
+        Fail the RPC, unless the session has opened in time, or the driver lets this attempt continue while it tries the
+        next endpoint.
+        """
         if self.first_batch is not None:
             return
         self.has_timed_out = True

@@ -45,7 +45,7 @@ QUEUED_CALLS_MAX: Final = 100_000
 BATCH_BYTES_MAX: Final = 3 * 512 * 1024  # servers reject messages above about 2 MiB
 DEADLINE_RESOLUTION_S: Final = 0.01
 
-# A global is faster to look up than a member of an enum.
+# Aliases for the hot path: a global is faster to look up than a member of an enum.
 _SENT = State.SENT
 _DONE = State.DONE
 _QUEUED = State.QUEUED
@@ -97,7 +97,9 @@ class SessionEngine:
         """Queue a call, or raise `ResourceExhausted` if the queue is full."""
         if len(self._queue) >= QUEUED_CALLS_MAX:
             raise errors.ResourceExhausted(
-                code=Code.RESOURCE_EXHAUSTED, message=f"{QUEUED_CALLS_MAX} calls are queued", endpoint=self.endpoint
+                code=Code.RESOURCE_EXHAUSTED,
+                message=f"{QUEUED_CALLS_MAX} calls are queued, which is the client's limit; make fewer calls at a time",
+                endpoint=self.endpoint,
             )
         self._queue.append(call)
         if call.deadline < self._earliest_deadline:  # noqa: PLR1730  # twice as fast as min()
@@ -287,7 +289,8 @@ class SessionEngine:
             window.last_activity_at = now
         if message.entries:
             writes.last_write_at = now
-        message.acknowledged_below = writes.first_unacknowledged()  # servers may discard older cached responses
+        # Tell the servers that they may discard the cached responses to writes below this sequence number.
+        message.acknowledged_below = writes.first_unacknowledged()
         return message
 
     def take_results(self) -> list[tuple[PendingCall, Any]]:
@@ -323,7 +326,10 @@ class SessionEngine:
         return min(deadline, self._backoff.no_leader_failover_at) if self._window.is_open else deadline
 
     def fail_all(self, failure: Failure, error: KvError | None = None) -> None:
-        """Fail every call with `error` or `failure`; writes that may have been applied get `UnknownOutcome`."""
+        """Fail every call with `error`, or with `failure` if `error` is None.
+
+        Writes that may have been applied fail with `UnknownOutcome` instead.
+        """
         for call in list(self._unfinished_calls()):
             self._fail(call, pending.abort_error(call, failure, error))
         self._window.close()
@@ -335,16 +341,17 @@ class SessionEngine:
     # Sending
 
     def _fill(self, batch: BatchBuilder, source: deque[PendingCall]) -> None:
-        """Move calls from the front of `source` into `batch`, until one must wait. No call overtakes that one."""
+        """Move calls from the front of `source` into `batch`, in order. Stop at the first call that must wait."""
         window = self._window
         writes = self._writes
         reads = self._reads
         message_bytes_limit = window.bytes_in_flight + BATCH_BYTES_MAX
         bytes_limit = min(window.bytes_max, message_bytes_limit)
-        # The server caches responses only for recent sequence numbers, so stay close to the oldest unanswered write.
+        # The server caches responses only for recent sequence numbers, so new writes must not get too far ahead of the
+        # oldest unanswered write.
         sequence_limit = writes.first_unacknowledged() + window.requests_max
 
-        # This loop runs once for every call, so its steps are not methods of their own.
+        # This loop runs once for every call, so its steps are inlined for speed.
         while source:
             waits_for_response = window.requests_in_flight >= window.requests_max
             if waits_for_response:
@@ -421,11 +428,14 @@ class SessionEngine:
             if call is None:
                 continue
             state = call.state
-            if state is not _RETRY:  # a call awaiting retry accepts the result but is not counted in the window
+            # A call that is waiting to be resent can still take this result, but it is not counted in the window, so
+            # there is nothing to subtract.
+            if state is not _RETRY:
                 requests -= 1
                 size_bytes -= call.size_bytes
             if state is not _DONE:
-                if call.parse is parse_put:  # true of every put, whereas Kind.PUT excludes puts with a lease
+                # This test matches every put. Testing for `Kind.PUT` would miss puts with a lease.
+                if call.parse is parse_put:
                     call.state = _DONE
                     results.append((call, PutResult(revision)))
                 else:
@@ -470,8 +480,8 @@ class SessionEngine:
         if rejection.session_expired and not call.is_read:
             self._on_session_expired(call, rejection.message, now)
         elif self._can_log_in and is_stale_token(failure):
-            # For a write, the server has cached this rejection under its sequence number. No attempt was applied,
-            # and the retry needs a new number.
+            # Log in again and retry. If the call is a write, no attempt of it was applied. The server has cached this
+            # rejection under the write's sequence number, so the retry needs a new number.
             self._finish(call)
             call.sequence = 0
             call.in_doubt = False
@@ -524,7 +534,7 @@ class SessionEngine:
 
 def _covers_every_attempt(rejection: Failure) -> bool:
     """Return whether the rejection of a retry proves that no earlier attempt was applied either."""
-    # Every node refuses an invalid request. The other rejections listed here come from the state machine, which
-    # answers a retry as it answered the first attempt.
+    # An invalid request is refused by every node, so earlier attempts were refused too. The other rejections listed
+    # here come from the state machine, which gives a retry the same answer as the first attempt.
     codes = (Code.INVALID_ARGUMENT, Code.OUT_OF_RANGE, Code.NOT_FOUND)
     return rejection.code in codes or rejection.reason == Reason.TOO_EXPENSIVE or rejection.message.startswith(NO_SPACE)

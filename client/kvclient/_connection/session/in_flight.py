@@ -25,7 +25,9 @@ from kvclient.model.results import KeyValue
 REQUESTS_MAX: Final = 4096
 DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # used if the server announces no limit
 DRAIN_TIMEOUT_S: Final = 0.5  # how long a stream that is about to be replaced waits for outstanding responses
-SESSION_IDLE_MAX_S: Final = 300.0  # servers keep an idle session for ten minutes at least
+# After this long without a write, the client opens a new session before it writes again. Servers keep an idle session
+# for at least ten minutes.
+SESSION_IDLE_MAX_S: Final = 300.0
 FAILOVER_AFTER_S: Final = 0.5  # how long a server may keep rejecting calls before another is tried
 
 
@@ -63,7 +65,8 @@ class SendWindow:
         assert not self.is_open, "a stream is already open"
         assert not self.requests_in_flight, "requests are in flight without a stream"
         self.is_open = True
-        # A healthy server is silent while a request travels to the leader, and from there to a quorum.
+        # Extend the timeouts by two round trips, because even a healthy server is silent while a request travels to the
+        # leader, and from there to a quorum.
         travel_s = 2 * opened.round_trip_timeout_ms / 1000
         self._stall_timeout_s = stall_timeout_s + travel_s
         self._drain_timeout_s = DRAIN_TIMEOUT_S + travel_s
@@ -124,7 +127,10 @@ class InFlightReads:
         self.next_sequence = 1
 
     def on_get_results(self, response: GetResults, window: SendWindow, results: list[tuple[PendingCall, Any]]) -> None:
-        """Remove the answered gets from `window`. Append `(call, result)` to `results` unless a get was abandoned."""
+        """Remove the answered gets from `window`, and append `(call, result)` to `results`.
+
+        Nothing is appended for a get that was abandoned.
+        """
         reads = self.by_sequence
         columns = (
             response.read_ids[:],
@@ -170,9 +176,9 @@ class InFlightWrites:
 
     Whether a write can be retried depends on its earlier attempts:
 
-    - A write that was in flight when its stream was lost is in doubt. So is a write that the server rejected with
-      `outcome_unknown`. Such a write may still be applied at any moment, even if a server refuses a later attempt. It
-      is retried in its original session, until a response reveals the outcome or its deadline passes.
+    - A write is in doubt if it was in flight when its stream was lost, or if the server rejected it with
+      `outcome_unknown`. Such a write may still be applied at any time, even if a server refuses a later attempt. It is
+      retried in its original session, until a response reveals the outcome or its deadline passes.
     - A rejected write that is not in doubt was never applied. It may be retried even in a new session.
 
     Attributes:
@@ -225,7 +231,8 @@ class InFlightWrites:
     def drop_retries_near_deadline(self, now: float) -> None:
         """Stop retrying writes that are near their deadline and not in doubt.
 
-        They then fail as certainly not applied, whereas a retry that timed out in flight would have an unknown outcome.
+        At their deadline, these writes then fail with an error that says they were not applied. If they were retried
+        and timed out in flight, their outcome would be unknown.
         """
         if self.retries:
             min_deadline = now + WRITE_RETRY_MARGIN_S
@@ -251,7 +258,9 @@ class InFlightWrites:
 
 
 class BackoffQueue:
-    """Calls rejected as UNAVAILABLE, such as for lack of a leader, to retry together after an exponential backoff.
+    """Holds calls that were rejected as UNAVAILABLE, and retries them together after an exponential backoff.
+
+    A server rejects calls in this way when it has no leader, for example.
 
     Args:
         rng: Source of backoff jitter.

@@ -39,7 +39,7 @@ class Kind(enum.Enum):
     READ = "read"  # any read other than a plain get
 
 
-# The name of the protobuf oneof field that holds each type of request, and likewise its response.
+# For each type of request, the name of the protobuf oneof field that holds it. The response's field has the same name.
 _FIELDS: Final = {
     PutRequest: "put",
     RangeRequest: "range",
@@ -260,7 +260,7 @@ def session_expired_error(message: str, endpoint: str) -> KvError:
 
 
 def too_large_error(call: PendingCall, *, endpoint: str, bytes_max: int) -> KvError:
-    """Return the error for a call that alone exceeds the server's window, its limit on bytes in flight."""
+    """Return the error for a call that is larger than the server's whole window (its limit on bytes in flight)."""
     message = f"request of {call.size_bytes} bytes exceeds the server's window of {bytes_max} bytes"
     if may_be_applied(call):  # a previous server may have accepted it
         return errors.UnknownOutcome(code=Code.RESOURCE_EXHAUSTED, message=message, endpoint=endpoint)

@@ -74,7 +74,8 @@ def add_user(settings: Settings, name: str, *, no_password: bool) -> None:
     """
     client = settings.connect()
     password = None
-    if not no_password:  # otherwise NAME is a certificate's common name, which may itself contain a colon
+    # With --no-password, NAME is not split: it is a certificate's common name, which may contain a colon.
+    if not no_password:
         name, _, password = name.partition(":")
         password = password or _read_new_password(name)
     client.auth.add_user(name, password)
@@ -249,10 +250,11 @@ def grant_permission(
 ) -> None:
     """Give the role NAME access to keys.
 
-    That is KEY, or the keys in [KEY, END). There are no wildcards: use --prefix.
+    The permission covers the single key KEY or, if END is given, the keys from KEY up to but not including END.
+    Wildcards such as "*" have no special meaning. To cover all keys that begin with KEY, use --prefix.
 
-    This replaces the role's permission for exactly these keys, so granting write withdraws read. For both, grant
-    readwrite.
+    If the role already has a permission for exactly the same keys, the new permission replaces it. For example,
+    granting write takes away an earlier read permission. To allow both, grant readwrite.
 
     \b
     Examples:
@@ -269,7 +271,7 @@ def grant_permission(
     client.auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
 
     if withdrawn:
-        print_error(f"warning: granting {access} withdraws {withdrawn} for these keys; for both, grant readwrite")
+        print_error(f"warning: granting {access} withdraws {withdrawn} for these keys; to allow both, grant readwrite")
     looks_like_pattern = b"*" in key
     looks_like_folder = key.endswith(b"/") and not prefix
     if not range_end and (looks_like_pattern or looks_like_folder):
@@ -282,7 +284,11 @@ def grant_permission(
 
 
 def _find_withdrawn(client: Client, role_name: str, access: Access, keys: KeyRange) -> str | None:
-    """Return the access that a role would lose by a grant. A failure only loses the warning."""
+    """Return the access, "read" or "write", that the role would lose if it were granted `access` to `keys`.
+
+    Return None if it would lose nothing. Also return None if the lookup fails, since the result is used only for a
+    warning.
+    """
     if access == "readwrite":
         return None
     with suppress(KvError):
@@ -299,7 +305,9 @@ def _find_withdrawn(client: Client, role_name: str, access: Access, keys: KeyRan
 def revoke_permission(
     settings: Settings, name: str, key: bytes, end: bytes | None, *, prefix: bool, from_key: bool
 ) -> None:
-    """Remove a permission of the role NAME. Name its keys exactly as they were granted.
+    """Remove a permission of the role NAME.
+
+    Give KEY, END and the options exactly as you did when you granted the permission.
 
     \b
     Example:

@@ -28,8 +28,8 @@ KINDS: Final = ("put", "get", "mixed", "txn")
 KEY_PREFIX: Final = "bench/"
 ERROR_PAUSE_S: Final = 0.02  # keeps a worker from spinning on immediate errors
 PERCENTILES = (50.0, 90.0, 99.0, 99.9)
-BAR_WIDTH = 40  # of the longest histogram bar, in characters
-REFRESH_INTERVAL_S = 0.1  # of the progress bar
+BAR_WIDTH = 40  # the length of the longest histogram bar, in characters
+REFRESH_INTERVAL_S = 0.1  # the time between updates of the progress bar
 
 # Bucket N holds the latencies from `_SMALLEST_S * _BUCKET_RATIO**N` up to the start of the next bucket.
 _BUCKET_RATIO: Final = 1.02

@@ -23,11 +23,14 @@ from kvclient.model.results import EndpointCallers
 def callers(settings: Settings, *, sort: str, seconds: float) -> None:
     """Show who uses the most time and memory, and who is slowed.
 
-    A caller is a user, or a host while authentication is disabled. All who have not logged in on a port count as one
-    anonymous caller. "time" is a caller's share of the node's time during the measurement, and "waiting" the share
-    during which it waited for its turn. "cut off" counts its connections that were closed to free memory.
+    Prints a row for each caller of each endpoint. A caller is a user or, while authentication is disabled, a host. The
+    connections to one port that have not logged in count together as one anonymous caller.
 
-    Measures each endpoint. Needs the root role. Exits with 3 if an endpoint fails.
+    The column "time" is the share of the node's time that the caller used during the measurement. "waiting" is the
+    share of the measurement during which the caller's work had to wait for its turn. "cut off" is the number of the
+    caller's connections that the node has closed to free memory.
+
+    Needs the root role. Exits with 3 if an endpoint fails.
 
     \b
     Examples:

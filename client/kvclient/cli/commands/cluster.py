@@ -34,7 +34,7 @@ def status(settings: Settings) -> None:
 def member() -> None:
     """List, add, promote, update and remove cluster members.
 
-    Member ids are decimal. A change returns once it is in effect.
+    Member ids are decimal. A command that changes the membership waits until the change has taken effect.
 
     \b
     Example:
@@ -47,9 +47,11 @@ def member() -> None:
 def list_members(settings: Settings) -> None:
     """List the members with their role, reachability, lag and release.
 
-    Reachability and lag (in log entries) are the leader's view. If the endpoint has no leader, they are shown as "-"
-    and the list may be out of date. The release is "-" for a member that the endpoint is not connected to.
-    A last line says if an upgrade is pending.
+    The leader reports whether it can reach each member, and by how many log entries the member lags behind. If the node
+    that answers has no leader, these two columns show "-", and the list may be out of date. The release is shown as "-"
+    for a member that the answering node is not connected to.
+
+    If an upgrade is pending, a line after the list says what to do next.
 
     \b
     Examples:
@@ -68,10 +70,12 @@ def list_members(settings: Settings) -> None:
 def add(settings: Settings, peer_address: str, *, member_id: int | None, learner: bool) -> None:
     """Register a member and print its id.
 
-    PEER_ADDRESS is the HOST:PORT at which other members reach the new one. Start its node with kv-server --join. A
-    joining node normally registers itself. This command is required only if the node's TLS certificate names a host but
-    no member id, because such a certificate is accepted only from known members. The member does not vote until it has
-    caught up.
+    PEER_ADDRESS is the HOST:PORT at which the other members reach the new member. Afterwards, start the new node with
+    kv-server --join. The member does not vote until it has caught up.
+
+    You usually do not need this command, because a joining node registers itself. You need it only if the node's TLS
+    certificate contains a host name but no member id. The cluster accepts such a certificate only from a member that is
+    already registered.
 
     \b
     Example:
@@ -85,7 +89,9 @@ def add(settings: Settings, peer_address: str, *, member_id: int | None, learner
 @_member_id_argument
 @click.pass_obj
 def promote(settings: Settings, member_id: int) -> None:
-    """Make the learner ID a voter. It must have caught up.
+    """Promote the learner with the given ID to a voter.
+
+    The learner must have caught up with the leader.
 
     \b
     Example:
@@ -133,8 +139,9 @@ def remove(settings: Settings, member_id: int) -> None:
 def finalize_upgrade(settings: Settings) -> None:
     """Raise the cluster version after an upgrade.
 
-    This enables the features of the new release, which every member must be running. Until then, the nodes can go back
-    to the previous release without losing a write; afterwards they cannot. If no upgrade is pending, nothing changes.
+    This enables the features of the new release. Every member must already be running that release. Before you run this
+    command, the nodes can go back to the previous release without losing a write. Afterwards, they cannot go back. If
+    no upgrade is pending, nothing changes.
 
     \b
     Example:

@@ -1,4 +1,7 @@
-"""The `kv-client context` commands, which edit the file of `kvclient._contexts`. They contact no cluster."""
+"""The `kv-client context` commands, which edit the file of saved contexts (see `kvclient._contexts`).
+
+These commands do not contact a cluster.
+"""
 
 import os
 from collections.abc import Iterator
@@ -26,9 +29,16 @@ from kvclient.cli.parsing.suggestions import SuggestingGroup
 def context() -> None:
     """Save the settings of clusters under names, and select one.
 
-    A command uses --context or --endpoints; or else KV_CONTEXT or KV_ENDPOINTS; or else the selected context. So do
-    kv-admin and Client.from_env. A context takes no credentials from variables, and gives none to other endpoints.
-    The name "default" stands for no context.
+    A context holds the endpoints and credentials of one cluster. kv-client, kv-admin and Python's Client.from_env
+    choose their cluster from the first of these sources that is present:
+
+    \b
+      1. The option --context or --endpoints.
+      2. The environment variable KV_CONTEXT or KV_ENDPOINTS.
+      3. The context that you selected with "kv-client context use".
+
+    A context is never combined with credentials from environment variables, and its own credentials are never sent to
+    other endpoints. The name "default" means that no context is used.
 
     Contexts are kept in $XDG_CONFIG_HOME/kvstore/contexts.toml, by default under ~/.config.
 
@@ -44,9 +54,10 @@ def context() -> None:
 def add(settings: Settings, name: str) -> None:
     """Save a context, without selecting it.
 
-    It has the options --endpoints, --cacert, --cert, --key, --user and --password-file of this command line, and
-    nothing from variables. Files are saved as absolute paths. A password is never saved: without --password-file,
-    commands prompt for it.
+    The context stores the options --endpoints, --cacert, --cert, --key, --user and --password-file that you pass to
+    this command. Environment variables are ignored. For a file, the context stores the absolute path.
+
+    A password is never saved. If the context has a user but no password file, each command prompts for the password.
 
     \b
     Examples:
@@ -56,7 +67,10 @@ def add(settings: Settings, name: str) -> None:
     """
     given = settings.given_credentials
     if "endpoints" not in given.on_command_line or given.context_option is not None:
-        raise click.UsageError("a new context needs --endpoints, and takes nothing from variables or from --context")
+        raise click.UsageError(
+            "a new context needs --endpoints on the command line; it cannot copy settings from environment variables "
+            "or from --context"
+        )
     options = given.options_given()
     for setting, value in options.items():
         if not value:
@@ -77,7 +91,10 @@ def add(settings: Settings, name: str) -> None:
 
 
 def _check_usable(new: Context) -> None:
-    """Raise ValueError if no client could be created. A client connects only when it is used."""
+    """Raise ValueError if no client can be created from the context's settings.
+
+    This does not contact the cluster, because a client connects only when it is first used.
+    """
     if new.password_file:
         read_password(new.password_file)
     AsyncClient(new.endpoints, ca_cert=new.cacert, cert=new.cert, key=new.key)
@@ -86,7 +103,7 @@ def _check_usable(new: Context) -> None:
 @context.command(name="list")
 @click.pass_obj
 def list_contexts(settings: Settings) -> None:
-    """List the contexts, and mark the one that commands use here.
+    """List the contexts, and mark the one in use in this shell.
 
     \b
     Examples:
@@ -105,7 +122,8 @@ def list_contexts(settings: Settings) -> None:
 def use(settings: Settings, name: str) -> None:
     """Select a context, or "default" for none.
 
-    The selection holds for all your shells and programs that name no cluster. For one shell, export KV_CONTEXT.
+    The selection applies in all your shells, to every command and program that does not specify a cluster itself. To
+    switch only the current shell, export KV_CONTEXT instead.
 
     \b
     Example:
@@ -113,7 +131,7 @@ def use(settings: Settings, name: str) -> None:
     """
     with _reporting_errors(), editing_contexts() as file:
         file.selected = name if name == DEFAULT_CONTEXT else file.find(name).name
-    _name_in_use(settings, selected=name)  # for its warnings
+    _name_in_use(settings, selected=name)  # called only to warn if a variable overrides the selection
     render.print_ok(settings.output)
 
 
@@ -121,9 +139,10 @@ def use(settings: Settings, name: str) -> None:
 @click.argument("name")
 @click.pass_obj
 def remove(settings: Settings, name: str) -> None:
-    """Remove a context. Its cluster and its files stay.
+    """Remove a context.
 
-    If it was selected, commands fail until you select another, or add it again.
+    The cluster is not affected, and the context's certificate and password files are not deleted. If the context was
+    selected, commands fail until you select another context or add this one again.
 
     \b
     Example:
@@ -132,12 +151,19 @@ def remove(settings: Settings, name: str) -> None:
     with _reporting_errors(), editing_contexts() as file:
         del file.contexts[file.find(name).name]
     if file.selected == name:
-        print_error(f"warning: {name} was selected; add it again, or run `kv-client context use {DEFAULT_CONTEXT}`")
+        print_error(
+            f"warning: {name} was the selected context, so commands will fail until you add it again "
+            f"or run `kv-client context use {DEFAULT_CONTEXT}`"
+        )
     render.print_ok(settings.output)
 
 
 def _name_in_use(settings: Settings, *, selected: str) -> str | None:
-    """Return the name of the context that applies here, if any. Warn if commands would not use the selected one."""
+    """Return the name of the context that a command would use with the current options and environment.
+
+    The name is "default" if the command would use no context. Warn if an environment variable overrides the `selected`
+    context. If the choice fails, for example because the settings conflict, warn and return None.
+    """
     given = settings.given_credentials
     has_endpoints_option = "endpoints" in given.on_command_line
     try:

@@ -32,7 +32,8 @@ def cas(settings: Settings, key: bytes, values: tuple[bytes, ...], *, absent: bo
 
     Prints OK on success. Otherwise reports the current value on standard error and exits with 1.
 
-    Without --keep-ttl, a key that has a TTL or a lease becomes permanent, as with put, and a warning says so.
+    Like put, this command removes the key's TTL or lease, so the key becomes permanent. It prints a warning when that
+    happens. To keep the TTL or lease, pass --keep-ttl.
 
     \b
     Examples:
@@ -87,12 +88,14 @@ def _swap(
 def edit(settings: Settings, key: bytes) -> None:
     """Change the value of KEY in your editor.
 
-    The editor is $VISUAL, $EDITOR or vi. KEY keeps its TTL or lease, and is created if it does not exist. The bytes are
-    stored as you save them, except that a value without a final newline does not gain the one that editors add.
+    The editor is $VISUAL, $EDITOR or vi. KEY keeps its TTL or lease, and is created if it does not exist. The value is
+    stored exactly as you save it, with one exception. Many editors add a final newline, so a final newline is removed
+    unless the old value had one.
 
-    Nothing is written if you change nothing. Nor if you empty the file, the editor fails, or someone else changes the
-    value meanwhile; the exit code is then 1. Whenever your version cannot be stored, it stays in a file that only you
-    can read, whose name is printed.
+    If you change nothing, nothing is written. If you empty the file, the editor fails, or someone else changes the
+    value while you edit it, nothing is written and the exit code is 1.
+
+    If your version cannot be stored, it is kept in a file that only you can read, and the file's path is printed.
 
     \b
     Examples:
@@ -112,12 +115,19 @@ def edit(settings: Settings, key: bytes) -> None:
     is_unsaved = new not in (old, b"")  # whether the file holds work that must not be deleted
     try:
         if not has_succeeded:
-            fail(ExitCode.NEGATIVE_RESULT, "the editor failed, so nothing was written; VISUAL or EDITOR selects it")
+            fail(
+                ExitCode.NEGATIVE_RESULT,
+                "the editor failed, so nothing was written; to use another editor, set VISUAL or EDITOR",
+            )
         if new == old:
             print_error(f"{preview(key)} was not changed")
             return
         if not new:
-            fail(ExitCode.NEGATIVE_RESULT, "the file is empty, so nothing was written; use del KEY, or put KEY ''")
+            fail(
+                ExitCode.NEGATIVE_RESULT,
+                "the file is empty, so nothing was written; to delete the key, use del KEY, "
+                "and for an empty value, use put KEY ''",
+            )
         expected = None if current is None else old
         result, previous_kv = _swap(client, key, expected, new, keeps_lease=True)
         if not result.succeeded:

@@ -27,16 +27,31 @@ from kvclient.model.results import KeyValue
 # Keys never set these variables, so that a key such as `app/path` cannot break the command by accident. This is no
 # defense against a hostile writer, who could use many other variables.
 _PROTECTED: Final = ("PATH", "LD_PRELOAD", "LD_LIBRARY_PATH", "DYLD_INSERT_LIBRARIES", "DYLD_LIBRARY_PATH")
-_VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2  # of a name and its value; Linux's MAX_ARG_STRLEN, less "=" and NUL
+# The most bytes that a variable's name and value may have together: Linux's MAX_ARG_STRLEN, minus "=" and the final
+# NUL.
+_VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2
 
 
 @click.command(name="exec")
 @click.option(
-    "--prefix", type=BYTES, multiple=True, required=True, metavar="FOLDER", help="The keys to pass. May be repeated."
+    "--prefix",
+    type=BYTES,
+    multiple=True,
+    required=True,
+    metavar="FOLDER",
+    help="The folder whose keys become variables. May be repeated.",
 )
-@click.option("--separator", default="_", show_default=True, help='What replaces "/" in a name.')
-@click.option("--keep-names", is_flag=True, help="Keep the case and punctuation of names, as for a .env file.")
-@click.option("--allow-empty", is_flag=True, help="Only warn if any or every FOLDER has no usable key.")
+@click.option("--separator", default="_", show_default=True, help='The text that replaces "/" in variable names.')
+@click.option(
+    "--keep-names",
+    is_flag=True,
+    help="Keep the case and punctuation of names, for example for keys that were imported from a .env file.",
+)
+@click.option(
+    "--allow-empty",
+    is_flag=True,
+    help="If a FOLDER has no usable key, warn and run COMMAND anyway, even if all folders are empty.",
+)
 @click.argument("command", type=BYTES, nargs=-1, required=True, metavar="-- COMMAND...", callback=refuse_other_user)
 @click.pass_obj
 def exec_(
@@ -50,17 +65,20 @@ def exec_(
 ) -> None:
     """Run COMMAND with keys as environment variables.
 
-    Reads the keys at a single revision, then replaces itself with COMMAND, which therefore has the same process id and
-    gets all signals. A variable is named after the rest of its key, in upper case and with "_" for anything but letters
-    and digits: under app/, the key app/db/host is DB_HOST. It overrides an inherited variable. A FOLDER that ends with
-    a letter or digit is completed with "/".
+    Reads the keys in FOLDER at a single revision. kv-client then replaces itself with COMMAND, which therefore has the
+    same process id and gets all signals. If FOLDER ends with a letter or digit, "/" is appended: app means app/.
 
-    If several folders set a variable, the last one wins. Exits with 1 if a FOLDER has no usable key, and with 3 if
-    two keys of one FOLDER would have the same name.
+    A variable's name is the part of the key after FOLDER, in upper case, with "_" in place of every character that is
+    not a letter or digit. For example, with --prefix app/, the key app/db/host sets DB_HOST. A key overrides an
+    inherited variable of the same name. If several folders set the same variable, the last folder wins.
 
-    Variables can make most programs run other code, so trust whoever can write to FOLDER as you trust COMMAND. A key is
-    left out, with a warning, if its value has a zero byte or takes 128 KiB, or if it would set PATH, LD_PRELOAD,
-    LD_LIBRARY_PATH or their counterparts on macOS.
+    A key is left out, with a warning, if its value contains a zero byte, or if the variable would take 128 KiB or more.
+    A key is also left out if it would set PATH, LD_PRELOAD, LD_LIBRARY_PATH or their counterparts on macOS.
+
+    Environment variables can make most programs run other code. Assume that anyone who can write to FOLDER can run code
+    with the privileges of COMMAND.
+
+    Exits with 1 if a FOLDER has no usable key. Exits with 3 if two keys in one FOLDER would set the same variable.
 
     \b
     Examples:
@@ -109,7 +127,7 @@ def _read_variables(
         for name, kv in _name_usable_keys(client.scan(folder, revision=revision), folder, to_name):
             if name in folder_kvs:
                 keys = f"{preview(folder_kvs[name].key)} and {preview(kv.key)}"
-                fail(ExitCode.FAILED, f"{keys} would both be {name}; rename one")
+                fail(ExitCode.FAILED, f"{keys} would both set the variable {name}; rename one of the keys")
             folder_kvs[name] = kv
         if not folder_kvs:
             empty_folders.append(preview(folder))
@@ -117,7 +135,9 @@ def _read_variables(
 
     if empty_folders:
         problem = f"no usable key begins with {' or '.join(empty_folders)}"
-        if not allow_empty:  # after a typo, the command would run with another folder's settings
+        # An empty folder is an error by default. Its name may be a typo, and the command would then run with only the
+        # other folders' settings.
+        if not allow_empty:
             advice = "check the name, or pass --allow-empty"
             fail(ExitCode.NEGATIVE_RESULT, f"{problem}, so the command was not run; {advice}")
         print_error(f"warning: {problem}")
@@ -127,13 +147,13 @@ def _read_variables(
 def _name_usable_keys(
     kvs: Iterable[KeyValue], folder: bytes, to_name: Callable[[str], str]
 ) -> Iterator[tuple[str, KeyValue]]:
-    """Yield each key that can be a variable, with that variable's name, and warn of the others."""
+    """Yield (variable name, key) for each key that can become a variable. Print a warning for every other key."""
     for kv in kvs:
         name = to_name(_decode(kv.key.removeprefix(folder)))
         if not name:
-            reason = "its name ends with the prefix"
+            reason = "nothing follows the prefix, so the variable would have no name"
         elif name in _PROTECTED:
-            reason = f"{name} selects the code that programs load"
+            reason = f"{name} controls which code programs load"
         elif "=" in name or "\0" in name:
             reason = "the name of a variable cannot hold = or a zero byte"
         elif b"\0" in kv.value:

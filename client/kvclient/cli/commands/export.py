@@ -47,7 +47,8 @@ from kvclient.model.results import KeyValue
 
 
 def _single_document(_context: click.Context, _option: click.Parameter, numbers: tuple[int, ...]) -> int | None:
-    # Click would use only the last, and --prune would then delete the settings of the other documents.
+    # If the option is repeated, click would use only its last value. --prune would then delete the settings of the
+    # other documents.
     if len(numbers) > 1:
         raise click.UsageError("--document can be given only once; to merge documents, put each in a file of its own")
     return numbers[0] if numbers else None
@@ -59,7 +60,7 @@ _DOCUMENT_OPTION: Final = click.option(
     multiple=True,
     callback=_single_document,
     metavar="N",
-    help="Which of several YAML documents to use.",
+    help="If a YAML file has several documents, use document N, counting from 1.",
 )
 
 
@@ -67,7 +68,10 @@ _DOCUMENT_OPTION: Final = click.option(
 @click.argument("arguments", type=click.Path(readable=False), nargs=-1, metavar="[PREFIX] [[BASE]... FILE]")
 @FOLDER_AS_OPTION
 @click.option(
-    "--format", "file_format", type=click.Choice(formats.WRITABLE), help="[default: by FILE's name, or jsonl]"
+    "--format",
+    "file_format",
+    type=click.Choice(formats.WRITABLE),
+    help="The file format.  [default: from FILE's extension, otherwise jsonl]",
 )
 @_DOCUMENT_OPTION
 @revision_option("Revision to export; 0 for the latest.")
@@ -83,22 +87,25 @@ def export(
 ) -> None:
     """Export the keys under PREFIX as YAML, JSON or JSON Lines.
 
-    Reads at a single revision and writes to FILE or standard output. FILE is not touched until all keys have been read.
-    Only its owner can read a new one, and no other user gains or loses access to an existing one. If there are no keys,
-    an existing FILE stays, and the exit code is 1.
+    Reads the keys at a single revision, and writes them to FILE or standard output. PREFIX is a folder: app means app/.
 
-    In an existing YAML or JSON file, only the settings that differ are changed: comments, order and types stay. If that
-    is impossible, or FILE is malformed, it is left as it is and the exit code is 3.
+    YAML and JSON can hold only text. PREFIX is removed from each key, and the rest is nested at each "/". JSON Lines
+    can hold any amount of any data. Each line has one full key and its value, such as {"key": "user/1", "value":
+    "Ada"}. A key or value that is not valid UTF-8 goes in the field "key_base64" or "value_base64".
 
-    If the folder was imported from several files, name them in the same order. Only the last one is written: it gets
-    what differs from the BASE files, and null for what was deleted.
+    FILE is not touched until all keys have been read. A new FILE can be read only by its owner. If FILE exists, no
+    other user gains or loses access to it. If there are no keys to export, an existing FILE is left unchanged, and the
+    exit code is 1.
 
-    PREFIX is a folder: app means app/. YAML and JSON hold text, nested at each "/" and without PREFIX. JSON Lines holds
-    any amount of any data, with one whole key per line, such as {"key": "user/1", "value": "Ada"}. What is not valid
-    UTF-8 is written as "key_base64" or "value_base64".
+    In an existing YAML or JSON file, only the settings that differ are changed. Comments, order and types are kept. If
+    the file is malformed or cannot be edited in this way, it is left unchanged, and the exit code is 3.
 
-    Temporary keys, which have a TTL or a lease or belong to a lock, election or group, would become permanent. They
-    are left out, and named on standard error.
+    If you imported the folder from several files, list the same files in the same order. The earlier files (BASE) are
+    only read. The last file (FILE) gets the settings that differ from the BASE files. If a setting of a BASE file has
+    been deleted from the store, FILE gets a null for it.
+
+    Temporary keys are left out, and reported on standard error, because importing them would make them permanent. These
+    are the keys that have a TTL or a lease, including the keys of locks, elections and groups.
 
     \b
     Examples:
@@ -110,13 +117,18 @@ def export(
     paths = list(arguments)
     if prefix is None:
         prefix = os.fsencode(paths.pop(0)) if paths else b""
-    elif prefix.endswith((b".yaml", b".yml", b".json", b".jsonl")):  # in `get`, --prefix may also follow the name
-        raise click.UsageError(f"--prefix must be followed by the folder; if that is {preview(prefix)}, end it with /")
+    # In `get`, --prefix is a flag that may follow the key. A user who writes `export app/ --prefix app.yaml` in the
+    # same way has passed the file's name as the folder.
+    elif prefix.endswith((b".yaml", b".yml", b".json", b".jsonl")):
+        raise click.UsageError(
+            f"--prefix must be followed by the folder, but {preview(prefix)} looks like a file name; "
+            "if it really is the folder, end it with /"
+        )
     *base_paths, file = paths or ["-"]
     if not all(paths):
         raise click.UsageError("FILE is empty; for standard output, leave it out")
     if file.endswith("/") or os.path.isdir(file):
-        raise click.UsageError(f"FILE is {file}, which names a directory; name a file such as app.yaml")
+        raise click.UsageError(f"FILE is {file}, which is a directory; name a file such as app.yaml")
     sources = [_open_source(path, file_format) for path in base_paths]
     file_format = file_format or _choose_output_format(file)
     if file_format not in formats.WRITABLE:
@@ -137,7 +149,8 @@ def export(
 
     can_handle_signals = threading.current_thread() is threading.main_thread()
     with (
-        interrupt_on_termination() if can_handle_signals else nullcontext(),  # to remove an unfinished file
+        # Turn SIGTERM and SIGHUP into exceptions, so that the unfinished temporary file is removed.
+        interrupt_on_termination() if can_handle_signals else nullcontext(),
         closing(_scan(settings.connect(), prefix, rev)) as kvs,
     ):
         if file_format == "jsonl":
@@ -147,7 +160,11 @@ def export(
 
 
 def _choose_output_format(file: str) -> str:
-    """Return the format that the file's name implies. Exit if the default, JSON Lines, would overwrite other data."""
+    """Return the format that the file's name implies, which by default is JSON Lines.
+
+    Exit if the name implies no format and the file already holds something other than JSON Lines, so that the export
+    does not overwrite it.
+    """
     file_format = formats.format_of(file)
     is_default = file_format == "jsonl" and not file.endswith((".jsonl", ".ndjson"))
     if is_default and files.has_contents(file):
@@ -165,7 +182,11 @@ def _check_document(document: int | None, name: str, file_format: str) -> None:
 
 
 def _scan(client: Client, prefix: bytes, moment: Moment) -> Generator[KeyValue, None, None]:
-    """Yield all keys, with a progress bar. Then report the keys with a lease, which the caller must leave out."""
+    """Yield all keys under `prefix`, and show a progress bar.
+
+    Keys with a lease are yielded too, but the caller must not export them: at the end, this function tells the user
+    that they were left out.
+    """
     revision = moment if isinstance(moment, int) else client.revision_at(moment)
     summary = client.get(prefix, prefix=True, revision=revision, count_only=True)
     with plans.TemporaryKeys() as left_out, _export_progress(summary.count) as advance:
@@ -200,7 +221,8 @@ def _export_lines(kvs: Iterator[KeyValue], prefix: bytes, file: str) -> None:
                     output.write(formats.encode_line(kv.key, kv.value))
                     is_empty = False
         except (KvError, KeyboardInterrupt):
-            if not is_empty:  # lines that went into a pipe cannot be taken back, so add one that `import` rejects
+            # Lines that went into a pipe cannot be taken back, so append a line that makes `import` reject the output.
+            if not is_empty:
                 output.write(formats.INCOMPLETE_LINE)
             raise
         finally:
@@ -240,7 +262,7 @@ def _export_tree(
 
 
 def _report_no_keys(prefix: bytes, file: str) -> None:
-    """Handle an export without keys: exit rather than empty an existing file, and otherwise warn."""
+    """Report that there are no keys to export. If the file has contents, exit so that they are not overwritten."""
     if files.has_contents(file):
         fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
     print_error(f"no key to export begins with {preview(prefix)}" if prefix else "there is no key to export")
@@ -248,12 +270,17 @@ def _report_no_keys(prefix: bytes, file: str) -> None:
 
 @click.command(name="import")
 @click.argument("paths", type=click.Path(), nargs=-1, metavar="[FILE]...")
-@click.option("--prefix", type=BYTES, metavar="FOLDER", help="The folder of the keys; app means app/.")
+@click.option("--prefix", type=BYTES, metavar="FOLDER", help="The folder to import the keys into; app means app/.")
 @click.option(
-    "--format", "file_format", type=click.Choice(formats.READABLE), help="[default: by FILE's name, or jsonl]"
+    "--format",
+    "file_format",
+    type=click.Choice(formats.READABLE),
+    help="The file format.  [default: from FILE's extension, otherwise jsonl]",
 )
 @_DOCUMENT_OPTION
-@click.option("--prune", is_flag=True, help="Delete the keys under FOLDER that FILE lacks. Asks first.")
+@click.option(
+    "--prune", is_flag=True, help="Delete the keys under FOLDER that are not in FILE, after asking for confirmation."
+)
 @plans.YES_OPTION
 @plans.DRY_RUN_OPTION
 @click.option("--exit-code", is_flag=True, help="With --dry-run, exit with 1 if anything would change.")
@@ -278,15 +305,20 @@ def import_(
 ) -> None:
     """Import keys from YAML, JSON, TOML, .env or JSON Lines.
 
-    Reads FILE or standard input, shows the changes, and writes them in one transaction. Keys that have the right value,
-    a TTL or a lease are left alone. Nested names are joined by "/". A scalar is stored as text, a list as JSON, and
-    null not at all. Of several files, the later wins: mappings are merged, and null removes a setting.
+    Reads FILE or standard input, shows the changes, and writes them in one transaction. Keys that already have the
+    right value are not written. Keys that have a TTL or a lease are left alone too.
 
-    Exits with 1 if you decline, with 2 if FILE is malformed, with 3 if the keys changed meanwhile or the transaction
-    would be too large, and with 4 if only some steps were written.
+    Nested names are joined by "/", so db: {port: 5432} sets the key db/port under FOLDER. A scalar is stored as text,
+    and a list as JSON. A null creates no key. If you give several files, later files override earlier files: mappings
+    are merged, and a null removes the setting of an earlier file.
 
-    JSON Lines has whole keys, which must be under FOLDER, and a key's last line counts. One such file without --prune
-    may have any size: it is written in steps of a few thousand keys, and shown only with --dry-run.
+    In JSON Lines, each line has a full key, which must begin with FOLDER. If a key appears twice, its last line wins.
+    If you import a single JSON Lines file without --prune, the file may have any size. It is then written in steps,
+    each a transaction of up to a few thousand keys, and the changes are listed only with --dry-run or -o json.
+
+    Exits with 1 if you decline the confirmation, and with 2 if FILE is malformed. Exits with 3 if someone else changed
+    the keys in the meantime, or if the transaction would be too large. Exits with 4 if an import in steps failed after
+    some steps were written.
 
     \b
     Examples:
@@ -334,7 +366,7 @@ def import_(
             in_steps=in_steps,
         )
     elif prune:
-        fail(ExitCode.USAGE, f"{name} has no keys; to delete all under '{preview(folder)}', use del --prefix")
+        fail(ExitCode.USAGE, f"{name} has no keys; to delete all keys under '{preview(folder)}', use del --prefix")
     else:
         print_error(f"{name} has no keys, so nothing was written")
         return
@@ -352,7 +384,7 @@ def _check_import_usage(
     if exit_code and not dry_run:
         raise click.UsageError("--exit-code needs --dry-run")
     if prune and prefix is None:
-        raise click.UsageError("--prune needs --prefix, the folder whose other keys to delete")
+        raise click.UsageError("--prune needs --prefix, to say in which folder it may delete keys")
 
 
 class _Source(NamedTuple):
@@ -376,7 +408,12 @@ def _open_source(path: str, file_format: str | None) -> _Source:
 def _merge_sources(
     sources: list[_Source], folder: bytes, document: int | None
 ) -> tuple[dict[bytes, bytes], str | None]:
-    """Read the files as layers. Return their keys and values, and any warning about what those cannot hold."""
+    """Merge the files, with later files overriding earlier files.
+
+    Returns:
+        The keys with their values, and a warning or None. The warning lists what the files contain but keys cannot
+        represent, such as nulls.
+    """
     layers: list[formats.Layer] = []
     typed_trees = {}
     for source in sources:
@@ -430,7 +467,8 @@ def _import_at_once(
     plan = put(dry_run=True)
     if is_tree and _only_deletes_filled_mappings(plan, values):
         plan = replace(plan, differences=())
-    if loss_warning and plan.differences:  # a job that only confirms the keys stays quiet
+    # If nothing changes, do not warn. A periodic job that imports the same file again thus stays quiet.
+    if loss_warning and plan.differences:
         print_error(f"warning: {loss_warning}")
 
     deleted_count = sum(item.new is None for item in plan.differences)
@@ -449,7 +487,9 @@ def _import_at_once(
 def _only_deletes_filled_mappings(plan: Plan, values: dict[bytes, bytes]) -> bool:
     """Return whether the plan only deletes keys that hold `{}` for a mapping that now has entries.
 
-    A put below an empty mapping leaves such a key. It adds nothing to the tree, so no export can bring it to the file.
+    For example, importing `features: {}` creates the key `features` with the value `{}`. If someone then puts
+    `features/dark`, the key `features` remains. An export cannot write that key to the file, where `features` now has
+    an entry. Importing the freshly exported file with `--prune` would then report the key's deletion as a change.
     """
     if not all(item.new is None and item.old and item.old.value == b"{}" for item in plan.differences):
         return False
@@ -457,10 +497,12 @@ def _only_deletes_filled_mappings(plan: Plan, values: dict[bytes, bytes]) -> boo
 
 
 def _reread_lines(source: _Source, folder: bytes, expected_count: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the keys and values of a JSON Lines file that has passed its check, and had `expected_count` keys then.
+    """Read a JSON Lines file a second time, and yield its keys and values.
+
+    The first pass found the file valid, and counted `expected_count` keys.
 
     Raises:
-        FormatError: If the file no longer passes that check, or now has another number of keys.
+        FormatError: If the file has changed since then, so that it is malformed or has a different number of keys.
     """
     expected_keys = plans.count_keys(expected_count)
     count = 0
@@ -521,7 +563,7 @@ class _Tally:
     revisions: list[int] = field(default_factory=list)
 
     def cover(self, keys: list[bytes]) -> None:
-        """Widen the folder so that it holds `keys`."""
+        """Shorten `folder` as far as needed to make it a prefix of `keys` too."""
         self.folder = undo.common_folder(keys if self.folder is None else [self.folder, *keys])
 
     def add(self, plan: Plan) -> None:

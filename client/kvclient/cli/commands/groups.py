@@ -48,12 +48,16 @@ def join(
 ) -> None:
     """Be a member of the group NAME, with DATA, while COMMAND runs.
 
-    COMMAND receives the member's id in KV_MEMBER_ID. Without COMMAND, prints that id and stays until interrupted.
-    Exits with COMMAND's exit code. A member whose lease or key is lost rejoins, and COMMAND keeps running. If another
-    has taken its id, it rejoins when that one has left.
+    DATA is what other clients see for this member, such as its address. COMMAND receives the member's id in
+    KV_MEMBER_ID, and kv-client exits with COMMAND's exit code. Without COMMAND, kv-client prints the id and stays in
+    the group until interrupted.
 
-    On SIGTERM, the member leaves the group first. COMMAND then gets the signal, and takes as long as it needs.
-    The member also leaves when COMMAND's first process ends. Other processes are then treated as by kv-client lock.
+    If the member's lease or key is lost, the member rejoins, and COMMAND keeps running. If another member has taken the
+    same id, this member rejoins after the other member has left.
+
+    On SIGTERM, the member first leaves the group. COMMAND then gets the signal, and may take as long as it needs to
+    exit. The member also leaves as soon as COMMAND's own process exits. Any processes that COMMAND leaves behind are
+    waited for or stopped, as "kv-client lock --help" describes.
 
     \b
     Example:
@@ -66,7 +70,8 @@ def join(
     with until_interrupted(), interrupt_on_termination():
         with named_group.join(data, member_id=member_id) as member:
             if command:
-                # Leave as an interrupted `with` block does. Unlike `release`, that waits only briefly in an outage.
+                # Leave the group as if the `with` block had been interrupted. If the cluster is unreachable, that gives
+                # up sooner than `release` would.
                 leave = partial(member.__exit__, KeyboardInterrupt)
                 exit_code = run_while_held(
                     command, {"KV_MEMBER_ID": member.member_id.encode()}, member, on_ending=leave
@@ -79,13 +84,14 @@ def join(
 
 @group.command(name="list")
 @NAME_ARGUMENT
-@click.option("--watch", is_flag=True, help="Print the members again after each change, following an empty line.")
+@click.option("--watch", is_flag=True, help="After each change, print an empty line and the new list of members.")
 @KEEP_ORDER_OPTION
 @click.pass_obj
 def list_(settings: Settings, name: bytes, *, watch: bool, keep_endpoint_order: bool) -> None:
     """Print the id and data of each member of the group NAME.
 
-    A key without a lease is not a member, and is reported on standard error.
+    Each member is a key under NAME/ that has a lease. If a key there has no lease, it is not listed, and a warning is
+    printed on standard error.
 
     \b
     Example:

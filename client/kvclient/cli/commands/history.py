@@ -31,7 +31,9 @@ from kvclient.errors import Compacted, NotFound
 from kvclient.model.keys import to_printable
 
 _FOLDER_OPTION: Final = click.option(
-    "--prefix", is_flag=True, help="Treat KEY as a folder: app means app/, and 'app*' all keys that begin with app."
+    "--prefix",
+    is_flag=True,
+    help="Treat KEY as a folder, so that app means app/. For all keys that begin with app, write 'app*'.",
 )
 
 
@@ -42,7 +44,7 @@ class _NoticePrinter(logging.Handler):
 
 @contextmanager
 def _showing_long_replays() -> Iterator[None]:
-    """Print on stderr what the client logs while a node searches a long history."""
+    """Print the client's progress messages on stderr while a node searches a long history."""
     logger = logging.getLogger("kvclient.api.history")
     printer = _NoticePrinter()
     logger.setLevel(logging.INFO)
@@ -55,7 +57,7 @@ def _showing_long_replays() -> Iterator[None]:
 
 
 def _select(key: bytes, *, prefix: bool) -> bytes:
-    """Validate the KEY argument, and return the key or prefix that it selects. A prefix means a folder."""
+    """Validate the KEY argument, and return it. With `prefix`, treat it as a folder, so that `app` becomes `app/`."""
     check_key(key, prefix=prefix)
     selected = to_folder(key) if prefix else key
     denials.note_keys([(selected, prefix)])  # for the hint in case permission is denied
@@ -73,16 +75,18 @@ def _parse_revisions(_ctx: click.Context, _param: click.Parameter, lists: tuple[
 @click.command()
 @click.argument("key", type=BYTES)
 @_FOLDER_OPTION
-@click.option("--since", type=parse_moment, metavar="MOMENT", help="Show only the changes after this moment.")
+@click.option("--since", type=parse_moment, metavar="MOMENT", help="Show only the changes after MOMENT.")
 @click.pass_obj
 @_showing_long_replays()
 def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | None) -> None:
     """Print the retained changes of KEY, oldest first.
 
-    Each line has the revision, the time, the author, PUT or DELETE, the key and the value, separated by tabs and with
-    unprintable bytes escaped. JSON output has one object per line, as for watch. Exits with 1 if there is no change.
+    Each line has the revision, the time, the author, PUT or DELETE, the key and the value. The fields are separated by
+    tabs, and unprintable bytes are escaped. JSON output has one object per line, as for watch. Exits with 1 if there
+    are no changes to print.
 
-    A MOMENT is a revision, an ISO 8601 time, or a duration ago such as 15m.
+    MOMENT is a point in the history: a revision, an ISO 8601 time, or a duration such as 15m, which means 15 minutes
+    ago.
 
     \b
     Examples:
@@ -134,16 +138,19 @@ def _warn_if_compacted(client: Client, key: bytes, since: Moment) -> None:
 @click.command()
 @click.argument("key", type=BYTES)
 @_FOLDER_OPTION
-@click.option("--since", type=parse_moment, required=True, metavar="MOMENT", help="The old moment.")
-@click.option("--until", type=parse_moment, metavar="MOMENT", help="The new moment; by default the latest.")
+@click.option("--since", type=parse_moment, required=True, metavar="MOMENT", help="The earlier point to compare.")
+@click.option(
+    "--until", type=parse_moment, metavar="MOMENT", help="The later point to compare; by default the latest revision."
+)
 @click.pass_obj
 def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: Moment | None) -> None:
-    """Print how KEY differs between two moments.
+    """Print how KEY differs between two points in its history.
 
-    The output is a unified diff, in color on a terminal. A MOMENT is a revision, an ISO 8601 time, or a duration ago.
+    The output is a unified diff, in color on a terminal. MOMENT is a revision, an ISO 8601 time, or a duration such as
+    15m, which means 15 minutes ago.
 
-    Without --until, a time whose values have been compacted is replaced by the oldest available revision, with a
-    warning.
+    If --since is a time or a duration that reaches back into compacted history, the diff starts at the oldest available
+    revision instead, with a warning. This applies only without --until.
 
     \b
     Examples:
@@ -172,7 +179,7 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
 @click.command()
 @click.argument("key", type=BYTES)
 @_FOLDER_OPTION
-@click.option("--to", type=parse_moment, metavar="MOMENT", help="The moment whose values to restore.")
+@click.option("--to", type=parse_moment, metavar="MOMENT", help="Restore the values that the keys had at MOMENT.")
 @click.option(
     "--change",
     "changes",
@@ -203,17 +210,23 @@ def rollback(
 ) -> None:
     """Undo the last change of KEY, or restore an earlier value.
 
-    Shows the changes and asks, then writes them in one transaction. Keys with a TTL or a lease are left alone, and
-    their changes do not count as the last. A rollback does count, so a second one without --to undoes the first.
+    Shows the changes, asks for confirmation, and then writes them in one transaction.
 
-    --to undoes every change after a moment. --change undoes only those that it names, and is refused if one of their
-    keys has another value by now.
+    By default, the last change is undone. A rollback is itself a change, so running the command twice undoes the first
+    rollback. Keys with a TTL or a lease are never rolled back, and their changes are ignored when looking for the last
+    change.
 
-    Exits with 1 if you decline, if KEY has no change to undo, or if it has not existed since the moment of --to.
-    Exits with 3 if the keys changed meanwhile or the transaction would be too large, and with 4 if only some steps were
-    written. If the keys already have the values that --to or --change asks for, that is a success.
+    --to undoes every change after MOMENT. MOMENT is a revision, an ISO 8601 time, or a duration such as 15m, which
+    means 15 minutes ago.
 
-    A MOMENT is a revision, an ISO 8601 time, or a duration ago.
+    --change undoes only the writes of the given revisions. It is refused if a key that they wrote has a different value
+    by now.
+
+    With --to or --change, the command also succeeds if the keys already have the requested values.
+
+    Exits with 1 if you decline the confirmation, if KEY has no change to undo, or if KEY has not existed at any time
+    since the MOMENT of --to. Exits with 3 if someone else changed the keys in the meantime, or if the transaction would
+    be too large. Exits with 4 if a rollback with --in-steps failed after some of its transactions were written.
 
     \b
     Examples:
@@ -255,9 +268,15 @@ def rollback(
 
 
 def _check_already_restored(client: Client, key: bytes, plan: Plan, *, prefix: bool, has_target: bool) -> None:
-    """Exit unless a plan is empty because the keys already have the values that `--to` or `--change` asks for."""
-    is_name_known = plan.to is None or _exists(client, key, prefix=prefix)  # --change has found it in the history
-    if has_target and not is_name_known:  # an earlier run of this command may have deleted the keys
+    """Handle a rollback that has nothing to write.
+
+    Return if the keys already have the values that `--to` or `--change` asks for, which is a success. Otherwise exit
+    with an error: either the key is unknown, or it was left alone because it has a lease.
+    """
+    # `plan.to` is None with --change. The key is then known to be in the history, or the dry run would have failed.
+    is_name_known = plan.to is None or _exists(client, key, prefix=prefix)
+    # The keys may be absent because an earlier run of the same rollback deleted them, so search the history too.
+    if has_target and not is_name_known:
         is_name_known = next(client.history(key, prefix=prefix, since=plan.to), None) is not None
     if not is_name_known:
         fail(ExitCode.NEGATIVE_RESULT, f"nothing to roll back: {_describe_absent(key, prefix=prefix)}")

@@ -50,8 +50,10 @@ from kvclient.model.transaction import Comparison, Delete, Get, Operation
 def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, ttl: int | None) -> None:
     """Set KEY to VALUE.
 
-    If VALUE is "-", the value is read from standard input. Empty input is refused, because a program that fails
-    leaves just that; for an empty value, pass ''. Without --ttl or --lease, KEY becomes permanent. Prints OK.
+    If VALUE is "-", the value is read from standard input. Empty input is refused, because it may mean that the program
+    before the pipe has failed. To store an empty value, pass '' as VALUE.
+
+    Without --ttl or --lease, KEY becomes permanent, even if it had a TTL or a lease before. Prints OK.
 
     \b
     Examples:
@@ -74,7 +76,7 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
 @click.argument("key", type=BYTES)
 @PREFIX_OPTION
 @click.option(
-    "--limit", type=click.IntRange(0, INT64_MAX), default=0, metavar="N", help="Maximum keys; 0 for no limit."
+    "--limit", type=click.IntRange(0, INT64_MAX), default=0, metavar="N", help="Print at most N keys; 0 for no limit."
 )
 @revision_option("Revision to read at; 0 for the latest.")
 @click.option("--keys-only", is_flag=True, help="Print keys without their values.")
@@ -109,7 +111,9 @@ def get(
     check_key(key, prefix=prefix)
     prints_only_a_value = not prefix and not keys_only and settings.output not in ("json", "table")
     if raw and not prints_only_a_value:
-        raise click.UsageError("--raw prints one value, so it excludes --prefix, --keys-only, -o json and -o table")
+        raise click.UsageError(
+            "--raw prints one value, so it cannot be combined with --prefix, --keys-only, -o json or -o table"
+        )
 
     client = settings.connect()
     if prefix:
@@ -128,7 +132,11 @@ def get(
 
 
 def _folder_hint(key: bytes) -> str:
-    """Suggest `ls`, without asking whether `key` is a folder: that request could be denied, or count a million keys."""
+    """Return a hint to try `ls`, for the message that `key` was not found.
+
+    The server is not asked whether `key` really is a folder, because that request could be denied, or could have to
+    count a million keys.
+    """
     name = preview(key)
     if key.endswith(b"*") or to_bytes(name) != key:  # a pattern, or a name that cannot be shown exactly
         return ""
@@ -144,8 +152,9 @@ def _folder_hint(key: bytes) -> str:
 def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) -> None:
     """Delete KEY and print the number of deleted keys.
 
-    As in etcd, --prefix app also covers app2/. Since rollback takes app for the folder app/, the command that undoes
-    such a delete is printed on standard error.
+    As in etcd, --prefix app deletes every key that begins with "app", including app2/port. In contrast, "rollback
+    --prefix app" would restore only the folder app/. So if the prefix is not a folder, kv-client prints on standard
+    error the exact command that undoes the delete.
 
     \b
     Examples:
@@ -222,7 +231,9 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
 @revision_option("First revision to report; 0 for new changes only.")
 @click.option("--prev-kv", is_flag=True, help="Also print the previous value.")
 @click.option("--per-revision", is_flag=True, help="Run COMMAND once for all events of a revision.")
-@click.option("--coalesce", is_flag=True, help="Run COMMAND at the start, and then once for any number of changes.")
+@click.option(
+    "--coalesce", is_flag=True, help="Run COMMAND at the start and after changes. One run may cover many changes."
+)
 @KEEP_ORDER_OPTION
 @click.pass_obj
 def watch(
@@ -243,17 +254,19 @@ def watch(
     key, and the value (empty for DELETE). --prev-kv adds the previous value as a fourth line. JSON output has one
     object per line.
 
-    If COMMAND is given, it runs once per event instead, with the new value on standard input and with KV_EVENT (PUT or
-    DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If it fails, that is reported and the watch goes on.
-    An event whose key is too long for a variable is reported and skipped. SIGTERM or SIGHUP stops COMMAND too.
+    If COMMAND is given, it runs once for each event, and the events are not printed. COMMAND gets the new value on
+    standard input, and KV_EVENT (PUT or DELETE), KV_EVENT_KEY and KV_EVENT_REVISION in its environment. If COMMAND
+    fails, the failure is reported and the watch continues. If a key is too long for an environment variable, its event
+    is reported and skipped. If kv-client gets SIGTERM or SIGHUP, it stops COMMAND too.
 
-    With --per-revision, COMMAND runs once for a whole transaction, import or rollback. It gets KV_EVENT_REVISION, and
-    the events on standard input, as with -o json.
+    With --per-revision, COMMAND runs once for each revision, such as a whole transaction, import or rollback. It gets
+    KV_EVENT_REVISION in its environment, and the revision's events on standard input, in the format of -o json.
 
-    With --coalesce, COMMAND runs at the start, and then once for all the changes made since its last run began. It gets
-    KV_EVENT_REVISION but no events, and should read the keys itself. The last change is always followed by a run, also
-    after an outage, a compaction or a restore. A failed run is repeated at the next change, or after a pause that
-    doubles up to 20 s. The exit code is 3 if the cluster is unavailable at the start, or if access is denied.
+    With --coalesce, COMMAND runs once at the start. After that, a single run covers all changes made since the previous
+    run began. COMMAND gets KV_EVENT_REVISION but no events, so it should read the keys itself. It always runs after the
+    last change, even if there was an outage, a compaction or a restore. If it fails, it runs again at the next change
+    or after a pause, whichever comes first. The pause doubles with each failure, up to 20 s. The exit code is 3 if the
+    cluster is unavailable at the start, or if access is denied.
 
     \b
     Examples:
@@ -264,13 +277,16 @@ def watch(
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed"'
     """
     check_key(key, prefix=prefix)
-    check_command(command)  # also catches a range end, which etcdctl's watch takes in this position
+    # etcdctl's watch takes a range end in the position of COMMAND, so this check also catches that mistake.
+    check_command(command)
     if per_revision and not command:
         raise click.UsageError("--per-revision needs a COMMAND after --")
     if coalesce and not command:
         raise click.UsageError("--coalesce needs a COMMAND after --")
     if coalesce and (rev or prev_kv or per_revision):
-        raise click.UsageError("--coalesce passes on no events, so it excludes --rev, --prev-kv and --per-revision")
+        raise click.UsageError(
+            "--coalesce passes no events to COMMAND, so it cannot be combined with --rev, --prev-kv or --per-revision"
+        )
     if not prefix and (hint := prefix_hint(key)):
         print_error(f"warning: watching only the key {preview(key)}{hint}")
 

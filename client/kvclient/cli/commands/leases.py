@@ -38,7 +38,8 @@ from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termin
 from kvclient.errors import ClusterChanged, DeadlineExceeded, LeaseLost, Unavailable, UnknownOutcome
 from kvclient.model.arguments import to_wait_s
 
-# How long a contender waits before it says for whom. cron mails any output, so a short wait must cause none there.
+# How long `lock` and `elect` wait before they print who holds the lock, with and without a terminal. The second delay
+# is longer because cron mails any output, and a short wait should not cause a mail.
 _QUIET_S: Final = 1.0
 _UNATTENDED_QUIET_S: Final = 60.0
 
@@ -48,13 +49,14 @@ TTL_OPTION: Final = click.option(
     default=DEFAULT_TTL_S,
     show_default=True,
     metavar="S",
-    help="Lease TTL in seconds: the delay before another client takes over if this process dies.",
+    help="Lease TTL in seconds. If this process dies, its lock, leadership or group membership expires within "
+    "this time.",
 )
 WAIT_OPTION: Final = click.option(
     "--wait",
     type=lambda text: to_wait_s(float(text)),
     metavar="S",
-    help="Maximum time to wait in seconds, also for a cluster that is down.  [default: no limit]",
+    help="Maximum time to wait in seconds, including any time in which the cluster is down.  [default: no limit]",
 )
 
 
@@ -173,7 +175,8 @@ def keep_alive(settings: Settings, lease_id: int, *, once: bool) -> None:
     "--holder",
     type=BYTES,
     metavar="TEXT",
-    help='How others see this holder; "" records nothing.  [default: the host and process id]',
+    help='A description of this holder that other clients can see; "" records none.  '
+    "[default: the host and process id]",
 )
 @click.pass_obj
 def lock(
@@ -183,20 +186,31 @@ def lock(
 
     Without COMMAND, prints the lock's key and holds the lock until interrupted. The lock is compatible with etcdctl.
 
-    COMMAND receives the key in KV_LOCK_KEY and a number that increases with each holder in KV_FENCING_TOKEN. Pass the
-    token to the protected resource, which should reject tokens lower than the highest it has seen.
+    COMMAND receives the lock's key in KV_LOCK_KEY, and a fencing token in KV_FENCING_TOKEN. The token is a number that
+    increases with each holder. Pass it to the protected resource, which should reject tokens lower than the highest it
+    has seen. COMMAND gets the same signals and file descriptors as if you had run it directly, and kv-client exits with
+    COMMAND's exit status.
 
-    COMMAND has the signals, descriptors and exit status that it would have alone. The exit code is 1 if the lock is
-    not acquired within --wait, and the message then says who holds it. So does a line on stderr after 60 s of waiting,
-    or after 1 s on a terminal. Without --wait, the exit code is 3 if the cluster is unavailable at the start.
+    After 60 s of waiting for the lock, or 1 s on a terminal, kv-client prints on standard error who holds it. If the
+    lock is not acquired within --wait, kv-client reports the holder and exits with 1. Without --wait, it exits with 3
+    if the cluster is unavailable at the start.
 
-    If COMMAND exits with 0, the lock is held until the processes that it leaves behind have ended. If it fails or was
-    told to stop, they get SIGTERM, and SIGKILL after 30 s. Daemons, which have a session of their own, are named and
-    left running without the lock, unless COMMAND dies of a signal that kv-client did not get, as in a crash.
+    COMMAND may leave processes behind. If COMMAND exits with 0, the lock is held until these processes have exited too.
+    If COMMAND fails or was told to stop, they get SIGTERM, and SIGKILL 30 s later.
 
-    If the lock is lost or cannot be renewed, all of COMMAND's processes get SIGTERM, then SIGKILL before the lease can
-    expire, and the exit code is 3. They are also stopped if kv-client is killed. Outside Linux, only COMMAND's first
-    process is waited for and stopped, and only while kv-client runs.
+    Daemons, which are processes that have started a session of their own, are an exception: kv-client lists them and
+    leaves them running without the lock. But if COMMAND dies of a signal that was not also sent to kv-client, such as
+    SIGSEGV, its daemons are stopped as well.
+
+    If the lock is lost or cannot be renewed, all of COMMAND's processes get SIGTERM, and then SIGKILL before the lease
+    can expire. The exit code is then 3. The processes are also stopped if kv-client is killed.
+
+    This timing relies on the machine's clock. If all of its clocks stop, as in a paused virtual machine, COMMAND can
+    still be running after the lease has expired and the next holder has started. Use the fencing token to protect
+    against that.
+
+    On systems other than Linux, kv-client waits for and stops only the process that it started itself. If kv-client is
+    killed there, that process keeps running.
 
     \b
     Examples:
@@ -241,10 +255,11 @@ def elect(
 ) -> None:
     """Campaign in or observe the leader election NAME.
 
-    Waits to become the leader, then publishes VALUE until COMMAND ends or the process is interrupted. The environment
+    Waits to become the leader, then publishes VALUE until COMMAND exits or kv-client is interrupted. The environment
     variables and exit codes are the same as for kv-client lock.
 
-    A candidate that loses its lease in an outage campaigns again. Without --wait, it does so after any loss.
+    If a candidate loses its lease in an outage while it waits to become the leader, it campaigns again. Without --wait,
+    a waiting candidate also campaigns again if it loses its lease for any other reason.
 
     \b
     Examples:
@@ -273,14 +288,16 @@ def elect(
 def _wait_for_turn(
     client: Client, acquire: Callable[[float | None], Lock], wait_s: float | None, *, is_standby: bool = False
 ) -> Lock:
-    """Acquire a lock or a leadership within `wait_s`, also through outages, and say what it is waiting for.
+    """Acquire a lock or a leadership within `wait_s`, and tell the user about any holder or outage that delays it.
 
-    Without `wait_s`, connection errors are raised at first, since the endpoints may be wrong. A lost lease proves that
-    the contender had reached the cluster, so from then on they are retried.
+    With `wait_s`, connection errors are retried until the time is up. Without `wait_s`, they are raised at first,
+    because the endpoints may be wrong. But if an attempt loses its lease, it must have reached the cluster, so later
+    connection errors are retried.
 
     Args:
-        acquire: Makes one attempt, given the time that is left.
-        is_standby: Queue again even after a restore, or if someone has revoked the lease.
+        acquire: Makes one attempt. Its argument is the remaining time in seconds, or None for no limit.
+        is_standby: Whether to try again after any loss of the lease, such as a revocation or a restore of the cluster.
+            Otherwise only a loss that an outage caused is retried.
     """
     load_helpers()
     context = client._inner._context  # noqa: SLF001
@@ -313,14 +330,18 @@ def _wait_for_turn(
             outage.on_success()
             return holder
         time.sleep(min(restart_delay_s(SystemRandom()), remaining_s(deadline, clock())))
-        context.first_contact_s = 0  # the first attempt has had that time
-        context.lock_wait_quiet_s = _QUIET_S  # the outage was reported, so its end must be too
+        context.first_contact_s = 0  # only the first attempt gets extra time to connect to the cluster
+        # The user has been told about the failure, so report the recovery promptly too, even without a terminal.
+        context.lock_wait_quiet_s = _QUIET_S
         if wait_s is not None:
             left_s = max(0.1, round(deadline - clock(), 1))
 
 
 def _run_with_lock(named_lock: Lock, command: tuple[bytes, ...]) -> int:
-    """Run `command` under a held lock or leadership, as `run_while_held` does. Without one, wait until it is lost."""
+    """Run `command` with `run_while_held`, and return its exit code.
+
+    If `command` is empty, print the lock's key and wait until the lock or leadership is lost.
+    """
     if command:
         environment = {"KV_FENCING_TOKEN": b"%d" % named_lock.fencing_token, "KV_LOCK_KEY": named_lock.key}
         return run_while_held(command, environment, named_lock)

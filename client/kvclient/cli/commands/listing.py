@@ -15,8 +15,8 @@ from kvclient.cli.output import render
 from kvclient.errors import PermissionDenied
 from kvclient.model.keys import prefix_range, to_printable
 
-# The keys to request for each expected entry. Reading about this many keys of a subfolder costs less than another
-# request that skips them.
+# A request for a page asks for this many keys per expected entry. A subfolder is one entry, but may have many keys. If
+# it has no more than about this many, reading them all costs less than another request that skips them.
 _KEYS_PER_ENTRY: Final = 16
 _PAGE_KEYS_MAX: Final = 1000
 
@@ -28,9 +28,11 @@ _PAGE_KEYS_MAX: Final = 1000
 def ls(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
     """List the keys and subfolders of FOLDER.
 
-    A folder is a prefix that ends with "/", which you may omit. Without FOLDER, lists the top level. Prints one full
-    name per line, with unprintable bytes escaped; those of subfolders end with "/". Reads at a single revision, and
-    skips the contents of large subfolders. Exits with 1 if FOLDER is neither a folder nor a key.
+    A folder is a key prefix that ends with "/". You may omit that slash. Without FOLDER, lists the top level.
+
+    Prints one full name per line, with unprintable bytes escaped. The names of subfolders end with "/". The listing
+    shows a single revision. Large subfolders do not slow the command down, because it skips their contents. Exits with
+    1 if FOLDER is neither a folder nor a key.
 
     \b
     Examples:

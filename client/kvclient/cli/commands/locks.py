@@ -1,6 +1,7 @@
-"""`kv-client locks`, which lists locks and elections as the console's `leases.js` does.
+"""`kv-client locks`, which lists locks and elections in the same way as the web console's `leases.js`.
 
-Locks have no register, so it finds them by the names of their keys. It reads only their values, at the same revision.
+The server keeps no list of locks. The command therefore scans the names of all keys in the folder, and recognizes the
+keys of locks by their names. It then reads the values of only those keys, at the same revision as the scan.
 """
 
 from collections import defaultdict
@@ -27,11 +28,12 @@ from kvclient.recipes.locks import Contender, find_queue, list_contenders
 def locks(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
     """List locks and elections, with who holds and who waits.
 
-    Prints a line for each holder and waiter, in their order: the name, "holds" or "waits", the lease, the fencing token
-    and the description. Semaphores and read-write locks are included.
+    Prints a line for each holder and waiter, in the order of the queue. A line has the lock's name, "holds" or "waits",
+    the lease, the fencing token, and the text that describes the holder or waiter. Semaphores and read-write locks are
+    included.
 
-    It only reads, and skips the keys that the user may not read. It passes over the names of all keys in FOLDER, so
-    give one in a large store. A lock's name is a folder too.
+    The command needs only permission to read, and skips the keys that you may not read. It scans the names of all keys
+    in FOLDER, which by default is the whole store. In a large store, give a folder or the name of a lock as FOLDER.
 
     \b
     Examples:
@@ -59,7 +61,10 @@ def locks(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
 
 
 def _lease(kv: KeyValue) -> str:
-    """Return a contender's lease in hex. Its key has that name even if it was overwritten, and has lost the lease."""
+    """Return a contender's lease id in hex, which is the last part of its key.
+
+    `kv.lease` is not used, because a key that someone has overwritten may no longer be attached to the lease.
+    """
     return kv.key.rpartition(b"/")[2].decode()
 
 
@@ -76,10 +81,16 @@ def _to_json(contender: Contender) -> dict[str, Any]:
 async def _read_queues(
     connections: ConnectionManager, prefix: bytes
 ) -> tuple[dict[bytes, list[Contender]], list[bytes]]:
-    """Return the contenders of each lock under `prefix`, by name, and the locks that are only partly readable."""
+    """Read the locks under `prefix`.
+
+    Returns:
+        The contenders (holders and waiters) of each lock, by the lock's name. Also the names of the locks that were
+        left out because the user may read only some of their keys.
+    """
     wanted = key_or_prefix(prefix, prefix=True)
     overlaps = [_intersect(wanted, readable) for readable in await _readable_ranges(connections)]
-    ranges = [keys for keys in overlaps if keys] or [wanted]  # if none is readable, let the server say so
+    # If the user may read nothing under the prefix, scan it anyway, so that the server reports the denial.
+    ranges = [keys for keys in overlaps if keys] or [wanted]
     revision = 0
     keys_by_queue: dict[KeyRange, list[bytes]] = defaultdict(list)
     for keys in ranges:
@@ -106,7 +117,7 @@ async def _read_queues(
 
 
 async def _readable_ranges(connections: ConnectionManager) -> list[KeyRange]:
-    """Return the keys that the user may read. etcd does not say, so there they are taken to be all."""
+    """Return the key ranges that the user may read. etcd does not report them, so for etcd, assume all keys."""
 
     def parse(response: rpc.StatusResponse) -> list[KeyRange]:
         if not response.HasField("caller"):
@@ -126,7 +137,7 @@ def _intersect(first: KeyRange, second: KeyRange) -> KeyRange | None:
 
 
 async def _get_each(connections: ConnectionManager, keys: list[bytes], revision: int) -> list[KeyValue]:
-    """Read keys by name, since the range of a lock can hold other keys with large values."""
+    """Read exactly these keys. A read of a lock's whole range could also return unrelated keys with large values."""
     kvs: list[KeyValue] = []
     for start in range(0, len(keys), calls.TXN_OPERATIONS_MAX):
         call = calls.get_many(keys[start : start + calls.TXN_OPERATIONS_MAX], revision=revision, serializable=False)

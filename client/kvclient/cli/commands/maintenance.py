@@ -22,12 +22,13 @@ from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.errors import DeadlineExceeded, KvError
 
-# A compaction can make the hashes incomparable, and a busy store at its quota compacts several times a second.
+# The most times that `hashkv` asks for the hashes. A compaction between two nodes' answers makes their hashes
+# incomparable, and a busy store at its quota compacts several times a second.
 _HASH_ATTEMPTS: Final = 5
 
 
 def _advise_on_timeout(settings: Settings, error: KvError | None) -> str:
-    """Return the text to append to the error of a scan, which is empty unless the user's timeout ended it."""
+    """Return advice to append to a scan's error, or "" unless the scan ran into a timeout that the user set."""
     if isinstance(error, DeadlineExceeded) and not settings.has_default_timeout:
         return f"; a large database needs more than {settings.timeout_s:g} s, so leave out --timeout and KV_TIMEOUT"
     return ""
@@ -40,7 +41,7 @@ def _advise_on_timeout(settings: Settings, error: KvError | None) -> str:
 def compaction(settings: Settings, revision: Moment, *, physical: bool) -> None:
     """Discard the key history older than REVISION.
 
-    REVISION may also be an ISO 8601 time or a duration ago.
+    REVISION may also be an ISO 8601 time, or a duration such as 15m, which means 15 minutes ago.
 
     \b
     Example:
@@ -58,11 +59,15 @@ def compaction(settings: Settings, revision: Moment, *, physical: bool) -> None:
 def usage(settings: Settings, folder: bytes, *, prefix: bytes | None, limit: int) -> None:
     """Show which keys take the space, largest first.
 
-    Keys under PREFIX are grouped by what follows it, up to the next slash. Deleting keys turns their live bytes into
-    history, and compaction frees the history. Needs the root role.
-    A key that is rewritten during the scan may be missing from the live keys.
+    Keys under PREFIX are grouped by the next part of their name, up to a slash. For example, with the PREFIX app/, the
+    keys app/db/host and app/db/port both count towards app/db/.
 
-    The scan of a large database may take up to half an hour, unless --timeout or KV_TIMEOUT sets a limit.
+    The column "live" is the size of the current keys and values, and "history" is the size of their older versions.
+    Deleting a key moves its bytes from live to history, and only compaction frees the history. A key that is written
+    during the scan may be missing from the live figures.
+
+    Needs the root role. The scan of a large database may take up to half an hour, unless --timeout or KV_TIMEOUT sets a
+    limit.
 
     \b
     Examples:
@@ -122,8 +127,10 @@ def disarm(settings: Settings) -> None:
 def hashkv(settings: Settings, *, rev: Moment) -> None:
     """Print and compare each endpoint's key history hash.
 
-    Only hashes with the same compact revision can be compared, so it asks again if a compaction intervenes. Exits with
-    1 if the hashes differ, or with 3 if an endpoint fails or cannot be compared.
+    Hashes can be compared only if the nodes have compacted their history at the same revision. If the nodes report
+    different compact revisions, the command asks for the hashes again, up to five times in all.
+
+    Exits with 1 if the hashes differ. Exits with 3 if an endpoint fails, or if the hashes cannot be compared.
 
     The scan of a large database may take up to half an hour, unless --timeout or KV_TIMEOUT sets a limit.
 
@@ -146,7 +153,10 @@ def hashkv(settings: Settings, *, rev: Moment) -> None:
     if is_corrupt:
         fail(ExitCode.NEGATIVE_RESULT, "the hashes differ: at least one node has corrupt data")
     if not is_comparable:
-        fail(ExitCode.FAILED, "cannot compare hashes of different compact revisions; try again with fewer writes")
+        fail(
+            ExitCode.FAILED,
+            "cannot compare hashes of different compact revisions; try again when the cluster gets fewer writes",
+        )
 
 
 @click.command(name="move-leader")

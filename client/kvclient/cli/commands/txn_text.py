@@ -147,7 +147,7 @@ def _split_words(line_number: int, text: str) -> list[str]:
             case "stray":  # a trailing backslash, since `_split_blocks` has checked the quotes
                 raise TxnSyntaxError(f"line {line_number}: {_excerpt(text)}: No escaped character")
             case _:
-                words[-1].extend(part.groups(""))  # only the group that matched is not empty
+                words[-1].extend(part.groups(""))  # all groups are empty except the one that matched
     return ["".join(parts) for parts in words if parts]
 
 

@@ -57,9 +57,9 @@ class Export(NamedTuple):
 def format_of(path: str, *, first_line: bytes = b"") -> str:
     """Return the format that a file's first line or name implies. The default is JSON Lines."""
     if _is_exported_line(first_line):
-        return "jsonl"  # whatever the name, as after `export > keys.json`
+        return "jsonl"  # even if the name says otherwise, as after `export > keys.json`
     parts = os.path.basename(path).lower().split(".")
-    for part in reversed(parts[1:]):  # as in .env.local and values.yaml.example
+    for part in reversed(parts[1:]):  # try every extension, for names such as .env.local and values.yaml.example
         name = _FORMAT_ALIASES.get(part, part)
         if name in READABLE:
             return name
@@ -141,9 +141,12 @@ def _check_round_trip(wanted: dict[bytes, bytes], imported: dict[bytes, bytes]) 
     differing_keys = [key for key in wanted | imported if imported.get(key) != wanted.get(key)]
     for key in differing_keys:
         if not _means_the_same(wanted.get(key), imported.get(key)):
-            raise FormatError(f"the file's names leave no place for {preview(key)}; export to a new file")
+            raise FormatError(
+                f"{preview(key)} conflicts with the names that the file already has; export to a new file"
+            )
     filled_mappings = folders_of(imported) - imported.keys() if differing_keys else set()
-    return [key for key in differing_keys if key not in filled_mappings]  # an import accepts their `{}`
+    # Do not report a key that holds `{}` for a mapping that now has entries. An import does not count it as a change.
+    return [key for key in differing_keys if key not in filled_mappings]
 
 
 def _removed_mappings(old: Table, new: Table, folder: bytes) -> Iterator[bytes]:
@@ -164,7 +167,8 @@ def _removed_mappings(old: Table, new: Table, folder: bytes) -> Iterator[bytes]:
 def _means_the_same(stored: bytes | None, imported: bytes | None) -> bool:
     """Return whether two unequal values of a key differ only in spelling. None means that the key is absent."""
     if stored is None or imported is None:
-        return stored == b"{}"  # an empty mapping is no longer imported as a key once it has entries
+        # The store may still hold `{}` for a mapping that now has entries. Importing the file creates no such key.
+        return stored == b"{}"
     if imported in (b"true", b"false"):
         return stored.lower() == imported
     return parse_json(stored.decode()).root == parse_json(imported.decode()).root
@@ -201,8 +205,9 @@ def _edit(
         if result.table == target:
             return edited, result
 
-    # The plain edit failed. Either a block scalar (`|`) has absorbed the comment below it, or an alias has the wrong
-    # value. Aliases are overridden last, because editing an anchor may already correct its aliases.
+    # The first attempt gave the wrong result. One possible cause is that a new block scalar (`|`) has absorbed the
+    # comment below it, so try again with quoted strings. The other is that an alias has the wrong value. Aliases are
+    # replaced by explicit values only in the last pass, because editing an anchor may already correct its aliases.
     text, parsed = edit_once(text, parsed, quote_lines=True)
     text, parsed = edit_once(text, parsed, quote_lines=True, overrides_aliases=True)
     if parsed.table != target:
@@ -210,8 +215,8 @@ def _edit(
         expected = dict(leaves(target))
         path = next(path for path in actual | expected if actual.get(path) != expected.get(path))
         raise FormatError(
-            f"{describe(path)} would differ from the store, as when it is shared through an anchor or <<; "
-            "make that change by hand"
+            f"{describe(path)} would differ from the store after the export, perhaps because it is shared through "
+            "an anchor or <<; make that change by hand"
         )
     return text, parsed
 

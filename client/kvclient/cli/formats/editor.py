@@ -21,7 +21,8 @@ from kvclient.cli.formats.tree import Array, Document, Entry, Node, Pair, Place,
 from kvclient.cli.formats.yaml_syntax import to_yaml
 
 _LINE_END: Final = re.compile(r"\r?\n|\Z")
-_COMMENT_ABOVE_VALUE: Final = re.compile(r"(?:[ \t]+[&!|>]\S*)*([ \t]+#[^\r\n]*)")  # as in `name: | # comment`
+# Matches the comment in a line such as `name: | # comment`, where the value itself starts on the next line.
+_COMMENT_ABOVE_VALUE: Final = re.compile(r"(?:[ \t]+[&!|>]\S*)*([ \t]+#[^\r\n]*)")
 
 
 class _Edit(NamedTuple):
@@ -142,7 +143,7 @@ class Editor:
             padding = padding or " "
         elif parent.is_block:
             text = text.removeprefix("-")
-            padding = " "  # further lines are aligned with the first
+            padding = " "  # exactly one space, because the value's other lines are indented to line up after "- "
 
         first_line, line_break, other_lines = text.partition("\n")
         first_line = first_line.lstrip(" ")
@@ -177,12 +178,15 @@ class Editor:
     def _remove_lines(self, place: Place) -> _Edit:
         """Return the edit that removes an entry of a block collection.
 
-        The line break before the entry is removed, not the one after it, so that another edit can insert at its end.
+        The edit removes the line break before the entry, and keeps the line break after it. Another edit can then still
+        insert a new entry at the end of the removed line.
         """
         line_end = self._line_end(place.end)
         before = self._line_before(place.start)
         line_start = place.start - len(before)
-        if before.strip() or line_start == 0:  # the next entry moves up, behind a list's dash or to the top
+        # If the entry follows a list's dash on the same line, or is on the file's first line, there is no line break to
+        # remove before it. The next entry moves up into its place instead.
+        if before.strip() or line_start == 0:
             return _Edit(place.start, line_end, "", closes_up=True)
         line_break = "\r\n" if self.text.endswith("\r\n", 0, line_start) else "\n"
         return _Edit(line_start - len(line_break), line_end, "")
@@ -191,7 +195,8 @@ class Editor:
         """Yield the edits that add and remove entries and their commas between `[]` or `{}`."""
         separator = ",\n" + self._indentation(parent) if self._has_line_per_entry(parent) else ", "
         places = [_place(entry) for entry in parent.written]
-        # The text up to the next entry is an entry's comma and comment, which are kept or removed with the entry.
+        # Between the end of an entry and the start of the next are the entry's comma and comment. They are kept or
+        # removed together with the entry.
         next_starts = {place: following.start for place, following in pairwise(places)}
         remaining = sum(after is not None for _, after in pairs)  # entries of the result that are still to come
         position = places[0].start
@@ -222,7 +227,10 @@ class Editor:
         return self._indent(parent, to_yaml(collection, quote_lines=self.quote_lines))
 
     def _write_json(self, parent: Array | Table, value: Node) -> str:
-        """Write a JSON value. If `parent` has a line per entry, so does the value, with the file's indentation."""
+        """Format a value as JSON, in the style of `parent`.
+
+        If `parent` has each entry on its own line, the value is laid out in the same way, with the file's indentation.
+        """
         if isinstance(value, Scalar):
             return to_json(value)
         first_indentation = re.search(r"\n([ \t]+)", self.text)
@@ -231,7 +239,7 @@ class Editor:
         return to_json(value)
 
     def _indent(self, parent: Array | Table, text: str) -> str:
-        """Indent each non-empty line of `text` except the first to the column of the entries of `parent`."""
+        """Indent `text` to line up with the entries of `parent`. The first line and empty lines are not indented."""
         return re.sub(r"\n(?=.)", "\n" + self._indentation(parent), text)
 
     def _indentation(self, parent: Array | Table) -> str:

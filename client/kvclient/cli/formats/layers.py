@@ -32,8 +32,8 @@ def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
     for layer in layers:
         values = {key: value for key, value in layer.values.items() if value is not None}
         if merged and layer.tree is not None:
-            # A value other than a mapping replaces everything at and below its key. A key `a/b` also replaces an
-            # earlier value at `a`.
+            # Remove the earlier keys that this layer overrides. If it sets `a` to anything but a mapping, that replaces
+            # the earlier key `a` and all keys under `a/`. If it sets `a/b`, that replaces an earlier key `a`.
             settings = zip(layer.values, leaves(layer.tree), strict=True)
             replaced_keys = {key for key, (_, entry) in settings if not isinstance(entry.value, Table)}
             removed_keys = replaced_keys | folders_of(layer.values)
@@ -41,7 +41,7 @@ def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
                 if key in removed_keys or folders_of([key]) & replaced_keys:
                     del merged[key]
             for folder in folders_of(merged):
-                values.pop(folder, None)  # an empty mapping adds nothing to an earlier one
+                values.pop(folder, None)  # `a: {}` creates no key if earlier layers have keys under `a/`
         merged |= values
     return merged
 
@@ -57,10 +57,10 @@ def merge_trees(trees: Iterable[Table], prefix: bytes = b"") -> dict[bytes, byte
 
 
 def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, str]) -> Table:
-    """Return a copy of `last` that gives `values` when it is read after `bases`.
+    """Return a copy of `last`, changed so that importing `bases` and then the copy gives exactly `values`.
 
-    The copy gains no setting that `bases` already supply correctly. A new override has the same type and nesting as the
-    setting that it overrides.
+    A setting is not added to the copy if `bases` already give it the right value. A setting that is added to override
+    `bases` gets the same type and nesting as it has there.
     """
     if not bases:
         return update_tree(last, values)
@@ -70,7 +70,8 @@ def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, 
     own_paths = {path for path, entry in leaves(last) if entry.value != NULL}
     own_values = {path: text for path, text in values.items() if path in own_paths}
     imported = merge_trees([*bases, last])
-    # An empty mapping that overlays a non-empty mapping is not a key, so its absence from `values` is not a deletion.
+    # If `last` has `db: {}` and a base has entries under `db`, an import creates no key `db`. The absence of that key
+    # from `values` therefore does not mean that it was deleted, so keep the `{}` in the file.
     empty_mappings = {path: "{}" for path in own_paths if path.encode() not in imported}
     updated = update_tree(last, empty_mappings | own_values)
 
@@ -87,7 +88,11 @@ def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, 
 
 
 def _combine(earlier: Table, later: Table) -> Table:
-    """Merge two trees by name. A null does not replace an earlier setting here, whose type may still be needed."""
+    """Merge two trees by name, with `later` overriding `earlier`.
+
+    Unlike in an import, a null does not remove an earlier setting. The caller may need that setting's type to write a
+    new value for it.
+    """
     entries = dict(earlier.entries)
     for name, entry in later.entries.items():
         old = entries.get(name)
@@ -112,9 +117,14 @@ def _select(table: Table, folder: str, paths: set[str]) -> Table:
 
 
 def _add_nulls(table: Table, base: Table, folder: bytes, *, deleted: set[bytes], kept: set[bytes]) -> Table:
-    """Return a copy of `table` with a null for each deleted setting of `base`. Both mappings are at `folder`.
+    """Return a copy of `table` with a null for each deleted setting of `base`.
 
-    `deleted` and `kept` hold keys and all their folders. A folder in which nothing is kept gets a single null.
+    If all settings of a folder are deleted, the folder gets a single null.
+
+    Args:
+        folder: The path of both `table` and `base` within their files.
+        deleted: The deleted keys, and all folders above them.
+        kept: The remaining keys, and all folders above them.
     """
     entries = dict(table.entries)
     for name, entry in base.entries.items():

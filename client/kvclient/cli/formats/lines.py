@@ -45,13 +45,17 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
             raise FormatError(f"line {number}: the key is empty")
         if not key.startswith(prefix):
             raise FormatError(
-                f"line {number}: {preview(key)} is not under {preview(prefix)}; JSON Lines has whole keys"
+                f"line {number}: {preview(key)} is not under {preview(prefix)}; JSON Lines has whole keys, "
+                "so --prefix is not added to them"
             )
         yield key, value
 
 
 def _decode_field(document: Any, name: str) -> bytes:
-    """Return the bytes in the field `name` or its base64 variant. For `INCOMPLETE_LINE`, raise that line's message."""
+    """Return the bytes in the field `name` or its base64 variant.
+
+    Raise ValueError if both are missing. If the line is `INCOMPLETE_LINE`, the error has that line's message.
+    """
     if not isinstance(document, dict):
         raise TypeError('expected an object such as {"key": "a", "value": "b"}')
     text = document.get(name)
@@ -65,5 +69,5 @@ def _decode_field(document: Any, name: str) -> bytes:
 
 def describe_json_error(error: json.JSONDecodeError) -> str:
     """Say what is wrong, and in which column."""
-    # Some messages already lead up to a position, such as "Unterminated string starting at".
+    # Some of `json`'s messages already end with "at", such as "Unterminated string starting at".
     return f"{error.msg.removesuffix(' at')} at column {error.colno}"

@@ -123,8 +123,9 @@ def parse_env(text: str) -> Document:
 
     python-dotenv's own `dotenv_values` would skip malformed lines, hide repeated names, and read the environment.
     """
-    # The package accepts older versions, so that it installs beside an application that pins one. They would give
-    # other values, as for `NAME= # comment`, or for a quoted value that ends with a backslash.
+    # This package's requirements allow older versions of python-dotenv, so that it can be installed beside an
+    # application that pins an older version. But those versions parse some lines differently, such as `NAME= # comment`
+    # or a quoted value that ends with a backslash. So refuse to use them.
     if [int(number) for number in re.findall(r"\d+", dotenv_version)] < [1, 2, 5]:
         raise FormatError(
             f"reading a .env file needs python-dotenv 1.2.5 or later, but {dotenv_version} is installed; "
@@ -162,9 +163,13 @@ class _Variables:
         return self._values[name]
 
     def _check(self, variable: Variable, setting: str) -> None:
-        """Check a reference to `variable`, and count its size towards the limit. `setting` is for messages."""
+        """Check that a reference to `variable` can be expanded, and count its size towards `EXPANSION_BYTES_MAX`.
+
+        `setting` describes the line that has the reference, for errors and warnings.
+        """
         if variable.name not in self._values:
-            # Show only a real name, because other text, such as ${NAME-default}, may contain a password.
+            # Quote the name in the message only if it is an identifier. Other text, such as ${NAME-default}, may
+            # contain a password.
             is_name = variable.name.isidentifier()
             subject = f"the variable {describe(variable.name)}" if is_name else "a variable in ${...}"
             problem = f"{setting} uses {subject}, which no earlier line sets"

@@ -17,9 +17,10 @@ class _Loss(Enum):
 
 
 def warn_of_blank_overrides(bases: Sequence[Layer], layer: Layer) -> Iterator[str]:
-    """Yield a warning for each name in `layer` that removes settings of `bases` because nothing follows its colon.
+    """Yield a warning for each name in `layer` that has nothing after its colon, and so removes settings of `bases`.
 
-    Such a name is left when its last entry is commented out. A null that is spelled out is taken to be deliberate.
+    For example, if someone comments out the last entry under `features:`, YAML reads `features` as null. An explicit
+    `null` is assumed to be deliberate, and causes no warning.
     """
     if not bases or layer.tree is None:
         return
@@ -29,18 +30,21 @@ def warn_of_blank_overrides(bases: Sequence[Layer], layer: Layer) -> Iterator[st
         is_blank = entry.place is not None and entry.place.end == entry.place.value_start
         if is_blank and key in base_names:
             yield (
-                f"{describe(path, entry.line)} has no value, which removes all that the earlier files set there; "
-                "to keep that, delete the line, and to remove it, write null"
+                f"{describe(path, entry.line)} has no value, which removes everything that the earlier files set "
+                "there; to keep those settings, delete the line, or to remove them without this warning, write null"
             )
 
 
 def warn_of_losses(trees: Mapping[str, Table]) -> str | None:
-    """Return one warning about the names that an export to a new file would lose, or None if it would lose none.
+    """Return a warning about the names that would be lost by importing `trees` and exporting them to a new file.
 
-    Types are left out, because a version is right to be quoted, and would cause a warning at every import.
+    These are names whose value is null, and names that contain a slash. Return None if nothing would be lost.
+
+    A lost type causes no warning. Otherwise every import would warn about a correctly quoted version such as `"1.2"`,
+    which a new file would have as a number.
 
     Args:
-        trees: The layers in order, by the names of their files.
+        trees: The tree of each file, by the file's name, in the order of the import.
     """
     places: dict[_Loss, list[str]] = {}
     for index, (file_name, tree) in enumerate(trees.items()):
@@ -63,7 +67,7 @@ def warn_of_losses(trees: Mapping[str, Table]) -> str | None:
 
 
 def _find_losses(original: Table, exported: Table, folder: str) -> Iterator[tuple[_Loss, str]]:
-    """Yield why each name of `original` is missing in `exported`, with a description of the setting."""
+    """Yield the reason and a description of the setting for each name of `original` that `exported` lacks."""
     for name, entry in original.entries.items():
         path = folder + name
         copy = exported.entries.get(name, Entry(name, Table({}))).value

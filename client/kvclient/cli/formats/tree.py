@@ -1,15 +1,15 @@
 """The tree that every configuration file is parsed into, and the keys that it stands for.
 
 A node is a `Scalar`, an `Array` (a list) or a `Table` (a mapping). A *setting*, or leaf, is a scalar, a whole list or
-an empty mapping. Its *path* is the names that lead to it, joined by "/". The path of a mapping that contains it is a
-*folder*. `flatten` turns each setting into a key:
+an empty mapping. A setting's *path* consists of the names that lead to it, joined by "/", such as `db/host`. A *folder*
+is the path of a mapping that contains settings, such as `db`. `flatten` turns each setting into a key:
 
     db:
       host: db1         db/host  = db1
       ports: [1, 2]     db/ports = [1, 2]
 
 Equality of nodes ignores their position and style in the file. Trees share nodes, so never change a finished node. The
-classes are not frozen only because frozen instances are several times slower to create.
+classes would be frozen, except that frozen instances are several times slower to create.
 """
 
 from collections.abc import Iterable, Iterator
@@ -24,11 +24,13 @@ from typing import Final, NamedTuple, TypeAlias
 from kvclient.cli.common import preview
 
 EXPANSION_BYTES_MAX: Final = 16 << 20  # the total size to which a file's aliases or variables may expand
-_NAME_BYTES_MAX: Final = 256 << 20  # the total size of a file's keys, each of which repeats the names of its parents
+# The limit on the total size of a file's keys. They can be much larger than the file, because each key repeats the
+# names of all its parents.
+_NAME_BYTES_MAX: Final = 256 << 20
 
 
 class FormatError(ValueError):
-    """A file is malformed, or a format cannot hold some data. The message names the place."""
+    """A file is malformed, or a format cannot hold some data. The message says where the problem is."""
 
 
 class Kind(Enum):
@@ -38,7 +40,8 @@ class Kind(Enum):
     NUMBER = auto()
     BOOLEAN = auto()
     NULL = auto()
-    AMBIGUOUS = auto()  # unquoted YAML whose type depends on the parser or is not in JSON, such as `no` or a date
+    # An unquoted YAML scalar whose type depends on the parser, such as `no`, or whose type JSON lacks, such as a date.
+    AMBIGUOUS = auto()
 
 
 @dataclass(slots=True)
@@ -57,7 +60,7 @@ _TEXT_KINDS: Final = (Kind.STRING, Kind.AMBIGUOUS)
 class Place(NamedTuple):
     """Where an entry is written, in characters from the start of the file."""
 
-    start: int  # of the name, or of a list item with its dash
+    start: int  # at the name, or at the start of a list item, including its dash
     value_start: int  # just after the colon or dash
     end: int  # just after the value
     anchor: str | None = None  # the name in the value's YAML `&anchor`
@@ -100,12 +103,13 @@ class Table:
     """A mapping. `is_block` means that it is written without braces."""
 
     entries: dict[str, Entry]  # by name, including the entries that YAML's `<<` merges in
-    written: list[Entry] = field(default_factory=list, compare=False)  # as in the text, including any `<<`
+    # The entries as they appear in the text. A `<<` is one entry here, and is not expanded.
+    written: list[Entry] = field(default_factory=list, compare=False)
     is_block: bool = field(default=False, compare=False)
 
     @cached_property
     def name_prefixes(self) -> set[str]:
-        """The part before the first slash of each written name that contains a slash."""
+        """The first parts of the written names that contain a slash, such as `a` for the name `a/b/c`."""
         return {entry.name.partition("/")[0] for entry in self.written if "/" in entry.name}
 
 
@@ -131,7 +135,7 @@ class Document(NamedTuple):
 
 
 def describe(path: str, line: int | None = None) -> str:
-    """Name a setting for a message, as in "line 3: 'db/host'"."""
+    """Describe a setting for a message, as in "line 3: 'db/host'"."""
     name = preview(path.encode(errors="backslashreplace"))
     return f"line {line}: '{name}'" if line else f"'{name}'"
 
@@ -172,7 +176,9 @@ def flatten(root: Table, prefix: bytes) -> dict[bytes, bytes | None]:
             raise _error(entry, path, "collides with an earlier name, because nested names are joined by /")
         name_bytes += len(key)
         if name_bytes > _NAME_BYTES_MAX:
-            raise _error(entry, path, f"takes the keys beyond {_NAME_BYTES_MAX >> 20} MiB; use JSON Lines")
+            raise _error(
+                entry, path, f"brings the total size of the keys above {_NAME_BYTES_MAX >> 20} MiB; use JSON Lines"
+            )
         values[key] = value
     return values
 

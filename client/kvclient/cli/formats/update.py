@@ -32,10 +32,12 @@ from kvclient.cli.formats.tree import (
 )
 from kvclient.cli.formats.yaml_syntax import JSON_NUMBER, implied_type, is_loadable, read_unquoted
 
-_DEPTH_MAX: Final = 32  # limits the nesting of folders, and of lists; anything deeper is written as text
-_INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,19}")  # 64 bits take 20 digits
-# Stands for a stored value `{}`, and is recognized by identity. Unlike a `{}` from the file, it is never used as the
-# parent of other keys.
+# The deepest nesting that an export creates. Deeper folders stay part of a name, and a deeper list is written as a
+# string.
+_DEPTH_MAX: Final = 32
+_INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,19}")  # up to 20 digits, enough for any 64-bit integer
+# The node for a key whose stored value is `{}`. It is recognized with `is`. An empty mapping that was parsed from the
+# file may get new entries, but this node never does.
 _EMPTY_VALUE: Final = Table({})
 
 
@@ -50,7 +52,10 @@ def update_tree(root: Table, values: Mapping[str, str]) -> Table:
 
 
 def _copy_with_values(table: Table, folder: str, values: Mapping[str, str]) -> Table:
-    """Copy `table` with its settings updated from `values`. A deleted setting becomes an empty mapping for now."""
+    """Copy `table` with its settings updated from `values`.
+
+    A deleted setting becomes an empty mapping, which `_drop_empty_tables` removes later.
+    """
     entries = {}
     for name, entry in table.entries.items():
         path = folder + name
@@ -60,7 +65,7 @@ def _copy_with_values(table: Table, folder: str, values: Mapping[str, str]) -> T
         elif path in values:
             value = _keep_type(value, values[path])
         elif value is not NULL:
-            value = Table({})  # holds the position, in case the setting has become a folder
+            value = Table({})  # keeps the name's position, in case keys below this name are added later
         entries[name] = entry.with_value(value)
     return Table(entries, table.written)
 
@@ -93,7 +98,8 @@ def _add(table: Table, path: str, value: Node) -> None:
     if value is _EMPTY_VALUE and isinstance(displaced.value, Table):
         return  # the mapping is there already
     table.entries[path] = displaced.with_value(value)
-    # A name `a` cannot be both a value and a mapping, so the mapping's entries move up, as `a/b`.
+    # The name `a` cannot hold both a value and a mapping. If the new value has replaced a mapping, move that mapping's
+    # entries into `table`, under names such as `a/b`.
     if isinstance(displaced.value, Table):
         for name, entry in displaced.value.entries.items():
             if entry.value is not NULL:
@@ -101,7 +107,10 @@ def _add(table: Table, path: str, value: Node) -> None:
 
 
 def _choose_parent(table: Table, path: str) -> str | None:
-    """Return the name of the existing or new child mapping for `path`, or None to put `path` directly in `table`."""
+    """Return the name of the child mapping of `table` that `path` should go into. That mapping need not exist yet.
+
+    Return None if `path` should be a name in `table` itself, with any slashes that it has.
+    """
     if "/" not in path or path in table.entries:
         return None
     name = path
@@ -111,8 +120,9 @@ def _choose_parent(table: Table, path: str) -> str | None:
             value = table.entries[name].value
             is_folder = value is NULL or (isinstance(value, Table) and value is not _EMPTY_VALUE)
             return name if is_folder else None
-    # Follow the file's style. The slash stays in the name if a sibling has the same first part, or if both names look
-    # like Kubernetes labels, such as example.org/tier.
+    # No existing mapping fits. Normally, `a/b` then gets a new mapping `a`. But to follow the file's style, it stays a
+    # single name if the table already has a name such as `a/c`. It also stays a single name if both it and an existing
+    # name look like Kubernetes labels, which have a dot before the slash, as in example.org/tier.
     is_label = "." in name and any("." in prefix for prefix in table.name_prefixes)
     return None if is_label or name in table.name_prefixes else name
 
@@ -120,7 +130,8 @@ def _choose_parent(table: Table, path: str) -> str | None:
 def _keep_type(old: Node, text: str) -> Node:
     """Return a node for `text`, of the same type as `old` if possible."""
     if old is not NULL and text == to_text(old):
-        return Table({}) if isinstance(old, Table) else old  # a copy, since keys may be added to it
+        # An empty mapping is copied, because entries may be added to it later.
+        return Table({}) if isinstance(old, Table) else old
     match old:
         case Array():
             return _keep_item_types(old, _parse_list(text) or _guess_type(text))
@@ -139,7 +150,8 @@ def _keep_type(old: Node, text: str) -> Node:
 def _is_number_like(old: Scalar, text: str) -> bool:
     """Return whether `old` and `text` are both integers or both floats.
 
-    If `tag: 16` changes to 1.10, the new value is more likely a version than a number.
+    A change between the two suggests that the value is not a number at all. If `tag: 16` changes to `1.10`, the new
+    value is probably a version.
     """
     if not JSON_NUMBER.fullmatch(text):
         return False
@@ -174,7 +186,10 @@ def _keep_item_types(old: Node, new: Node) -> Node:
 
 
 def _trace_items(old: Array, new: Array) -> Iterator[tuple[Entry | None, Entry]]:
-    """Pair each new item with the old item that it most likely came from, even if it has both moved and changed."""
+    """Pair each new item with the old item that it most likely came from, even if it has both moved and changed.
+
+    Items are recognized by their *parts*: the settings of an item that is a mapping, or else the item's whole value.
+    """
     positions_by_part: dict[tuple[str, str], list[int]] = {}  # which old items have each part; see `_parts`
     for position, item in enumerate(old.written):
         for part in _parts(item.value):
@@ -206,7 +221,11 @@ def _parts(item: Node) -> list[tuple[str, str]]:
 
 
 def _guess_type(text: str) -> Node:
-    """Return the boolean, number, list or empty mapping that is imported as exactly `text`, or else a string."""
+    """Return a node for `text`, with a guessed type.
+
+    The node is a boolean, a number, a list or an empty mapping if importing it would give exactly `text` again.
+    Otherwise it is a string.
+    """
     if text in ("true", "false"):
         return Scalar(text, Kind.BOOLEAN)
     if _is_number(text):
@@ -218,7 +237,10 @@ def _guess_type(text: str) -> Node:
 
 
 def _is_number(text: str) -> bool:
-    """Return whether `text` looks like a number that a program printed, unlike the version 3.10 or the hash 123e456."""
+    """Return whether `text` is a number, spelled as a program would print it.
+
+    The version `3.10` and the hash `123e456` are valid numbers in JSON, but do not count.
+    """
     if not JSON_NUMBER.fullmatch(text):
         return False
     if _INTEGER.fullmatch(text):
@@ -230,7 +252,7 @@ def _is_number(text: str) -> bool:
 
 
 def _parse_list(text: str) -> Node | None:
-    """Parse `text` as a JSON list. Return None if it is no list, or cannot be written to a file as a list."""
+    """Parse `text` as a JSON list. Return None if it is not a list, or cannot be written to a file as a list."""
     if text.lstrip().startswith("["):
         with suppress(FormatError, RecursionError, UnicodeEncodeError):
             array = parse_json(text).root

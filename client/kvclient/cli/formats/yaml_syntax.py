@@ -3,8 +3,8 @@
 Reading records where each entry is in the text, so that an export can edit the file in place.
 
 YAML parsers disagree about some unquoted scalars: `no` is false in YAML 1.1, which PyYAML implements, and a string in
-YAML 1.2. Such a scalar is called *ambiguous*, as is a type that JSON lacks, such as a date. Its text is kept as
-written.
+YAML 1.2. Such a scalar is called *ambiguous*. A scalar of a type that JSON lacks, such as a date, counts as ambiguous
+too. The text of an ambiguous scalar is kept as written.
 """
 
 import math
@@ -37,7 +37,7 @@ from kvclient.cli.formats.tree import (
 JSON_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 
 _DEPTH_MAX: Final = 100
-_WIDTH_MAX: Final = 2**31 - 1  # of a line; libyaml takes a C int
+_WIDTH_MAX: Final = 2**31 - 1  # the line width for the emitter; libyaml takes at most a C int
 _NODE_BYTES: Final = 100  # roughly the memory of a node, apart from its text
 
 _TAG: Final = "tag:yaml.org,2002:"
@@ -45,14 +45,15 @@ _KNOWN_TAGS: Final = {_TAG + name for name in ("str", "int", "float", "bool", "n
 _RESOLVER: Final[Any] = yaml.resolver.Resolver()
 
 _YAML_1_2_NUMBER: Final = re.compile(r"0o[0-7]+|[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
-_UP_TO_DASH: Final = re.compile(r"(?:\s|#[^\r\n]*|[&!]\S*)*+-")  # past comments, and the list's anchor and tag
+# Matches up to the next list item's dash, skipping any comments and the list's anchor and tag.
+_UP_TO_DASH: Final = re.compile(r"(?:\s|#[^\r\n]*|[&!]\S*)*+-")
 _UP_TO_COLON: Final = re.compile(r"(?:\s|#[^\r\n]*)*+:")
 
 
 # Scalars
 
 
-@lru_cache(maxsize=1024)  # names and values recur
+@lru_cache(maxsize=1024)  # a file repeats many of its names and values
 def implied_type(text: str) -> str:
     """Return the type of an unquoted scalar in YAML 1.1, such as "str", "bool" or "timestamp"."""
     tag: str = _RESOLVER.resolve(yaml.ScalarNode, text, (True, False))  # the pair marks the scalar as unquoted
@@ -79,7 +80,8 @@ def is_loadable(text: str) -> bool:
 
 def _read_scalar(text: str, type_name: str) -> Scalar:
     """Convert a scalar of the given YAML type to its JSON spelling, or else mark it as ambiguous."""
-    with suppress(ValueError):  # Python rejects the very numbers that parsers disagree on, such as 010 and 22:22
+    # Python raises ValueError for numbers such as 010 and 22:22. YAML parsers disagree on these, so they are ambiguous.
+    with suppress(ValueError):
         match type_name:
             case "str":
                 return Scalar(text)
@@ -100,8 +102,13 @@ def _read_scalar(text: str, type_name: str) -> Scalar:
 
 
 def parse_yaml(text: str, number: int | None) -> Document:
-    """Parse document `number`, counting from 1, or for None the only document. Raise `FormatError` on bad text."""
-    if unprintable := yaml.reader.Reader.NON_PRINTABLE.search(text):  # the parser's own error has no line
+    """Parse one document of a YAML file. Raise `FormatError` if the text is malformed.
+
+    Args:
+        number: Which document to parse, counting from 1. If None, the file must not have more than one.
+    """
+    # Check this first, because the parser's own error for such a character has no line number.
+    if unprintable := yaml.reader.Reader.NON_PRINTABLE.search(text):
         line = text.count("\n", 0, unprintable.start()) + 1
         raise FormatError(f"line {line}: YAML does not allow the character {unprintable[0]!r}")
     try:
@@ -121,8 +128,8 @@ def warn_of_ambiguous_lists(root: Table) -> Iterator[str]:
         item = next(_ambiguous_entries(entry.value), None)
         if item is not None:
             yield (
-                f"{describe(path, item.line)} has an unquoted item that is stored as a string, though some parsers "
-                "read another type; quote it, or spell it as in JSON"
+                f"{describe(path, item.line)} has an unquoted item that is stored as a string, though some YAML "
+                "parsers read it as another type; quote it, or spell it as in JSON"
             )
 
 
@@ -203,7 +210,7 @@ class _Composer:
         return read_unquoted(event.value)
 
     def _end_of_block_scalar(self, event: Any) -> int:
-        """Return where a `|` or `>` scalar ends in the text, without the line breaks that only follow it."""
+        """Return where a `|` or `>` scalar ends in the text, excluding the line breaks before the next entry."""
         start: int = event.start_mark.index
         source = self._text[start : event.end_mark.index]
         if event.value.endswith("\n\n"):  # with |+, the blank lines belong to the value
@@ -261,7 +268,8 @@ class _Composer:
         name_node = self._node(event, (*path, "?"))
         if not isinstance(name_node, Scalar):
             raise _error(event, "a name must be text; if this is a template's {{ }}, render or quote it")
-        name = getattr(event, "value", name_node.text)  # as it is written, unless it is an alias
+        # Use the name as it is written. If the name is an alias, use the text of the scalar that it refers to.
+        name = getattr(event, "value", name_node.text)
         start = event.start_mark.index
         if self._text.endswith("? ", 0, start):  # YAML's marker for an explicit key
             start -= len("? ")
@@ -284,7 +292,7 @@ class _Composer:
 
 
 def _merged_entries(merge: Entry) -> dict[str, Entry]:
-    """Return the entries that a `<<` supplies. If several of its mappings have a name, the first mapping wins."""
+    """Return the entries that a `<<` supplies. If several of its mappings have the same name, the first one wins."""
     entries: dict[str, Entry] = {}
     sources = merge.value.written if isinstance(merge.value, Array) else [merge]
     for source in sources:
@@ -296,7 +304,10 @@ def _merged_entries(merge: Entry) -> dict[str, Entry]:
 
 
 def _error(event: Any, problem: str) -> FormatError:
-    """Return an error that gives the line number but not the text. An apparent tag or alias may be a password."""
+    """Return an error that gives the line number, but does not quote the file.
+
+    Text that looks like a tag or an alias may really be a password that begins with `!` or `*`.
+    """
     return FormatError(f"line {event.start_mark.line + 1}: {problem}")
 
 
@@ -326,7 +337,9 @@ def to_yaml(node: Array | Table, *, inline: bool = False, quote_lines: bool = Fa
         return yaml.serialize(represent(node), Dumper=dumper, allow_unicode=True, width=_WIDTH_MAX)
 
     text = serialize(getattr(yaml, "CSafeDumper", yaml.SafeDumper))
-    if "\\U" in text or "! '" in text:  # libyaml is much faster, but escapes emoji and drops the type of [22:22]
+    # Libyaml is much faster, but it escapes emoji, and it writes an ambiguous item such as the one in [22:22] without
+    # its type. In these cases, use PyYAML's pure Python emitter instead.
+    if "\\U" in text or "! '" in text:
         text = serialize(yaml.SafeDumper)
     return text.removesuffix("\n")
 
@@ -339,13 +352,14 @@ def _represent_scalar(scalar: Scalar, *, quote_lines: bool) -> yaml.ScalarNode:
     if scalar.kind is not Kind.STRING:
         return yaml.ScalarNode(_TAG + implied_type(text), text)
     style = scalar.quote
-    # Only double quotes allow escapes, which Unicode's other line breaks need.
+    # Unprintable characters, including Unicode's other line breaks, must be escaped. Only double quotes allow that.
     if not text.replace("\n", "").isprintable():
         style = '"'
     elif "\n" in text:
-        # After `|`, such a string would absorb the blank lines that follow it in the file.
+        # A string that ends with a blank line is quoted. Written after `|`, it would absorb any blank lines that follow
+        # it in the file.
         ends_with_blank_line = not text.splitlines()[-1]
         style = '"' if quote_lines or ends_with_blank_line else "|"
     elif text.lower() in ("y", "n") or _YAML_1_2_NUMBER.fullmatch(text):
-        style = style or "'"  # PyYAML reads these as text, but other parsers do not
+        style = style or "'"  # PyYAML reads these as strings even without quotes, but other parsers do not
     return yaml.ScalarNode(_TAG + "str", text, style=style)

@@ -1,6 +1,7 @@
 """Shows a plan, asks for confirmation and commits the plan, for `kv-client import` and `rollback`.
 
-The plan comes from a dry run. `kv-client diff` also uses the functions that print differences.
+A *plan* lists the writes that the command would make, and comes from a dry run. `kv-client diff` also uses the
+functions that print differences.
 """
 
 import difflib
@@ -17,8 +18,9 @@ from kvclient.model.keys import to_printable
 from kvclient.model.results import KeyValue
 
 _COLORS: Final = {"+": "green", "-": "red", "@": "cyan"}  # by the first character of a diff's line
-_MATCHED_LINES_MAX: Final = 5000  # a longer value is shown as wholly replaced, because difflib takes quadratic time
-_NAMED_KEYS_MAX: Final = 10  # in the message about keys that were left out
+# A value with more lines than this is shown as wholly replaced, because difflib takes quadratic time.
+_MATCHED_LINES_MAX: Final = 5000
+_NAMED_KEYS_MAX: Final = 10  # how many keys are listed in the message about keys that were left out
 
 
 def _should_show_values(_context: click.Context, _option: click.Parameter, is_given: bool) -> bool:
@@ -39,7 +41,8 @@ SHOW_VALUES_OPTION: Final = click.option(
 IN_STEPS_OPTION: Final = click.option(
     "--in-steps",
     is_flag=True,
-    help="If the changes are too large or the folder too busy for one transaction, allow several.",
+    help="Allow several transactions instead of one, if the change is too large or others keep writing to the folder. "
+    "Readers may then see a partial change.",
 )
 
 
@@ -165,7 +168,8 @@ def print_differences(differences: Iterable[Difference]) -> None:
         if line_count > _MATCHED_LINES_MAX:
             lines = [*(b"-" + line for line in old), *(b"+" + line for line in new)]
         else:
-            lines = list(difflib.diff_bytes(difflib.unified_diff, old, new, lineterm=b""))[2:]  # without file names
+            # Drop difflib's two header lines, since the key was printed above.
+            lines = list(difflib.diff_bytes(difflib.unified_diff, old, new, lineterm=b""))[2:]
         for line in map(to_printable, lines):
             is_hunk_header = line.startswith("@")
             if line_count > 1 or not is_hunk_header:

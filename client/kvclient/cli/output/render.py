@@ -154,14 +154,15 @@ def print_statuses(results: Sequence[EndpointStatus], output: str | None) -> Non
 
 
 def print_members(results: Sequence[Member], output: str | None, connection_options: str) -> None:
-    """Print one row per member, and for a pending upgrade the command that finishes it."""
+    """Print one row per member. If an upgrade is pending, also print the command that finishes it."""
     rows = [_member_row(member) for member in results]
     _print_rows(output, {"members": [_member_json(member) for member in results]}, MEMBER_COLUMNS, rows)
     if output == "json":
         return
     if pending := describe_pending_upgrade(results):
         state, next_step = pending
-        click.echo(f"{state}: {next_step} {connection_options}", err=output == "plain")  # scripts parse plain output
+        # With plain output, this line goes to stderr, because scripts parse the rows on stdout.
+        click.echo(f"{state}: {next_step} {connection_options}", err=output == "plain")
 
 
 def print_contexts(contexts: Sequence[Context], in_use: str | None, output: str | None) -> None:
@@ -328,7 +329,7 @@ def _print_result(output: str | None, document: object, line: bytes) -> None:
 
 
 def _print_rows(output: str | None, document: object, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print `document` for JSON output, and otherwise `rows`: tab-separated for plain output, or else as a table."""
+    """Print `document` for JSON output, tab-separated `rows` for plain output, and otherwise `rows` as a table."""
     if output == "json":
         print_json(document)
     elif output == "plain":

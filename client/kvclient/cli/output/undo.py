@@ -13,7 +13,8 @@ from kvclient.model.keys import to_printable
 def undo_command(settings: Settings, key: bytes, revisions: Sequence[int], *, prefix: bool) -> str:
     """Return the shell command that undoes the changes of `revisions` to a key or prefix, in the same cluster."""
     if prefix:
-        # A shell argument cannot hold a zero byte. A shorter prefix is safe, because the revisions select the keys.
+        # A shell argument cannot hold a zero byte, so cut the prefix there. The shorter prefix undoes nothing extra,
+        # because --change undoes only what these revisions wrote.
         key = key.partition(b"\0")[0]
         if to_folder(key) != key:
             key += b"*"  # without the star, rollback would append a slash to the prefix
@@ -42,7 +43,7 @@ def reporting_partial_change(settings: Settings, key: bytes, *, prefix: bool) ->
 
 
 def common_folder(keys: Sequence[bytes]) -> bytes:
-    """Return the deepest folder that holds all `keys`, or else their common prefix."""
+    """Return the deepest folder that holds all `keys`. If they share no folder, return their common prefix."""
     shared = os.path.commonprefix(keys) or b""  # noqa: RUF071  # keys are not paths
     folder = shared[: shared.rfind(b"/") + 1]
     return folder or shared

@@ -1,1 +1,1 @@
-"""Reads the command line: finds the command and the credentials, and helps with a wrong command."""
+"""Parses the command line: finds the command and the credentials, and suggests a replacement for an unknown command."""

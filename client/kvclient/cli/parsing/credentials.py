@@ -35,17 +35,19 @@ class CredentialOptions:
 
     cacert: str | None = None
     cert: str | None = None
-    key: str | None = field(default=None, repr=False)  # may be the key itself, by mistake
-    user: str | None = field(default=None, repr=False)  # may include the password
+    key: str | None = field(default=None, repr=False)  # hidden: a user may pass the key's text instead of a path
+    user: str | None = field(default=None, repr=False)  # hidden: it may be NAME:PASSWORD
     password_file: str | None = field(default=None, repr=False)
-    on_command_line: frozenset[str] = frozenset()  # which of the fields above, and "endpoints", were given there
+    # The names of the options that were given on the command line: any of the fields above, and "endpoints".
+    on_command_line: frozenset[str] = frozenset()
     context_option: str | None = None  # the value of --context
     context_name: str | None = None  # the context that applies; set by `apply_context`
 
     def apply_context(self, endpoints: str) -> tuple[str, "CredentialOptions"]:
-        """Return the endpoints and credentials of the context that applies, or else `endpoints` and these credentials.
+        """Return the endpoints and credentials to connect with.
 
-        Options override the credentials of a context, but variables do not.
+        If a context applies, they come from the context. Command-line options then override its credentials, but
+        environment variables do not. If no context applies, return `endpoints` and these credentials unchanged.
 
         Raises:
             click.UsageError: If it is not certain which cluster is meant.
@@ -66,7 +68,7 @@ class CredentialOptions:
         return {name: getattr(self, name) for name in _OPTIONS if name in self.on_command_line}
 
     def tls_variables(self) -> list[str]:
-        """Return the names of the variables from which certificates come."""
+        """Return the names of the environment variables, such as KV_CACERT, that supply this command's TLS files."""
         overridden = {_variable_of(name) for name in self.options_given()}
         return [] if self.context_name else [name for name in variables_set(TLS_VARIABLES) if name not in overridden]
 
@@ -100,9 +102,10 @@ class CredentialOptions:
         return f" in the context {self.context_name}" if self.context_name else ""
 
     def public_arguments(self) -> list[str]:
-        """Return these options as arguments for a suggested command line: with absolute paths, and no password.
+        """Return these options as arguments for a suggested command line, with absolute paths and without a password.
 
-        Those from the environment are left out, because they would override the variables of whoever runs the command.
+        Settings that came from environment variables are left out. Someone else may run the suggested command, and
+        options would override that person's own variables.
         """
         arguments = []
         files = {"cacert": self.cacert}
@@ -111,10 +114,12 @@ class CredentialOptions:
         if self.user and "user" in self.on_command_line:
             arguments += ["--user", self.user.partition(":")[0]]
             files["password_file"] = self.password_file
-        if self.context_name:  # the options amend the context's own certificate and user
+        # With a context, --key and --password-file can be given alone, for the context's own certificate and user.
+        if self.context_name:
             files |= {"key": self.key, "password_file": self.password_file}
         for name, path in files.items():
-            if name in self.on_command_line and path and os.path.isfile(path):  # a pipe cannot be read again
+            # Leave out a path that is not a regular file, such as a pipe, since it cannot be read a second time.
+            if name in self.on_command_line and path and os.path.isfile(path):
                 arguments += [_flag_of(name), os.path.abspath(path)]
         return arguments
 
@@ -155,15 +160,20 @@ def credential_options(command: Callable[..., None]) -> Callable[..., None]:
         metavar = "NAME" if name == "user" else "FILE"
         variable = _variable_of(name)
         click.option(flag, envvar=variable, show_envvar=True, metavar=metavar, callback=_check, help=help_text)(wrapper)
-    # click is not told of KV_CONTEXT, because it would ignore an empty value.
+    # KV_CONTEXT is not declared as the option's `envvar`, because click would ignore an empty value, which must be an
+    # error. `choose_context` reads the variable instead.
     help_text = "Saved endpoints and credentials to use; see kv-client context.  [env var: KV_CONTEXT]"
     click.option("--context", metavar="NAME", help=help_text)(wrapper)
     return wrapper
 
 
 def _check(_ctx: click.Context, option: click.Parameter, value: str | None) -> str | None:
-    """Refuse the text of a key and, as etcdctl does, an empty path that would turn off TLS (a click callback)."""
-    is_split_key = value == "-----BEGIN"  # a shell splits a variable that is not quoted
+    """Reject two mistakes in the value of a credential option (a click callback).
+
+    One is the text of a key or certificate in place of a file's path. The other is an empty path for a TLS file, which
+    would turn off TLS. etcdctl rejects an empty path too.
+    """
+    is_split_key = value == "-----BEGIN"  # the first word of a key, if the shell has split an unquoted variable
     if option.name != "user" and (is_split_key or has_key_text(value)):
         raise click.BadParameter(f"it {KEY_TEXT_PROBLEM}")
     if option.name in ("cacert", "cert", "key") and value == "":

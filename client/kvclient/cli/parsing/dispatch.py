@@ -101,7 +101,8 @@ def _is_program(command: click.Command, position: int) -> bool:
 def _check_arguments_before_program(command: click.Command, position: int, rest: list[str]) -> None:
     """Refuse `elect NAME -- ./server`, which click would read as the VALUE ./server and no program."""
     names = _argument_names(command)[position:]
-    if "command" not in names or position == 0:  # `--` before all arguments only protects those that begin with a dash
+    # If `--` comes before all arguments, it only keeps arguments that begin with a dash from being read as options.
+    if "command" not in names or position == 0:
         return
     missing_names = names[: names.index("command")]
     # In `elect NAME -- -1`, the `--` does not announce a program. It keeps the VALUE -1 from being read as an option.

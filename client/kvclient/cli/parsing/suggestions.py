@@ -32,7 +32,10 @@ _COMMAND_LINE: Final = "kvclient.command_line"  # a key of `Context.meta`
 
 
 class SuggestingGroup(click.Group):
-    """A click group that suggests commands by meaning. click goes by spelling, and would suggest `get` for `set`."""
+    """A click group that suggests a command with the same meaning as an unknown command, such as `put` for `set`.
+
+    click's own suggestions compare spellings, and would offer `get` for `set`.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Remember the outermost group's arguments, because a suggestion must keep options such as `--endpoints`."""
@@ -52,7 +55,7 @@ class SuggestingGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def _correct(self, args: list[str]) -> list[str] | None:
-        """Return `args` with a command of this group in place of the unknown name, or None if there is none."""
+        """Return `args` with the unknown command replaced by its equivalent in this group, or None if it has none."""
         name_words = 2 if " ".join(args[:2]) in _REPLACEMENTS else 1
         name = " ".join(args[:name_words]).lower()
         rest = args[name_words:]
@@ -64,7 +67,10 @@ class SuggestingGroup(click.Group):
         return command_lines[0] if command_lines else None
 
     def _accepts(self, words: list[str]) -> bool:
-        """Return whether the command `words[0]` knows all long options in `words`, and gets its required arguments."""
+        """Return whether `words` looks like a valid call of the command `words[0]`.
+
+        The command must know all long options in `words`, and `words` must supply its required arguments.
+        """
         parameters = self.commands[words[0]].params
         required_count = sum(isinstance(param, click.Argument) and param.required for param in parameters)
         known_flags: set[str] = set()
@@ -83,7 +89,11 @@ class SuggestingGroup(click.Group):
 
 
 def _without_password(options: list[str]) -> list[str]:
-    """Reduce `--user NAME:PASSWORD` to `--user NAME`, which prompts, and hide a secret that stands for its file."""
+    """Remove secrets from the options of a suggested command line.
+
+    `--user NAME:PASSWORD` becomes `--user NAME`, which prompts for the password. The value of `--key` or
+    `--password-file` becomes `FILE` if it may be the secret itself instead of a path.
+    """
     words = []
     for previous, word in pairwise(["", *options]):
         flag, _, value = word.partition("=") if word.startswith("--") else (previous, "", word)

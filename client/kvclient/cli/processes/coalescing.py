@@ -1,8 +1,10 @@
 """Runs the command of `kv-client watch --coalesce`: at the start, and then once for any number of changes.
 
-Each run gets a new watch, which starts just before it. The command reads the keys itself, so it sees every change
-before that point, and the watch reports any change after it. No backlog of events is read, and the same step recovers
-from a compaction or a restore.
+A new watch is started just before each run of the command. The command reads the keys itself, so it sees every change
+made before the watch started. The watch reports any later change, which causes the next run.
+
+Because each watch starts at the current revision, no backlog of events is ever read. For the same reason, a compaction
+or a restore needs no special handling: the loop just starts a new watch and runs the command again.
 """
 
 import hashlib
@@ -23,10 +25,11 @@ from kvclient.errors import KvError, PermissionDenied, Unauthenticated
 
 
 def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, prefix: bool) -> NoReturn:
-    """Run `command` now and after changes to `key`, and repeat it until it succeeds. Only an exception ends this.
+    """Run `command` now, and again after changes to `key`. Repeat a failed run until it succeeds.
 
     Raises:
-        KvError: If access is denied, or a call fails before the first run, since the endpoints may be wrong.
+        KvError: If access is denied. Before the first run, any other failed call is raised too, because the endpoints
+            may be wrong. Later failures are retried.
         click.UsageError: If the command cannot be started.
     """
     rng = SystemRandom()
@@ -44,7 +47,8 @@ def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, p
                 has_run = True
                 failed_calls = 0
                 if exit_code:
-                    # Nobody waits for the result, and a run costs far more than a request, so allow the longest pause.
+                    # Let the pause grow to the backoff's maximum of about 20 s. Nobody waits for the result, and
+                    # running the command costs far more than retrying a request.
                     pause_s = backoff_delay_s(rng, failed_runs, patience_s=math.inf)
                     failed_runs += 1
                     print_error(f"{preview(command[0])} exited with {exit_code}; running it again in {pause_s:.2f} s")
@@ -63,8 +67,9 @@ def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, p
 def _wait_for_change(events: Watch, digest: bytes, read_state: Callable[[], tuple[int, bytes]]) -> None:
     """Return at the next event, or if the watch has resumed on a cluster that went back to an earlier state.
 
-    A restored etcd usually keeps its cluster id and repeats revisions, as does a cluster whose disks were rolled back.
-    The watch cannot notice that, so compare the keys after each reconnection. A mere failover then causes no run.
+    A cluster can go back without the watch noticing. A restored etcd usually keeps its cluster id and reuses revision
+    numbers, and the same happens if a cluster's disks are rolled back. So after each reconnection, read the keys and
+    compare them with `digest`. After an ordinary failover they are unchanged, and the wait continues.
     """
     checked_streams = 1
     while events.next(timeout=BACKGROUND_PATIENCE_S) is None:
@@ -78,7 +83,7 @@ def _wait_for_change(events: Watch, digest: bytes, read_state: Callable[[], tupl
 
 def _read_state(client: Client, key: bytes, *, prefix: bool) -> tuple[int, bytes]:
     """Return the cluster's revision, and a hash of the watched keys."""
-    first_key = key or b"\0"  # the empty prefix is not a key
+    first_key = key or b"\0"  # `key` may be the empty prefix, but the server rejects an empty key
     result = client.range(first_key, first_key + b"\0")
     digest = hashlib.sha256()
     for kv in client.scan(key) if prefix else result:

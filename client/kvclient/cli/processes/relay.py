@@ -1,12 +1,14 @@
 """A process that finds out whether a signal was sent to `kv-client` alone, or to its whole process group. Linux only.
 
-Ctrl-C, `kill %1` and systemd signal the command too, and many programs take a second signal as an order to skip their
-cleanup. The system does not tell a process who else got a signal. So this script runs in the same process group, with
-all signals blocked: a signal that is pending here was sent to the whole group.
+`kv-client` forwards signals to the user's command. But Ctrl-C, `kill %1` and systemd signal the command directly too.
+Forwarding such a signal would deliver it twice, and many programs skip their cleanup on a second signal.
+
+The operating system does not tell a process who else got a signal. So this script runs in the same process group as
+`kv-client`, with all signals blocked. If a signal is pending here too, it was sent to the whole group.
 
 `kvclient.cli.processes.runner` writes the number of each signal that it gets to this script's stdin, as one byte. The
-script adds a byte with the answer, and writes both to stdout, where `kvclient.cli.processes.supervisor` reads a
-`SIGNAL` message.
+script adds a second byte, which says whether the group got the signal, and writes both bytes to stdout.
+`kvclient.cli.processes.supervisor` receives them as a `SIGNAL` message.
 """
 
 import os

@@ -5,7 +5,9 @@ There are three ways to run a command:
 - `replace_process` turns this process into the command, for `kv-client exec`.
 - `run_command` runs the command as a child and waits, for `kv-client watch`.
 - `run_while_held` runs the command under a *holder*: a lock, a leadership or a group membership, which depends on a
-  lease. The command is stopped before the lease can expire.
+  lease. The command is stopped before the lease can expire, provided that the machine's clock keeps running. If all
+  of its clocks stop, as in a paused virtual machine, the command can outlast the lease. Only the fencing token
+  protects against that.
 
 On Linux, `run_while_held` starts two helper processes. `kvclient.cli.processes.supervisor` starts the command's *first
 process*, and tracks all of its descendants. `kvclient.cli.processes.relay` finds out whether the command has already
@@ -47,19 +49,21 @@ from kvclient.cli.common import (
 from kvclient.cli.processes import relay, supervisor
 from kvclient.cli.processes.supervisor import Event
 
-_GRACE_S: Final = 30.0  # between SIGTERM and SIGKILL while the lease is healthy; Kubernetes has the same default
+# The time between SIGTERM and SIGKILL when processes are stopped while the lease is healthy. Kubernetes has the same
+# default.
+_GRACE_S: Final = 30.0
 
 # If the lease is running out, the command is stopped on this schedule:
 #     SIGTERM --notice--> SIGKILL --margin--> the earliest time at which the lease can expire
-_NOTICE_SHARE: Final = 0.1  # of the TTL
+_NOTICE_SHARE: Final = 0.1  # the notice, as a fraction of the TTL
 _NOTICE_MAX_S: Final = 5.0
-_MARGIN_SHARE: Final = 0.05  # of the TTL
+_MARGIN_SHARE: Final = 0.05  # the margin, as a fraction of the TTL
 
-_POLL_S: Final = 0.05  # between checks of whether the lease has been renewed or lost
+_POLL_S: Final = 0.05  # the time between checks of whether the lease has been renewed or lost
 
 
 class EnvironmentTooLarge(click.UsageError):
-    """A command cannot be started with such long variables or arguments. Linux allows 128 KiB for each."""
+    """A command cannot be started because its variables or arguments are too long. Linux allows 128 KiB for each."""
 
 
 def _signals(*names: str) -> set[int]:
@@ -69,9 +73,9 @@ def _signals(*names: str) -> set[int]:
 
 _TERMINATIONS: Final = _signals("SIGTERM", "SIGHUP")
 _KEYSTROKES: Final = _signals("SIGINT", "SIGQUIT")
-# These signals act on `kv-client` itself, so a suspended job stops renewing its lease.
+# These signals are not caught, and suspend or resume `kv-client` itself. A suspended job thus stops renewing its lease.
 _JOB_CONTROL: Final = _signals("SIGSTOP", "SIGTSTP", "SIGTTIN", "SIGTTOU", "SIGCONT")
-# SIGKILL cannot be caught, and the signals after it report events of this process itself.
+# SIGKILL cannot be caught. SIGCHLD, SIGSEGV and the other signals listed here report events in this process itself.
 _NOT_FORWARDED: Final = _JOB_CONTROL | _signals("SIGKILL", "SIGCHLD", "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL")
 
 
@@ -81,7 +85,7 @@ def replace_process(command: Sequence[bytes], variables: Mapping[str, str]) -> N
     Raises:
         OSError: If the command cannot be started.
     """
-    if sys.platform == "win32":  # its `exec` returns to the shell without waiting for the command
+    if sys.platform == "win32":  # on Windows, `exec` returns to the shell without waiting for the command
         signal.signal(signal.SIGINT, lambda *_: None)
         sys.exit(subprocess.call(command, env={**_inherited_environment(), **variables}))  # noqa: S603  # the user's own command
     supervisor.restore_signals()
@@ -89,7 +93,8 @@ def replace_process(command: Sequence[bytes], variables: Mapping[str, str]) -> N
     inherited = _inherited_environment()
     for name in os.environ.keys() - inherited.keys():
         del os.environ[name]
-    os.environ.update(inherited.items() - os.environ.items())  # setting the others again would undo `restore_locale`
+    # Set only the variables that differ. Setting all of them again would undo the change that `restore_locale` made.
+    os.environ.update(inherited.items() - os.environ.items())
     os.environ.update(variables)
     error_number = supervisor.execute(list(command))
     raise OSError(error_number, os.strerror(error_number))
@@ -130,7 +135,8 @@ def _stop(child: subprocess.Popen[bytes] | None) -> None:
 
 
 def _child_environment(environment: Mapping[str, bytes]) -> dict[str, str]:
-    # Windows takes only text, and its `os.fsdecode` refuses invalid UTF-8. Elsewhere, the child gets the same bytes.
+    # Windows accepts only text in the environment, and its `os.fsdecode` rejects invalid UTF-8, so decode with
+    # `surrogateescape`. On other systems, the child gets exactly the original bytes.
     encoding = sys.getfilesystemencoding()
     added = {name: value.decode(encoding, "surrogateescape") for name, value in environment.items()}
     return _inherited_environment() | added
@@ -176,7 +182,7 @@ def interrupt_on_termination() -> Iterator[None]:
 
 @contextmanager
 def postpone_termination() -> Iterator[None]:
-    """Let SIGTERM, SIGHUP and Ctrl-C take effect only after the block. Only the main thread can do so."""
+    """Postpone SIGTERM, SIGHUP and Ctrl-C until the end of the block. Outside the main thread, this does nothing."""
     is_main_thread = threading.current_thread() is threading.main_thread()
     postponed = _unless_ignored(_TERMINATIONS | _KEYSTROKES) if is_main_thread else []
     received: list[int] = []
@@ -192,7 +198,8 @@ class _StopSchedule:
     def __init__(self, holder: LeaseHolder) -> None:
         self._holder = holder._inner
         self._stop_at = 0.0
-        self.subject = self._holder._require_keep_alive().subject or "the membership"  # only a member has none
+        # The description of the holder for messages. Only a group member's lease has no `subject`.
+        self.subject = self._holder._require_keep_alive().subject or "the membership"
         self.notice_s = min(_NOTICE_MAX_S, _NOTICE_SHARE * self._holder._ttl_s)
 
     def stop_at(self) -> float:
@@ -236,7 +243,8 @@ def run_while_held(
     `kvclient.cli.processes.supervisor` says which of the command's processes are waited for, stopped or left running.
 
     Args:
-        on_ending: Called before SIGTERM is passed on, and when the first process ends before the others.
+        on_ending: Called before SIGTERM is passed on to the command. Also called if the command's first process exits
+            while other processes remain.
 
     Returns:
         The exit code of the command's first process, or minus N if signal N killed it. The result is also minus N if
@@ -256,7 +264,9 @@ def run_while_held(
         with _reporting_failure_to_start(command):
             code = run(command, _child_environment(environment), _StopSchedule(holder), signals, on_ending)
         if code is not None:
-            holder.release()  # here, where a signal that was meant for the command cannot interrupt it
+            # Release while signals are still caught, so that a signal meant for the command cannot interrupt the
+            # release.
+            holder.release()
     if code is None:
         loss = holder._inner.loss_error()
         if loss is not None:
@@ -275,7 +285,8 @@ def exit_like_command(code: int) -> NoReturn:
     if code < 0 and sys.platform != "win32":
         import resource  # noqa: PLC0415  # Windows lacks it
 
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # this process's core file would replace the command's
+        # Disable core dumps, because this process's core file would overwrite the command's core file.
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         raise Interrupted(-code)
     sys.exit(code)
 
@@ -338,7 +349,8 @@ class _SupervisorLink:
         """Return the next report's event, value and text. If the supervisor has died, kill the command and fail."""
         try:
             report = self.channel.recv(supervisor.REPORT.size)
-        except ConnectionResetError:  # raised once if the supervisor exited with messages unread; its reports follow
+        # This is raised once if the supervisor exited without reading all its messages. Its reports can still be read.
+        except ConnectionResetError:
             report = self.channel.recv(supervisor.REPORT.size)
         if not report:
             supervisor.kill_descendants()
@@ -348,15 +360,16 @@ class _SupervisorLink:
 
 
 class _Outcome:
-    """Decides a command's exit code, which is normally that of its first process.
+    """Decides a command's exit code, which is normally the exit code of its first process.
 
-    If the first request to stop comes after that process has ended, it interrupts the work left in the background.
-    The command then counts as killed by that signal, unless the first process has failed.
+    There is one exception. Suppose that the first process exits with 0, and leaves work running in the background. If
+    `kv-client` gets its first SIGINT or SIGTERM only after that, the signal interrupts the background work. The command
+    then counts as killed by that signal.
     """
 
     def __init__(self) -> None:
-        self._stop_signal: int | None = None  # the first request to stop
-        self._has_ended_unasked = False  # whether the first process ended before any such request
+        self._stop_signal: int | None = None  # the first SIGINT or SIGTERM that `kv-client` got
+        self._has_ended_unasked = False  # whether the first process exited before any such signal
 
     def note_signal(self, number: int) -> None:
         if self._stop_signal is None and number in supervisor.STOP_SIGNALS:
@@ -384,8 +397,9 @@ def _run_supervised(
     Returns:
         The exit code as `run_while_held` defines it, or None if `schedule` stopped the command.
     """
-    # The supervisor starts before `_signal_handler`, so that it inherits which signals are ignored. Ignored signals are
-    # then forwarded too, because the command may install handlers for them.
+    # Start the supervisor before `_signal_handler` installs handlers for the signals that this process ignores. The
+    # supervisor, and through it the command, thus inherits them as ignored. From then on, these signals are forwarded
+    # like all others, because the command may install handlers for them.
     with (
         _start_supervisor(command, variables, schedule.notice_s) as link,
         _signal_handler(signal.valid_signals() - _NOT_FORWARDED, lambda *_: None),
@@ -399,7 +413,8 @@ def _run_supervised(
             link.set_deadline(schedule.stop_at())
 
             ready = dict(inputs.poll(1000 * _POLL_S))
-            # Read the signals even if their socket is not in `ready`: a signal's handler runs after `poll` has ended.
+            # Read the signals even if their socket is not in `ready`. A signal's handler, which writes to the socket,
+            # may run just after `poll` has returned.
             for number in _read_signal_numbers(signals):
                 if number == signal.SIGTERM:
                     on_ending()
@@ -434,7 +449,7 @@ def _read_signal_numbers(signals: socket.socket) -> bytes:
 
 
 class _Helpers(NamedTuple):
-    """What it takes to start the supervisor and the relay."""
+    """The Python interpreter and the source code with which the supervisor and the relay are started."""
 
     python: str
     supervisor_source: bytes
@@ -443,13 +458,19 @@ class _Helpers(NamedTuple):
 
 @cache
 def load_helpers() -> _Helpers:
-    """Read the helpers of `run_while_held` once. Call this before a long wait, in which an upgrade may replace them."""
-    python = os.path.realpath(sys.executable)  # a virtual environment's link to Python may be removed too
+    """Read and cache the source code of the supervisor and the relay.
+
+    Call this before a long wait for a lock. An upgrade of the package during the wait could replace or delete the
+    files.
+    """
+    # `sys.executable` may be a symbolic link in a virtual environment, which an upgrade may also delete. So resolve the
+    # link.
+    python = os.path.realpath(sys.executable)
     return _Helpers(python, Path(supervisor.__file__).read_bytes(), Path(relay.__file__).read_bytes())
 
 
 def _helper_command(name: str, source: bytes, descriptor: int) -> list[str]:
-    """Return a command that runs `source`, which it expects as the first bytes on `descriptor`."""
+    """Return a command line for a Python process that reads `source` from a file descriptor and runs it."""
     python = load_helpers().python
     if not os.path.exists(python):  # Python itself was upgraded
         python = sys.executable
@@ -464,7 +485,7 @@ def _start_supervisor(
     """Start the supervisor and the relay. Leaving the block stops the command, if it is still running."""
     helpers = load_helpers()
     with ExitStack() as stack:
-        supervisor.adopt_orphans(is_enabled=True)  # in case the supervisor is killed
+        supervisor.adopt_orphans(is_enabled=True)  # if the supervisor is killed, this process inherits its children
         stack.callback(supervisor.adopt_orphans, is_enabled=False)
         channel, other_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         stack.enter_context(channel)
@@ -500,7 +521,10 @@ def _run_directly(
     signals: socket.socket,
     on_ending: Callable[[], None],
 ) -> int | None:
-    """Do the work of `_run_supervised` on systems other than Linux. Only the first process is signaled and awaited."""
+    """Run a command without a supervisor, on systems other than Linux. The result is as for `_run_supervised`.
+
+    Only the command's first process gets signals and is waited for.
+    """
     with subprocess.Popen(command, env=variables, close_fds=False) as child:  # noqa: S603  # the user's own command
         signals.settimeout(_POLL_S)
         while child.poll() is None:

@@ -1,14 +1,15 @@
 """A process between `kv-client` and the user's command, which tracks all of the command's processes. Linux only.
 
-`kvclient.cli.processes.runner` starts the supervisor for a command that needs a lease, as in `kv-client lock NAME --
-CMD`. The supervisor is a separate process so that it can stop the command even if `kv-client` is suspended or killed.
+`kvclient.cli.processes.runner` starts the supervisor for a command that needs a lease, as in
+`kv-client lock NAME -- CMD`. The supervisor is a separate process so that it can stop the command even if `kv-client`
+is suspended or killed.
 
 Terms:
 
 - The *first process* is the process that executes the command. The *job* is that process and its descendants.
-- An *orphan* is a descendant whose parent has ended. The supervisor is a subreaper (see prctl(2)), so orphans become
-  its children. No process can escape, and so the job needs no process group of its own: it stays in the group of
-  `kv-client`, where it can use the terminal.
+- An *orphan* is a descendant whose parent has exited. The supervisor is a subreaper (see prctl(2)), so orphans become
+  its children. Since it can thus find every process of the job, the job needs no process group of its own. It stays in
+  the process group of `kv-client`, where it can use the terminal.
 - A *daemon* is a descendant that has moved to a new session (see setsid(2)), as `gpg-agent` does.
 - The *deadline* is the time, shortly before the lease can expire, at which the job gets SIGTERM.
 
@@ -19,18 +20,19 @@ How the first process ends decides what happens to the other processes:
     exits with an error, or was told to stop     left running    stopped
     dies of a signal                             stopped         stopped
 
-The last row has an exception, because a shell script without a trap dies of the signal that asks it to stop. If
-`kv-client` got the fatal signal too, daemons that were orphans before the signal are left running. A daemon that still
-had its parent, as under `su -c`, is a step of the script, and is stopped.
+The last row has an exception for a signal that `kv-client` got too. Such a signal is a request to stop rather than a
+crash, and a shell script without a trap simply dies of it. In that case, the daemons that were already orphans before
+the signal are left running. A daemon whose parent was still alive, such as a program under `su -c`, counts as a step of
+the script, and is stopped.
 
-What is left running is named in a warning, because it may be no daemon: a step that has outlived its `su -c` looks
-just like a daemon that has forked twice.
+A warning lists the processes that are left running, because they may not be real daemons. A step of a script that has
+outlived its `su -c` looks just like a daemon that has forked twice.
 
 At the deadline, or if `kv-client` dies, all processes are stopped.
 
-This file runs as a script, which `runner` sends over a socket, and with all signals blocked. It imports little,
-because the lock is held while it starts. `_main` lists its arguments. Over the socket, it then receives `DEADLINE` and
-`SIGNAL` messages, and sends `REPORT` messages.
+This file runs as a script. `runner` sends its source code over a socket, and starts it with all signals blocked. The
+script imports few modules, because the lock is already held while it starts. `_main` lists its arguments. Over the same
+socket, it then receives `DEADLINE` and `SIGNAL` messages, and sends `REPORT` messages.
 """
 
 import os
@@ -48,20 +50,25 @@ DEADLINE = struct.Struct("d")
 SIGNAL = struct.Struct("B?")
 """The number of a signal that `kv-client` got, and whether its whole process group got the signal, as with Ctrl-C."""
 END_OF_SIGNALS: int = getattr(signal, "SIGCHLD", 0)  # Windows lacks SIGCHLD, and imports this module too
-"""In a `SIGNAL` message, says that all earlier signals have been forwarded. A real SIGCHLD is never forwarded."""
+"""A special signal number for a `SIGNAL` message, which says that all earlier signals have been forwarded.
+
+SIGCHLD can serve this purpose because a real SIGCHLD is never forwarded.
+"""
 
 # The message to `kv-client`.
 REPORT = struct.Struct("ii256s")
 """An `Event`, an integer value, and a text that is padded with zero bytes."""
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
-"""The signals that ask a job to stop. Servers use SIGHUP and SIGQUIT for other requests."""
+"""The signals that ask a job to stop. SIGHUP and SIGQUIT are left out, because servers give them other meanings."""
 
 _PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
-_CLOCK_CHECK_S = 0.1  # the longest `poll`, whose timeout stands still while the machine is suspended
-_KILL_INTERVAL_S = 0.01  # between checks of whether signaled processes have ended
+# The longest timeout for `poll`. The timeout does not advance while the machine is suspended, so the deadline must be
+# checked against the clock this often.
+_CLOCK_CHECK_S = 0.1
+_KILL_INTERVAL_S = 0.01  # the time between checks of whether signaled processes have exited
 _SETTLE_S = 1.0  # see `_Phase.SETTLING`
-_LISTED_PROCESSES_MAX = 5  # in one warning
+_LISTED_PROCESSES_MAX = 5  # how many processes one warning lists by name
 
 
 class Event(IntEnum):
@@ -71,8 +78,8 @@ class Event(IntEnum):
     FIRST_ENDED = 1  # the first process has ended, and others remain; `kv-client` answers with `END_OF_SIGNALS`
     WARNING = 2  # the text is for the user
     EXITED = 3  # the job has ended; the value is the first process's exit code, or minus N for signal N
-    CUT_SHORT = 4  # the deadline has passed, or `kv-client` has died
-    STOPPING = 5  # precedes `CUT_SHORT`, which comes once the command has been stopped
+    CUT_SHORT = 4  # the command was stopped or not started, because the deadline passed or `kv-client` died
+    STOPPING = 5  # the supervisor begins to stop the command; `CUT_SHORT` follows when it has stopped
 
 
 class _Phase(Enum):
@@ -81,18 +88,18 @@ class _Phase(Enum):
     RUNNING = auto()
     """The first process is running."""
     COLLECTING_SIGNALS = auto()
-    """The first process has ended, but signals from before its end may still be on their way from `kv-client`."""
+    """The first process has exited. Signals that `kv-client` got before that exit may still be on their way here."""
     SETTLING = auto()
-    """A pause, in which a new daemon can start its session, and a filter such as `tee` can finish."""
+    """A pause before orphans are handled, so that a new daemon can call setsid(2) and a `tee` can finish."""
     HANDLING_ORPHANS = auto()
     """The remaining processes are waited for or stopped."""
 
 
 class _Process:
-    """The status of a process at one moment, parsed from proc_pid_stat(5)."""
+    """The status of a process at one point in time, parsed from proc_pid_stat(5)."""
 
     def __init__(self, stat: bytes) -> None:
-        head, _, tail = stat.rpartition(b")")  # the name may contain anything
+        head, _, tail = stat.rpartition(b")")  # the process's name may itself contain parentheses
         pid, _, name = head.partition(b" (")
         fields = tail.split()
         self.pid = int(pid)
@@ -107,7 +114,7 @@ class _Process:
         return bool(self._ignored_signals & (1 << (signal_number - 1)))
 
     def has_deliverable(self, signal_number: int) -> bool:
-        """Return whether a signal is pending and not blocked, according to proc_pid_status(5) as it is now."""
+        """Return whether a signal is pending and not blocked. This reads the current state from proc_pid_status(5)."""
         with suppress(OSError, KeyError), open(f"/proc/{self.pid}/status", "rb") as status:
             fields = dict(line.split(b":", 1) for line in status)
             deliverable_signals = int(fields[b"ShdPnd"], 16) & ~int(fields[b"SigBlk"], 16)
@@ -125,7 +132,10 @@ def adopt_orphans(*, is_enabled: bool) -> None:
 
 
 def stop_descendants(grace_s: float) -> None:
-    """Send SIGTERM to all descendants of this process, and kill those that are left after `grace_s` or an interrupt."""
+    """Send SIGTERM to all descendants of this process, and wait for them to exit.
+
+    Any that remain get SIGKILL after `grace_s`, or at once if the wait is interrupted.
+    """
     adopt_orphans(is_enabled=True)
     kill_at = _now() + grace_s
     try:
@@ -141,12 +151,15 @@ def stop_descendants(grace_s: float) -> None:
 def kill_descendants() -> None:
     """Kill all descendants of this process, and wait until they have ended."""
     while _reap_and_check_for_children():
-        _signal_descendants(signal.SIGKILL)  # again and again, since a process may fork just before it is hit
+        _signal_descendants(signal.SIGKILL)  # repeated, because a process may fork just before it is killed
         time.sleep(_KILL_INTERVAL_S)
 
 
 def _signal_descendants(*signal_numbers: int) -> None:
-    """Signal parents before their children, so that a script does not move on to its next line."""
+    """Send the signals to all descendants.
+
+    Parents come before their children. Otherwise a script could see its child die, and start its next line.
+    """
     for process in _descendants():
         for number in signal_numbers:
             _signal(process.pid, number)
@@ -174,7 +187,7 @@ def _children() -> list[_Process]:
 
 
 def _child_pids() -> list[int]:
-    """Return the children's pids without searching /proc. The list is empty without CONFIG_PROC_CHILDREN."""
+    """Return the children's pids without scanning /proc. The list is empty if the kernel lacks CONFIG_PROC_CHILDREN."""
     with suppress(OSError), open("/proc/thread-self/children", "rb") as children:
         return [int(pid) for pid in children.read().split()]
     return []
@@ -226,8 +239,9 @@ def _now() -> float:
 class _Job:
     """The command's processes, which are treated as the table in the module's docstring says.
 
-    Signals go only to the first process, and after its end to the orphans. A server can thus stop its workers in its
-    own way. Workers that the server leaves behind become orphans, and get their signal then.
+    While the first process runs, signals are forwarded only to that process. After it has exited, they are forwarded to
+    the orphans. A server can thus stop its workers in its own way. If the server exits without stopping them, the
+    workers become orphans, and only then get a signal.
     """
 
     def __init__(self, channel: int, *, first_pid: int, grace_s: float) -> None:
@@ -237,23 +251,31 @@ class _Job:
         self._group = os.getpgrp()  # the process group that the job shares with `kv-client`
 
         self._phase = _Phase.RUNNING
-        self.exit_code: int | None = None  # of the first process, once it has ended; minus N for signal N
+        self.exit_code: int | None = None  # the first process's exit code, once known; minus N for signal N
         self._settling_ends_at = 0.0  # used only in SETTLING
 
-        # For recognizing daemons. The first process is no daemon even if it starts a session, whose id is its pid.
+        # For recognizing daemons. A process in one of these sessions is not a daemon. `first_pid` is included because
+        # the first process may start a session of its own, whose id is then its pid.
         self._job_sessions = {os.getsid(0), first_pid}
-        self._adopted_at: dict[int, float] = {}  # by pid: when a child was first seen; updated only in RUNNING
-        self._spared_sessions: dict[int, set[int]] = {}  # by signal: daemons to leave running if that signal is fatal
+        # When each child was first seen, by pid. This is updated only in the phase RUNNING.
+        self._adopted_at: dict[int, float] = {}
+        # For each signal that `kv-client` got: the sessions of the daemons to leave running if the first process dies
+        # of that signal.
+        self._spared_sessions: dict[int, set[int]] = {}
 
         # For stopping orphans.
-        self._orphans: list[_Process] = []  # without the daemons that are left running
+        self._orphans: list[_Process] = []  # excludes the daemons that are left running
         self._was_told_to_stop = False  # whether `kv-client` got one of `STOP_SIGNALS`
-        self._stopping_pids: set[int] = set()  # told to stop already; a second signal would cut their cleanup short
+        # The processes that have already been told to stop. A second signal would cut their cleanup short.
+        self._stopping_pids: set[int] = set()
         self._kill_at: float | None = None  # when orphans get SIGKILL; None until stopping begins
-        self._announced_action = ""  # the last argument of `_announce`
+        self._announced_action = ""  # the `action` of the latest call of `_announce`
 
     def forward(self, number: int, *, was_sent_to_group: bool) -> None:
-        """Pass on a signal that `kv-client` got, except to processes that got it as members of the process group."""
+        """Pass on a signal that `kv-client` got.
+
+        If the signal was sent to the whole process group, the processes in that group have it already, and are skipped.
+        """
         may_precede_exit = self._phase in (_Phase.RUNNING, _Phase.COLLECTING_SIGNALS)
         if may_precede_exit and number not in self._spared_sessions:
             self._spared_sessions[number] = self._sessions_before_signal(was_sent_to_group=was_sent_to_group)
@@ -261,7 +283,8 @@ class _Job:
         if self._phase is _Phase.RUNNING:
             targets = {self._first_pid}
         elif self._phase is _Phase.COLLECTING_SIGNALS and was_sent_to_group:
-            targets = set()  # the first process got the signal, and may have died of it
+            # The signal was meant for the first process, which got it directly and may have died of it.
+            targets = set()
         else:
             targets = {child.pid for child in _children() if self._belongs_to_job(child)}
 
@@ -272,20 +295,26 @@ class _Job:
         if number in STOP_SIGNALS:
             self._was_told_to_stop = True
             recipients = _look_up([*targets, *already_signaled])
-            # A script's background processes ignore Ctrl-C, so they will still need SIGTERM.
+            # Remember who has been told to stop. A process that ignores the signal does not count, and will still get
+            # SIGTERM. For example, a script's background processes ignore Ctrl-C.
             self._stopping_pids.update(process.pid for process in recipients if not process.ignores(number))
         for pid in targets - already_signaled:
             _signal(pid, number)
 
         if number in STOP_SIGNALS:
-            # No shell knows of a process that has suspended itself alone, as node's REPL does, so none would resume it.
-            # One that has handled the signal was suspended later, as by Ctrl-Z right after Ctrl-C, and must stay so.
+            # A suspended process cannot act on the signal. If it has suspended only itself, as the REPL of Node.js
+            # does, the shell does not know that and will never resume it. So resume it here, but only if the signal is
+            # still pending. A process that has already handled the signal was suspended afterwards, as by Ctrl-Z right
+            # after Ctrl-C, and must stay suspended.
             for process in _look_up([*targets, *already_signaled]):
                 if process.is_suspended and process.has_deliverable(number):
                     _signal(process.pid, signal.SIGCONT)
 
     def on_end_of_signals(self) -> None:
-        """Leave COLLECTING_SIGNALS. Only now is it known which orphans have already been told to stop."""
+        """Move on from the phase COLLECTING_SIGNALS.
+
+        All earlier signals have now arrived, so it is known which orphans have already been told to stop.
+        """
         if self._died_of_signal:
             self._phase = _Phase.HANDLING_ORPHANS
         else:
@@ -294,7 +323,9 @@ class _Job:
 
     def advance(self) -> bool:
         """Reap the processes that have ended, act on the orphans, and return whether the job goes on."""
-        child_pids = _child_pids()  # before reaping, so that orphans of the first process's exit are never recorded
+        # List the children before reaping. If the reaping then shows that the first process still runs, the list cannot
+        # include processes that its exit has orphaned. Those must never get into `_adopted_at`.
+        child_pids = _child_pids()
         exit_codes, has_children = _reap()
         if self._phase is _Phase.RUNNING:
             if self._first_pid not in exit_codes:
@@ -341,25 +372,28 @@ class _Job:
         """Return the sessions of the supervisor's children, as they were before the signal that is being forwarded."""
         if self._phase is _Phase.RUNNING and not was_sent_to_group:
             return {child.session for child in _children()}
-        # The job got the signal before this process learned of it, so the newest orphans may have lost their parents
-        # to that signal. Leave those orphans out.
+        # The job got the signal before the supervisor learned of it. The newest orphans may exist only because that
+        # signal killed their parents, so leave them out.
         pids = [pid for pid, adopted_at in self._adopted_at.items() if adopted_at < _now() - _CLOCK_CHECK_S]
         return {child.session for child in _look_up(pids)}
 
     def _are_only_daemons_left(self) -> bool:
         """Update `_orphans`, and return whether all remaining children may be left running.
 
-        An orphan that forks and exits during the search is not missed, since it has not been reaped yet.
+        If an orphan forks and exits while /proc is being scanned, the scan may miss the new process. The result is
+        still False, because the orphan itself stays in /proc until it is reaped.
         """
         is_waiting = bool(self._announced_action) and not self._must_stop_orphans
         if is_waiting:
-            # The wait can take hours, and a search reads all of /proc. So skip it while a known orphan remains.
+            # Waiting for the orphans can take hours, and `_children` reads all of /proc. So skip that scan as long as a
+            # known orphan remains.
             known_orphans = _look_up([orphan.pid for orphan in self._orphans])
             if any(self._belongs_to_job(orphan) and orphan.parent == os.getpid() for orphan in known_orphans):
                 return False
         children = _children()
         self._orphans = [child for child in children if self._belongs_to_job(child)]
-        # The caller knows that a child exists. If none is listed, /proc hides it as another user's process.
+        # The caller knows that a child exists. If `children` is empty anyway, the child belongs to another user and
+        # /proc hides it. It may not be a daemon, so return False.
         return bool(children) and not self._orphans
 
     def _stop_orphans(self) -> None:
@@ -392,7 +426,7 @@ class _Job:
 
 
 def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: float) -> _Job:
-    """Start the command in the process group of `kv-client`, with the signals in `blocked` blocked.
+    """Start the command in the process group of `kv-client`, with `blocked` as its signal mask.
 
     The supervisor then leaves that group, so that a SIGSTOP or SIGKILL for the group does not reach it.
     """
@@ -412,7 +446,8 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
 
     job = _Job(channel, first_pid=child, grace_s=grace_s)
     os.setsid()
-    for number in signal.sigpending():  # sent to the job, perhaps before the child existed
+    # A signal that is pending here was sent to the process group, perhaps before the child existed. Pass it on.
+    for number in signal.sigpending():
         os.kill(child, number)
     signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler wakes up `_supervise`
     os.close(gate_opener)
@@ -420,7 +455,10 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
 
 
 def execute(command: list[bytes]) -> int:
-    """Replace this process with a command, or return the errno. Unlike `os.execvp`, run a script without a #! line."""
+    """Replace this process with a command. If that fails, return the errno.
+
+    This calls the C library's `execvp`, because `os.execvp` cannot run a script that has no #! line.
+    """
     import ctypes  # noqa: PLC0415
 
     arguments = (ctypes.c_char_p * (len(command) + 1))(*command)
@@ -437,7 +475,11 @@ def restore_signals() -> None:
 
 
 def restore_locale(pid: int) -> None:
-    """Reset LC_CTYPE to its value when process `pid` started. Python changes it in cron's C locale (PEP 538)."""
+    """Reset LC_CTYPE to the value that it had when process `pid` started.
+
+    If Python starts in the C locale, as it does under cron, it changes LC_CTYPE (PEP 538). The command should not
+    inherit that change.
+    """
     with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as original:
         os.unsetenv("LC_CTYPE")
         for variable in original.read().split(b"\0"):
@@ -459,10 +501,11 @@ def _receive(channel: int) -> bytes:
 
 
 def _supervise(job: _Job, channel: int, stop_at: float) -> float | None:
-    """Pass on signals until the job ends or must be cut short.
+    """Pass on signals until the job ends, the deadline passes or `kv-client` dies.
 
     Returns:
-        None if the job has ended. Otherwise, the time at which SIGTERM became due.
+        None if the job has ended. Otherwise the caller must stop the job, and the result is the time at which SIGTERM
+        became due.
     """
     wakeups, wakeup_sender = os.pipe2(os.O_NONBLOCK)
     signal.set_wakeup_fd(wakeup_sender, warn_on_full_buffer=False)
@@ -495,13 +538,14 @@ def _supervise(job: _Job, channel: int, stop_at: float) -> float | None:
 
 def _main() -> None:
     channel = int(sys.argv[1])  # the descriptor of the socket to `kv-client`
-    notice_s = float(sys.argv[2])  # between SIGTERM and SIGKILL at the deadline
-    grace_s = float(sys.argv[3])  # between SIGTERM and SIGKILL for orphans that are stopped before the deadline
+    notice_s = float(sys.argv[2])  # seconds between SIGTERM and SIGKILL when the job is stopped at the deadline
+    grace_s = float(sys.argv[3])  # seconds between SIGTERM and SIGKILL when orphans are stopped earlier
     blocked = [int(number) for number in sys.argv[4].split()]  # the signal mask that the command starts with
     command = sys.argv[5:]
 
     message = _receive(channel)
-    stop_at = DEADLINE.unpack(message)[0] if message else 0.0  # already past, if `kv-client` is dead
+    # If `kv-client` is already dead, use a deadline in the past, so that the command is not started.
+    stop_at = DEADLINE.unpack(message)[0] if message else 0.0
     if stop_at <= _now():
         _report(channel, Event.CUT_SHORT)
         return
@@ -517,7 +561,8 @@ def _main() -> None:
             _report(channel, Event.WARNING, text=f"the command has ended; left running: {_list_names(_children())}")
         _report(channel, Event.EXITED, job.exit_code)
     else:
-        # Say so first: a process of another user, as under sudo, cannot be stopped, and may run on for hours.
+        # Report before stopping the job, because stopping can take hours. A process of another user, as under sudo,
+        # cannot be signaled, and is only waited for.
         _report(channel, Event.STOPPING)
         stop_descendants(due_at + notice_s - _now())
         _report(channel, Event.CUT_SHORT)

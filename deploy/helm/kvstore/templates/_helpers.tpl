@@ -21,7 +21,7 @@ app.kubernetes.io/component: node
 {{/* Settings of every pod. */}}
 {{- define "kvstore.pod" -}}
 automountServiceAccountToken: false
-enableServiceLinks: false # a Service named kv would set KV_* variables
+enableServiceLinks: false # otherwise a Service named kv would add KV_* variables to the environment
 securityContext: {{ toJson .Values.podSecurityContext }}
 imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
 nodeSelector: {{ toJson .Values.nodeSelector }}
@@ -32,7 +32,7 @@ tolerations: {{ toJson .Values.tolerations }}
 {{- define "kvstore.container" -}}
 {{- $repository := required "set image.repository to an image built from deploy/Dockerfile" .Values.image.repository -}}
 {{- $tag := .Values.image.tag | default .Chart.AppVersion -}}
-{{- /* Helm reads a stored tag such as 20260301 as a float, which would print with an exponent. */ -}}
+{{- /* Helm reads a numeric tag such as 20260301 from stored values as a float, which would print with an exponent. */ -}}
 image: "{{ $repository }}:{{ kindIs "string" $tag | ternary $tag (int64 $tag) }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError

@@ -5,7 +5,7 @@ metadata:
   name: {{ .Release.Name }}-archive
   labels: {{- include "kvstore.labels" . | nindent 4 }}
 spec:
-  strategy: { type: Recreate } # a second archiver would be refused
+  strategy: { type: Recreate } # a new archiver would be refused while the old archiver still runs
   selector:
     matchLabels:
       {{- include "kvstore.labels" . | nindent 6 }}
@@ -41,7 +41,7 @@ spec:
           resources:
             requests: { cpu: 100m, memory: 256Mi }
           volumeMounts:
-            - { name: scratch, mountPath: /tmp } # holds a base on its way, and a drill's database
+            - { name: scratch, mountPath: /tmp } # for a backup before its upload, and for trial restores
             {{- if .Values.tls.enabled }}
             - { name: root-tls, mountPath: /etc/kvstore/root, readOnly: true }
             {{- end }}
@@ -66,7 +66,7 @@ spec:
     - port: metrics
       interval: {{ .Values.serviceMonitor.interval }}
       relabelings:
-        # The other alerts take every target whose job contains "kvstore" for a node.
+        # The job name must not contain "kvstore", because the rules in alerts.yml would treat the archiver as a node.
         - { targetLabel: job, replacement: kv-archive }
 {{- end }}
 {{- end }}

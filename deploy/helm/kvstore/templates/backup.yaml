@@ -6,11 +6,11 @@ metadata:
   labels: {{- include "kvstore.labels" . | nindent 4 }}
 spec:
   schedule: {{ quote .Values.backup.schedule }}
-  suspend: {{ not (empty .Values.restoreFrom) }} # retention must not delete the file that is being restored
+  suspend: {{ not (empty .Values.restoreFrom) }} # a backup run could delete the file that is being restored
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      activeDeadlineSeconds: 3600 # a stuck job would block all later ones
+      activeDeadlineSeconds: 3600 # a stuck job would block all later backups
       template:
         metadata:
           labels: {{- include "kvstore.labels" . | nindent 12 }}
@@ -59,7 +59,8 @@ spec:
     requests: { storage: {{ .Values.backup.size }} }
 {{- if and .Release.IsInstall (not .Values.restoreFrom) }}
 ---
-# Most storage classes bind a claim only when a pod uses it, and `helm install --wait` waits for that.
+# This Job exists to get the backup claim bound. Most storage classes bind a claim only when a pod uses it, and
+# `helm install --wait` waits until all claims are bound.
 apiVersion: batch/v1
 kind: Job
 metadata:

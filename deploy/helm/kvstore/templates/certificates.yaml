@@ -11,7 +11,7 @@
   {{- $ca = genCAWithKey (print $name " CA") 3650 (genPrivateKey "ecdsa") }}
 {{- end }}
 
-{{- /* The wildcard covers nodes that are added later. Client certificates name no hosts, so they cannot pass as a node's. */}}
+{{- /* The wildcard covers nodes that are added later. Client certificates contain no host names, so a client cannot pose as a node. */}}
 {{- $service := print $name "." .Release.Namespace }}
 {{- $hosts := list (print "*." (include "kvstore.peerDomain" .)) (include "kvstore.clientHost" .) }}
 {{- $hosts = concat $hosts (list $name $service (print $service ".svc") "localhost") .Values.tls.extraHosts }}

@@ -40,7 +40,7 @@ spec:
     - port: metrics
       interval: {{ .Values.serviceMonitor.interval }}
       relabelings:
-        # One job per cluster, and instance names that outlive a pod's IP address.
+        # Give each cluster its own job name. Name each instance after its pod, because a pod's IP address can change.
         - { targetLabel: job, replacement: kvstore-{{ .Release.Namespace }}-{{ .Release.Name }} }
         - { targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name] }
 {{- end }}

@@ -3,8 +3,8 @@
 {{- range $id := untilStep 1 (int (add1 .Values.replicas)) 1 }}
   {{- $peers = append $peers (printf "%d=%s-%d.%s:2380" $id $.Release.Name $id $domain) }}
 {{- end }}
-# A new cluster forms only if no node in this list has any data. The list is outside the pod template, so that scaling
-# restarts no pod.
+# A new cluster forms only if no node in this list has any data. The list is in a ConfigMap rather than in the pod
+# template, so that scaling restarts no pod.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -22,7 +22,8 @@ spec:
   replicas: {{ .Values.replicas }}
   ordinals: { start: 1 } # a pod's number is its node id
   serviceName: {{ .Release.Name }}-peers
-  podManagementPolicy: Parallel # no pod is ready without a quorum; updates still go one pod at a time
+  # Start all pods at once, because no pod becomes ready without a quorum. Updates still go one pod at a time.
+  podManagementPolicy: Parallel
   selector:
     matchLabels: {{- include "kvstore.nodeLabels" . | nindent 6 }}
   template:
@@ -63,7 +64,7 @@ spec:
           args:
             - --auto-join
             - --data-dir=/var/lib/kvstore
-            # Wildcards, because the pod's own DNS name may not resolve yet.
+            # Listen on all addresses, because the pod's own DNS name may not resolve yet.
             - --listen-client=0.0.0.0:2379
             - --listen-peer=0.0.0.0:2380
             - --listen-metrics-urls=http://0.0.0.0:2381
@@ -73,7 +74,8 @@ spec:
             - --key-file=/etc/kvstore/node/tls.key
             - --peer-cert-file=/etc/kvstore/node/tls.crt
             - --peer-key-file=/etc/kvstore/node/tls.key
-            # A shared CA may also sign other servers' certificates, so require a name from the one that all nodes use.
+            # A shared CA may also sign the certificates of unrelated servers, so a peer must have a certificate for
+            # node 1's host name. All nodes use the same certificate, which is valid for that name.
             - --peer-cert-allowed-hostname={{ .Release.Name }}-1.{{ $domain }}
             - --client-cert-auth={{ .Values.tls.requireClientCertificate }}
             {{- else }}
@@ -107,7 +109,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 900
-          livenessProbe: # passes without a quorum, which a restart would not bring back
+          livenessProbe: # passes even without a quorum, because restarting the pod would not restore the quorum
             httpGet: { path: /livez, port: metrics }
             periodSeconds: 15
             timeoutSeconds: 10

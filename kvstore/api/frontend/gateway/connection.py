@@ -3,9 +3,9 @@
 The listener creates an `HttpConnection` for each client that does not speak HTTP/2. A POST, such as to `/v3/kv/put`,
 calls the same handler as gRPC does. A GET serves a health check, the metrics or the web console.
 
-Requests are handled one at a time, each after the previous response has drained. Ambiguous framing closes the
-connection, to prevent request smuggling. A streaming method takes the JSON values in the body as its requests and
-responds with chunked, newline-delimited JSON.
+Requests are handled one at a time, each after the previous response has drained from the write buffer. If a request has
+both `Content-Length` and `Transfer-Encoding`, the connection is closed, to prevent request smuggling. A streaming
+method takes the JSON values in the body as its requests and responds with chunked, newline-delimited JSON.
 """
 
 import asyncio
@@ -98,16 +98,18 @@ _URLS: Final[Mapping[str, tuple[str, ...]]] = {
 
 
 HEAD_BYTES_MAX: Final = 16 << 10  # a message's head is its request or status line and its headers
-REQUEST_TIMEOUT_S: Final = 30.0  # the time to send a request; an upload that makes progress gets more
+# The time that a client has to send a request. A large upload gets more time while it makes progress.
+REQUEST_TIMEOUT_S: Final = 30.0
 ANONYMOUS_TIMEOUT_S: Final = 10.0
-"""For a caller that has not logged in: the time to send a request, and the time to read its response."""
-IDLE_TIMEOUT_S: Final = 300.0  # between two requests
+"""The time that a caller who has not logged in has to send a request, and again to read the response."""
+IDLE_TIMEOUT_S: Final = 300.0  # how long a connection may be idle between two requests
 
 _WRITE_BYTES: Final = 512 << 10  # a larger body is written in parts
 _HEALTH_URL_BYTES_MAX: Final = 200  # a health check with a longer URL gets no priority; see `_start_handler`
 _JSON: Final = "application/json"
 _TEXT: Final = "text/plain; charset=utf-8"
-_UNBUFFERED: Final = (("X-Accel-Buffering", "no"),)  # without it, nginx holds back a stream until its buffer is full
+# Without this header, nginx holds back a stream's responses until its buffer is full.
+_UNBUFFERED: Final = (("X-Accel-Buffering", "no"),)
 
 # Fixed responses.
 _EMPTY: Final = HttpResponse(200, _TEXT, b"")
@@ -175,7 +177,7 @@ class HttpConnection(asyncio.Protocol):
         self._closed: asyncio.Future[None] = self._loop.create_future()
 
     def drain(self) -> None:
-        """Do nothing: a JSON stream has received all of its requests before it starts."""
+        """Do nothing. A gRPC connection stops its streams' input here, but a JSON stream already has all its input."""
 
     def close(self) -> None:
         """Close the connection for shutdown if it is idle. A busy connection closes itself after its response."""
@@ -222,7 +224,7 @@ class HttpConnection(asyncio.Protocol):
             self._dispatcher.identify(Context(caller=self._caller, account=self.account))
 
     def data_received(self, data: bytes) -> None:
-        """Parse received bytes. Reading pauses while too many bytes wait behind a request that is being served."""
+        """Parse received bytes. Stop reading if too many bytes pile up while an earlier request is being served."""
         self._received_bytes += len(data)
         self._count_buffers()
         if self._handler_task is not None:
@@ -240,7 +242,10 @@ class HttpConnection(asyncio.Protocol):
         self._parse_request()
 
     def eof_received(self) -> bool:
-        """Stay open after a half-close to send a unary response, but not for a stream, which might never end."""
+        """Return whether to stay open now that the client has closed its sending side.
+
+        The connection stays open to send a unary response. It closes if it serves a stream, which might never end.
+        """
         self._http.receive_data(b"")
         self._parse_request()
         return self._handler_task is not None and not self._is_streaming
@@ -262,7 +267,8 @@ class HttpConnection(asyncio.Protocol):
             self._handler_task.cancel()
         self._closed.set_result(None)
         on_closed = self._on_closed
-        self._on_closed = lambda: None  # a reference cycle would keep the buffers alive
+        # Drop the callback, because a reference cycle through it would keep the buffers alive.
+        self._on_closed = lambda: None
         on_closed()
 
     def _count_buffers(self) -> None:
@@ -303,7 +309,8 @@ class HttpConnection(asyncio.Protocol):
                         self._reject_and_close(_BODY_TOO_LARGE)
                         return
                     if self.account.is_slice_over():
-                        self._expect_rest_of_body()  # otherwise the bytes received so far would be counted twice
+                        # Reduce the reservation for the body, or the bytes received so far would be counted twice.
+                        self._expect_rest_of_body()
                         self._scheduled.defer(self._parse_request)
                         return
                 case h11.EndOfMessage():
@@ -325,10 +332,12 @@ class HttpConnection(asyncio.Protocol):
             return
         may_call_api = bool(self._routes) and request.method == b"POST"
         if may_call_api and self.account.is_anonymous:
-            self._dispatcher.identify(self._context(request))  # before a large body arrives
+            # Log in before the body arrives. The body may be large, and anonymous connections have a lower memory
+            # limit.
+            self._dispatcher.identify(self._context(request))
 
     def _add_to_body(self, data: bytes | bytearray) -> None:
-        """Append to the body. A caller that has logged in gets more time for every `UPLOAD_PROGRESS_BYTES`."""
+        """Append to the body. If the caller has logged in, restart the timeout after every `UPLOAD_PROGRESS_BYTES`."""
         steps_before = len(self._body) // UPLOAD_PROGRESS_BYTES
         self._body += data
         has_progressed = len(self._body) // UPLOAD_PROGRESS_BYTES > steps_before
@@ -341,15 +350,16 @@ class HttpConnection(asyncio.Protocol):
         self._timer.cancel()
         target = self._request.target
         is_health_check = target.startswith(HEALTH_PATHS) and len(target) <= _HEALTH_URL_BYTES_MAX
-        # On a busy node, a health check would wait for several turns. So the first request of a connection skips the
-        # queue if it is a health check. The caller has already been charged for opening the connection.
+        # On a busy node, a health check would wait for several turns of other callers. So if the first request of a
+        # connection is a health check, it runs immediately and is not charged. The caller has already been charged for
+        # opening the connection.
         account = UNMETERED if is_health_check and self._is_new else self.account
         self._is_new = False
         self._handler_task = account.spawn(self._handle_request(self._request, bytes(self._body)))
         self._body.clear()
 
     def _expect_rest_of_body(self) -> None:
-        """Reserve memory for the part of the body that has yet to arrive. Assume the largest size if none is given."""
+        """Reserve memory for the rest of the body. Without a `Content-Length`, assume the largest allowed body."""
         if self._request is not None:
             headers = dict(self._request.headers)
             size = int(headers.get(b"content-length", self._body_bytes_max))
@@ -502,7 +512,9 @@ class HttpConnection(asyncio.Protocol):
                                 head_sent = True
                                 self._send(_head(200, _JSON, extra=_UNBUFFERED))
                             await self._send_results(method, item if isinstance(item, tuple) else (item,))
-                            del item  # an idle stream must not keep memory that is no longer charged
+                            # The response is no longer charged to the account, so do not keep it in memory while the
+                            # stream is idle.
+                            del item
             except Exception as error:
                 api_error = self._dispatcher.record_failure(error, method, measurement)
                 if not head_sent:
@@ -528,7 +540,8 @@ class HttpConnection(asyncio.Protocol):
         for item in items:
             with closing(Reservation(self.account)) as reservation:
                 self._send(h11.Data(data=await self._encode_result(method, item, reservation)))
-                # The line now counts as part of the socket's buffer. The handler still holds the message.
+                # The JSON line is now charged as part of the socket's buffer. Keep charging only for the message, which
+                # the handler still holds.
                 reservation.set(item.ByteSize() if isinstance(item, Message) else 0)
                 await self._can_write.wait()
 
@@ -549,7 +562,8 @@ class HttpConnection(asyncio.Protocol):
             self._send(head, h11.Data(data=response.body), h11.EndOfMessage())
 
     def _send(self, *events: h11.Event) -> None:
-        if not self._transport.is_closing():  # uvloop raises otherwise, and `evict` may have ended the response
+        # Skip a closing transport: uvloop would raise an error, and `evict` may already have ended the response.
+        if not self._transport.is_closing():
             self._transport.write(b"".join(self._http.send(event) or b"" for event in events))
             if not self._can_write.is_set():
                 self._count_buffers()
@@ -572,7 +586,8 @@ def _error_response(error: ApiError) -> HttpResponse:
 
 def _check_head(request: h11.Request) -> HttpResponse | None:
     """Return the error response if the request's head is too large or its framing is ambiguous."""
-    # h11 limits only the size of an incomplete head.
+    # h11 enforces its size limit only while a head is incomplete, so a head that arrives in one piece must be checked
+    # here.
     header_bytes = sum(len(name) + len(value) for name, value in request.headers)
     if len(request.target) + header_bytes > HEAD_BYTES_MAX:
         return _HEAD_TOO_LARGE
@@ -586,8 +601,9 @@ def _is_cross_origin(request: h11.Request) -> bool:
     """Return whether a browser sent the request for a page that this node did not serve.
 
     Any page can make a browser POST to any address, with the user's client certificate (cross-site request forgery).
-    Pages can forge neither `Sec-Fetch-Site` nor `Origin`. `Sec-Fetch-Site` is preferred, because it works behind a
-    proxy that rewrites `Host`, but browsers send it only over TLS or loopback.
+    The headers `Sec-Fetch-Site` and `Origin` reveal such a request, and a page can forge neither. `Sec-Fetch-Site` is
+    preferred, because it works behind a proxy that rewrites `Host`. But browsers send it only over TLS or to a loopback
+    address, so `Origin` is the fallback.
     """
     headers = dict(request.headers)
     site = headers.get(b"sec-fetch-site")
@@ -602,8 +618,10 @@ def _is_cross_origin(request: h11.Request) -> bool:
 def _may_be_dns_rebinding(request: h11.Request, trusted_hosts: Collection[str]) -> bool:
     """Return whether a browser sent the request for a page whose DNS name an attacker may control.
 
-    An attacker who serves a page and then points its name at this node has the same origin as the node. That works
-    neither with TLS nor with an IP address. Browsers send `Origin` with every POST, and other clients do not.
+    In DNS rebinding, an attacker serves a page, and then points the page's DNS name at this node. The browser then
+    treats the page and the node as the same origin. The attack does not work if the page's URL uses TLS or an IP
+    address. A browser is recognized by the `Origin` header, which browsers send with every POST and other clients do
+    not send.
     """
     origin = dict(request.headers).get(b"origin", b"").decode("latin-1").lower()
     if not origin.startswith("http://") or "*" in trusted_hosts:

@@ -12,8 +12,8 @@ from typing import Final
 from kvstore.api.frontend.gateway.probes import HttpResponse
 
 _CONTENT_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
-# Keys and values are untrusted. The browser is told to require Trusted Types but to allow no way of creating them, so
-# scripts cannot parse strings as markup.
+# The console shows keys and values, which are untrusted. This policy makes the browser require Trusted Types, and
+# allows no way of creating them. So the console's scripts cannot insert a string into the page as HTML.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"

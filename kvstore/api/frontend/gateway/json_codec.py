@@ -1,9 +1,11 @@
 """Conversion between protobuf messages and JSON, compatible with etcd's gateway.
 
 Output uses the `.proto` field names, strings for 64-bit integers, base64 for bytes and names for enums. Zero values are
-omitted; clients would take `"TTL": "0"` to mean that a lease still exists. Input may use any form of the proto3 JSON
-mapping, and unknown fields are ignored. Unknown enum names and invalid base64 are rejected, because protobuf's parser
-drops them silently: a comparison with `"GREATR"` would test for equality.
+omitted, and clients rely on that: they would take `"TTL": "0"` to mean that a lease still exists.
+
+Input may use any form of the proto3 JSON mapping, and unknown fields are ignored. Unknown enum names and invalid base64
+are rejected, because protobuf's parser would drop them silently. For example, a comparison with the typo `"GREATR"`
+would then test for equality.
 
 Protobuf's JSON mapping is pure Python and can take seconds, so large messages are converted one part at a time. The
 `_in_steps` functions are generators that yield between parts, so that `HttpConnection` can let other work run.
@@ -68,8 +70,9 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
     """
     pieces: list[bytes] = []
     size = sum(map(len, response)) if isinstance(response, list) else response.ByteSize()
-    # Reserve memory for the text now. Otherwise many responses could start, and together outgrow the limit later.
-    text_bytes = size * 4 // 3  # in base64
+    # Reserve memory for the JSON text before producing it. Otherwise many responses could start to be encoded, and
+    # later exceed the memory limit together.
+    text_bytes = size * 4 // 3  # base64 takes 4 bytes for every 3
     reservation.add(size + text_bytes)
 
     if isinstance(response, list):
@@ -157,7 +160,11 @@ def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Re
 
 
 def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
-    """Merge `value` into `message`. Protobuf's parser gets one object at a time, with its nested objects emptied."""
+    """Merge `value` into `message`.
+
+    Protobuf's parser is called for one JSON object at a time. Nested objects are replaced by empty objects for that
+    call, and are decoded afterwards.
+    """
     if not isinstance(value, dict):
         raise ValueError("an object is expected")
     if depth > _DEPTH_MAX:

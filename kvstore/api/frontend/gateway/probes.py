@@ -25,9 +25,9 @@ from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
-"""The first path segments of these routes. They need no authentication, so they must reveal no keys or values."""
+"""The first segment of each endpoint's path. The endpoints need no login, so they must reveal no keys or values."""
 
-# `HttpConnection` lets a new connection's request for one of these paths skip the scheduler's queue.
+# If a connection's first request is for one of these paths, `HttpConnection` serves it without waiting for a turn.
 HEALTH_PATHS: Final = (b"/health", b"/livez", b"/readyz")
 
 _PROBE_TIMEOUT_S: Final = 2.0
@@ -108,8 +108,8 @@ class Probes:
             for _, alarm in _alarms(status):
                 if alarm not in excluded_alarms:
                     return f"ALARM {alarm}"
-            # A serializable check serves as a liveness probe. It ignores that the node has stepped aside, because a
-            # restart would not help.
+            # A serializable check serves as a liveness probe, and a node that fails such a probe gets restarted. So
+            # this check passes even if the node has stepped aside, because a restart would not help.
             if not serializable:
                 await self._check_not_stepped_aside()
             await self._check_read(serializable=serializable)
@@ -125,7 +125,9 @@ class Probes:
         try:
             await self._check_read(serializable=True)
         except (NotReady, Quarantined):
-            return  # the node is verifying or repairing its data; a failed probe would get it restarted midway
+            # The node is starting, or is verifying or repairing its data. Report it as alive, or it would be restarted
+            # before it has finished.
+            return
 
     async def _check_read(self, *, serializable: bool) -> None:
         if not serializable:
@@ -136,7 +138,8 @@ class Probes:
 
     async def _check_not_corrupt(self) -> None:
         """Fail if this node, or at least half of the voters, has a CORRUPT alarm."""
-        # Unlike in etcd, healthy members keep serving while a minority is corrupt, so they count as ready.
+        # Unlike in etcd, healthy members keep serving while a minority is corrupt, so the healthy members count as
+        # ready.
         status = await self._status()
         corrupt_ids = {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}
         if corrupt_ids:

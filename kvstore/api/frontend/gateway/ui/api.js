@@ -7,7 +7,7 @@ const TIMEOUT_MS = 15_000;
 const REPLAY_BYTES_PER_S = 512 << 10;
 const REASON_LENGTH_MAX = 300;
 
-/** Sorts after every byte string. As the end of a range, it means "no upper bound". */
+/** A string that sorts after every byte string. As the end of a range, it means "no upper bound". */
 export const END = "\u0100";
 
 export class TooLarge extends Error {}
@@ -43,13 +43,13 @@ function apiMessage(body) {
   }
 }
 
-/** Keep a page's words. This only helps reading: errors are always shown as text. */
+/** Strip the tags from an HTML page to make it readable. This is not a sanitizer: errors are always shown as text. */
 function withoutMarkup(html) {
   return html.replace(/<(head|script|style)\b[^]*?<\/\1>|<[^<>]*>/gi, " ");
 }
 
 function describeResponse(status, body) {
-  const text = body.replace(/\s+/g, " ").trim().replace(/\.$/, ""); // callers continue the sentence
+  const text = body.replace(/\s+/g, " ").trim().replace(/\.$/, ""); // callers add their own punctuation
   const reason = text.length > REASON_LENGTH_MAX ? `${text.slice(0, REASON_LENGTH_MAX)}…` : text;
   return reason ? `HTTP status ${status}: ${reason}` : `HTTP status ${status}`;
 }
@@ -70,7 +70,7 @@ export async function range(keyRange, options, signal) {
   return { pairs: (response.kvs ?? []).map(decodePair), count: Number(response.count ?? 0), more: response.more };
 }
 
-/** Return the pair of one key, or undefined. */
+/** Return the key-value pair of one key, or undefined if the key does not exist. */
 export async function readKey(key, options, signal) {
   const { pairs } = await range([key, ""], options, signal);
   return pairs[0];
@@ -84,19 +84,20 @@ export async function stampOf({ key, mod_revision }, signal) {
   return [time_ms && new Date(Number(time_ms)).toISOString(), author].filter(Boolean);
 }
 
-/** Yield the events of each watch response. Throws `TooLarge` if they exceed `bytesPerSecondMax`. */
+/** Yield the events of each watch response. Throws `TooLarge` if data arrives faster than `bytesPerSecondMax`. */
 export async function* watch(ranges, bytesPerSecondMax, signal) {
   const requests = ranges.map(keyRange => ({ create_request: encodeRange(keyRange) }));
   for await (const { events } of watchResponses(requests, bytesPerSecondMax, signal)) yield events;
 }
 
 /**
- * Yield the retained deletions in a range, oldest first. No read shows them, so a watch replays the history.
- * Throws `TooLarge` if there are very many.
+ * Yield the deletions in a range that have not been compacted, oldest first. A range request cannot return deletions,
+ * so this replays the history with a watch. Throws `TooLarge` if there are very many deletions.
  */
 export async function* deletions(keyRange, signal, start_revision = 1) {
   const create_request = { ...encodeRange(keyRange), start_revision, filters: ["NOPUT"] };
-  const requests = [{ create_request }, { progress_request: {} }]; // answered when the watch has caught up
+  // The server answers the progress request when the watch has caught up, which marks the end of the replay.
+  const requests = [{ create_request }, { progress_request: {} }];
   try {
     for await (const { created, events } of watchResponses(requests, REPLAY_BYTES_PER_S, signal)) {
       if (!created && events.length === 0) return;
@@ -134,13 +135,13 @@ async function* watchResponses(requests, bytesPerSecondMax, signal) {
       }
 
       bytes += chunk.value.length;
-      // Let a response of up to 4 MiB finish, so that a busy prefix still shows some changes.
+      // Even over the rate limit, finish reading a response of up to 4 MiB, so that a busy prefix shows some changes.
       const mayStop = lines.length > 0 || partialLine.length > 4 << 20;
       if (bytes > bytesPerSecondMax && mayStop) throw new TooLarge();
     }
     throw new Error("the node closed the stream");
   } finally {
-    reader.cancel().catch(() => {}); // rejects if the stream has already failed
+    reader.cancel().catch(() => {}); // `cancel` rejects if the stream has already failed
   }
 }
 
@@ -156,7 +157,7 @@ function decodePair(pair) {
   return { ...pair, key: atob(pair.key), value: atob(pair.value ?? "") };
 }
 
-/** Return the first byte string after all those that start with `prefix`. */
+/** Return the smallest byte string that sorts after every string that starts with `prefix`. */
 export function prefixEnd(prefix) {
   const stem = prefix.replace(/\xff+$/, "");
   if (!stem) return END;
@@ -171,7 +172,7 @@ export function intersect(ranges, from, to) {
     .filter(([start, end]) => start < end);
 }
 
-/** Run `task` until `signal` aborts. A slow task runs less often, so that this page cannot keep a node busy. */
+/** Repeat `task` until `signal` aborts. A slow task runs less often, so that this page cannot keep a node busy. */
 export async function poll(intervalMs, signal, task, onError) {
   while (!signal.aborted) {
     const started = performance.now();

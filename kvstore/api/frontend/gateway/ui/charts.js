@@ -4,8 +4,8 @@ import { element, muted, render } from "./view.js";
 
 const WINDOW_S = { min: 30, max: 300 };
 const PLOT = { left: 42, right: 352, top: 8, bottom: 118 }; // the plot area, in SVG units
-// Status and MemberList are the console's own polls. Lock and Campaign wait for other clients, which would distort
-// the latency.
+// The methods that the charts leave out. Status and MemberList are the console's own polls. Lock and Campaign wait for
+// other clients, which would distort the latency.
 const IGNORED_METHODS = /grpc_method="(Status|MemberList|Lock|Campaign)"/;
 const NUMBER = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
@@ -71,7 +71,7 @@ export function quantile(fraction, buckets) {
   return lower + ((upper - lower) * (rank - below)) / (count - below);
 }
 
-/** Draw one chart. Each series names a `field` of the points, its `unit`, and its color class (`tone`). */
+/** Draw one chart. Each series specifies the `field` of the points to plot, its `unit`, and a color class (`tone`). */
 function chart(title, scope, series) {
   const peak = Math.max(0, ...series.flatMap(({ field }) => points.map(point => point[field] || 0)));
   const magnitude = 10 ** Math.floor(Math.log10(peak || 1));

@@ -1,7 +1,7 @@
 // Shows the failure tolerance, the alarms and the members.
 //
 // The node that serves this page fetches each member's `is_reachable` and `lag_slots` from the leader. If no leader
-// answers, they are absent, and the node knows only which peers it is connected to (`is_connected`).
+// answers, these fields are absent, and the node knows only which peers it is connected to (`is_connected`).
 
 import { badge, banner, clientCommand, element, formatInteger, formatSize, muted, plural, render, table } from "./view.js";
 

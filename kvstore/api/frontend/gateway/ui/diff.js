@@ -1,9 +1,11 @@
 // Compares two values line by line.
 
 const CONTEXT_LINES = 2;
-const LINE_PAIRS_MAX = 4_000_000; // beyond this, all lines between the first and the last change count as changed
+// The limit on (old lines × new lines) for an exact comparison. Beyond it, all lines between the first and the last
+// change are shown as changed.
+const LINE_PAIRS_MAX = 4_000_000;
 
-/** Return the lines of a unified diff. Each starts with "-", "+" or " ", and null stands for omitted, equal lines. */
+/** Return the lines of a unified diff. Each starts with "-", "+" or " ". A null replaces omitted unchanged lines. */
 export function diffLines(before, after) {
   const olds = before.split("\n");
   const news = after.split("\n");

@@ -28,7 +28,7 @@ export function followHistory(view, signal) {
   });
 }
 
-/** Walk back through a key's versions, by reading it just before each change. */
+/** Walk back through a key's versions, by reading the key at the revision just before each change. */
 async function describeHistory(view, latest, signal) {
   const parts = [];
   let revision = view.revision;
@@ -41,7 +41,8 @@ async function describeHistory(view, latest, signal) {
       parts.push(change.isDelete ? describeDeletion(change, stamp) : describeVersion(change, stamp, latest, signal));
       bytes += change.value.length;
       revision = revisionBefore(change);
-      if (change.version === "1") { // a search for a deletion replays the whole history, so it waits for a click
+      // The key was created here. Finding an earlier deletion replays the whole history, so do that only on a click.
+      if (change.version === "1") {
         const earlier = link("keys", { ...view, revision }, "Look further back");
         return [parts, note([`Created at revision ${change.create_revision}. `, earlier])];
       }
@@ -73,7 +74,8 @@ function describeDeletion({ mod_revision }, stamp) {
 function describeVersion(pair, stamp, latest, signal) {
   const { key, value, version, mod_revision, lease } = pair;
   const details = `revision ${mod_revision} · ${formatSize(value.length)}${lease ? ` · lease ${hex(lease)}` : ""}`;
-  // A rollback leaves keys with a lease alone, and no argument of a command can hold a zero byte.
+  // Offer the rollback command only where it works. `kv-client rollback` skips keys that have a lease, and a
+  // command-line argument cannot contain a zero byte.
   const canRestore = mod_revision !== latest?.mod_revision && !lease && !latest?.lease && !key.includes("\0");
   // `render` reuses an element, with its old event handlers, if its attributes are unchanged. The `data-revision`
   // attribute keeps it from reusing the element of another version.

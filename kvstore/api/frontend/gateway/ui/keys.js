@@ -19,9 +19,9 @@ let recent = {}; // the recent changes, which are kept while the prefix stays th
 let previews = new Map(); // by key: the revision and the beginning of each value on the page
 
 /**
- * Show the page until `signal` aborts. `view` holds the URL's parameters: the `prefix` to list, the key `from` which
- * the list starts, the selected `key`, and the `revision` at which to show that key. With `deleted`, the list is of
- * deleted keys.
+ * Show the page until `signal` aborts. `view` holds the URL's parameters: `prefix` is the prefix to list, `from` is the
+ * key at which the list starts, `key` is the selected key, and `revision` is the revision at which to show that key.
+ * If `deleted` is set, the page lists deleted keys instead of current keys.
  */
 export function openKeys(view, readable, signal) {
   const ranges = intersect(readable, view.prefix, prefixEnd(view.prefix));
@@ -98,7 +98,7 @@ async function listEntries(prefix, from, ranges, signal) {
     const { pairs, more } = await range(keyRange, { keys_only: true, limit: PAGE_ROWS + 1 - entries.length }, signal);
     for (const pair of pairs) {
       if (pair.key < from) continue; // the key is inside the folder that was just listed
-      // Searching from 1 or later keeps a leading "/" from becoming a folder of its own.
+      // The search starts at index 1 or later, so that a leading "/" does not become a folder of its own.
       const folder = pair.key.slice(0, pair.key.indexOf("/", prefix.length || 1) + 1);
       entries.push(folder ? { key: folder, isFolder: true } : pair);
       from = folder ? prefixEnd(folder) : `${pair.key}\0`;
@@ -140,7 +140,7 @@ async function showDeleted(view, ranges, signal) {
     element("p", {}, link("keys", { prefix: view.prefix }, "Current keys")));
 }
 
-/** Watch `ranges`. If changes come too fast, drop the watch and start a new one later instead of lagging. */
+/** Watch `ranges`. If changes come too fast, drop the watch and start a new watch later, to avoid lagging. */
 async function followChanges(view, ranges, signal) {
   const timer = setInterval(() => renderChanges(view), CHANGES_RENDER_MS);
   signal.addEventListener("abort", () => clearInterval(timer));

@@ -1,9 +1,11 @@
 // Shows one page of leases, and the locks and elections in which they take part.
 //
-// As in etcd, each contender for the lock or election NAME owns the key NAME/<its lease id in hexadecimal>. The one
-// whose key was created first holds it. Readers and permits share a lock, and describe themselves in a second key, as
-// kvclient/recipes/locks.py explains. `readable` lists the [start, end) key ranges that the user may read, and `END`
-// sorts after every key.
+// As in etcd, each contender for the lock or election NAME owns the key NAME/<its lease id in hexadecimal>. The
+// contender whose key was created first is the holder. A lock has several holders if they are readers of a read-write
+// lock, or permits of a semaphore. Each reader or permit stores its description in a second key, as
+// kvclient/recipes/locks.py explains.
+//
+// `readable` lists the [start, end) key ranges that the user may read, and `END` sorts after every key.
 
 import { END, TooLarge, call, intersect, poll, prefixEnd, range, readKey } from "./api.js";
 import { code, element, errorNote, formatInteger, hex, link, muted, note, plural, render, table } from "./view.js";
@@ -12,7 +14,7 @@ const PAGE_ROWS = 50;
 const KEYS_SHOWN = 3;
 const HOLDERS_SHOWN = 10;
 const DESCRIPTION_BYTES_SHOWN = 256;
-const SHARED_KINDS = ["read", "permit"]; // the values of a reader's key and of a permit's
+const SHARED_KINDS = ["read", "permit"]; // the value of a reader's key, and the value of a permit's key
 const DESCRIPTION_KEY = /^(.*\/[0-9a-f]{8,16})\/(?:reader|one-of-([0-9]+))\/[0-9a-f]+$/s;
 const SCANNED_KEYS_MAX = 2000;
 const LEASE_BYTES_MAX = 256 << 10; // limits the response that lists one lease's keys
@@ -36,7 +38,7 @@ async function refresh(view, readable, oversized, signal) {
   for (const lease of found.slice(offset, offset + PAGE_ROWS)) {
     leases.push(await describeLease(lease, oversized, signal));
   }
-  const live = leases.filter(lease => lease.TTL !== "-1"); // -1: expired meanwhile
+  const live = leases.filter(lease => lease.TTL !== "-1"); // a TTL of -1 means that the lease is gone by now
 
   const lockPrefixes = new Set(live.flatMap(({ ID, keys = [] }) =>
     keys.filter(key => key.endsWith(`/${hex(ID)}`) && !DESCRIPTION_KEY.test(key))
@@ -64,7 +66,7 @@ async function refresh(view, readable, oversized, signal) {
 /** Find leases by scanning keys, or with LeaseLeases if there is no prefix and the user may read every key. */
 async function findLeases({ prefix, from }, readable, signal) {
   if (!prefix && covers(readable, "\0", END)) {
-    // The server orders them by expiry, so each renewal would move a lease to another row or page.
+    // Sort by id. The server orders leases by expiry, so each renewal would move a lease to another row or page.
     const { leases = [] } = await call("lease/leases", {}, signal);
     return { found: leases.sort((a, b) => (BigInt(a.ID) < BigInt(b.ID) ? -1 : 1)) };
   }
@@ -108,7 +110,7 @@ async function lockRows(lockPrefix, readable, signal) {
   }
   if (contenders.length === 0) return more ? [[name, muted("too many other keys"), "", "", ""]] : [];
 
-  // Values can be large, so those behind the first are read only if the lock is shared.
+  // Values can be large, so read only the first contender's value, unless the lock is shared.
   const first = await readKey(contenders[0].key, {}, signal);
   if (!first) return [];
   const isShared = SHARED_KINDS.includes(first.value);
@@ -129,7 +131,10 @@ async function lockRows(lockPrefix, readable, signal) {
   return rows;
 }
 
-/** Decide whether a key is in the queue. A key that was overwritten keeps its place until its lease ends. */
+/**
+ * Return whether a key is in the lock's queue. Normally such a key is attached to the lease whose id is in its name.
+ * If the key was overwritten and lost that lease, it stays in the queue for as long as the lease exists.
+ */
 async function isContender(lockPrefix, { key, lease, version }, signal) {
   const id = key.slice(lockPrefix.length);
   if (lease && id === hex(lease)) return true;
@@ -137,7 +142,7 @@ async function isContender(lockPrefix, { key, lease, version }, signal) {
   return (await call("lease/timetolive", { ID: String(BigInt(`0x${id}`)) }, signal)).TTL !== "-1";
 }
 
-/** Return the contenders that hold the lock, with their descriptions, and whether all others are known to wait. */
+/** Return the contenders that hold the lock, with their descriptions, and whether all others are surely waiting. */
 function findHolders(contenders, pairs) {
   const values = new Map(pairs.map(({ key, value }) => [key, value]));
   const kind = values.get(contenders[0].key);

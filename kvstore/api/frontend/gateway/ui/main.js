@@ -1,4 +1,4 @@
-// The web console's entry point: signs in, polls the cluster's status, and opens the page that the URL fragment names.
+// The web console's entry point: signs in, polls the cluster's status, and opens the page given in the URL fragment.
 
 import { call, decodeRange, poll } from "./api.js";
 import { updateCharts } from "./charts.js";
@@ -56,8 +56,8 @@ function renderIdentity() {
 
 function openPage() {
   pageController.abort();
-  // A hidden tab opens no page, because the keys page holds a connection to watch for changes, and browsers allow only
-  // six connections to a node for all tabs together.
+  // Open no page while the browser tab is hidden. The keys page keeps a connection open to watch for changes, and
+  // browsers allow only six connections to a node for all tabs together.
   if (!caller || document.hidden || sessionController.signal.aborted) return;
   pageController = new AbortController();
 

@@ -23,7 +23,7 @@ export function element(tag, attributes, ...children) {
 
 const isPresent = value => value !== false && value !== undefined;
 
-/** Set the children of the element `id`. Unchanged nodes stay, and with them the focus and selected text. */
+/** Set the children of the element `id`. Unchanged nodes are kept, to preserve the focus and selected text. */
 export function render(id, ...children) {
   const parent = byId(id);
   const focused = document.activeElement;
@@ -86,7 +86,7 @@ export function toByteArray(bytes) {
 /** Show printable UTF-8 as it is, and any other byte as \xNN. `multiline` keeps line breaks, tabs and backslashes. */
 export function escapeBytes(bytes, { bytesMax = Infinity, multiline = false } = {}) {
   const text = bytes.slice(0, bytesMax + 3).replace(CHARACTER, (sequence, offset) => {
-    if (offset >= bytesMax) return ""; // the three further bytes only complete the last character
+    if (offset >= bytesMax) return ""; // the three extra bytes were sliced only to complete the last character
     if (multiline && "\n\t\\".includes(sequence)) return sequence;
     if (sequence === "\\") return "\\\\";
     const character = sequence < "\x80" ? sequence : UTF8.decode(toByteArray(sequence));
@@ -112,11 +112,11 @@ export function clientCommand(name, ...words) {
   return ["kv-client", name, ...options, ...words].map(quoteForShell).join(" ");
 }
 
-/** Spell a key as one word for a shell. Anyone may have chosen the key, so only harmless characters stay bare. */
+/** Quote a key as a shell argument. The key is untrusted, so it stays unquoted only if every character is safe. */
 function quoteForShell(key) {
   if (/^[\w/.:-]+$/.test(key)) return key;
   const text = escapeBytes(key);
   if (!text.includes("\\")) return `'${text.replaceAll("'", "'\\''")}'`;
-  // Escaped bytes need bash or zsh.
+  // Escaped bytes need the $'...' syntax, which works in bash and zsh.
   return `$'${text.replace(/['!`$"]/g, character => `\\x${hex(character.charCodeAt(0))}`)}'`;
 }

@@ -137,4 +137,5 @@ __all__ = [
     "UnknownOutcome",
 ]
 
-__version__ = "1.0.0"  # not read from metadata, because two distributions ship this package
+# A literal, not read from the package metadata, because two different distributions ship this package.
+__version__ = "1.0.0"

@@ -79,10 +79,10 @@ class Context:
         return {name: value for name, value in asdict(self).items() if value and name != "name"}
 
     def settings_beside(self, overridden: Mapping[str, object]) -> dict[str, str]:
-        """Return the settings that still apply when explicit options or arguments, `overridden`, replace some of them.
+        """Return the settings of this context that are not replaced by `overridden`, the user's explicit options.
 
-        If `cert` is overridden, the context's `key` is dropped too. If `user` is overridden with a different name, the
-        context's `password_file` is dropped too.
+        Some settings only make sense as a pair. If `cert` is overridden, the context's `key` is therefore dropped too.
+        If `user` is overridden with a different name, the context's `password_file` is dropped too.
         """
         dropped = set(overridden)
         if "cert" in overridden:
@@ -171,8 +171,9 @@ def _find_selected() -> Context | None:
             f"the selected context {file.selected!r} is not in {contexts_path()}; "
             f"run `kv-client context use` with another name, or with {DEFAULT_CONTEXT} for none"
         )
-    # If `KV_ENDPOINTS` is set here, it is empty, as after `KV_ENDPOINTS=$STAGING` with a typo in `STAGING`. Falling
-    # back to the selected context could then send the command to production.
+    # The caller has already handled a `KV_ENDPOINTS` that has a value, so here the variable can only be set and empty.
+    # That happens after `KV_ENDPOINTS=$STAGING` with a typo in `STAGING`, for example. Falling back to the selected
+    # context could send a command that was meant for staging to production.
     if "KV_ENDPOINTS" in os.environ:
         raise ValueError(f"KV_ENDPOINTS is empty; give it endpoints, or unset it to use the context {file.selected}")
     return file.contexts[file.selected]
@@ -293,5 +294,9 @@ def _format(file: ContextsFile) -> str:
 
 
 def _quote(text: str) -> str:
-    """Quote `text` as a TOML string. JSON's syntax is the same, but also allows a raw DEL and escaped surrogates."""
+    """Quote `text` as a TOML string.
+
+    TOML's string syntax is the same as JSON's, except that it forbids a raw DEL character and escaped surrogates. So
+    DEL is escaped here, and `ensure_ascii=False` avoids the escaped surrogates.
+    """
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")

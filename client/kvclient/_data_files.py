@@ -7,7 +7,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-# The names of a node's files. The client cannot import them from `kvstore.acceptor_log.directory`.
+# The names of a node's files. They are repeated from `kvstore.acceptor_log.directory`, because the client must not
+# import the server.
 _NODE_FILE: Final = re.compile(
     r"(acceptor\.db|high-water|state\.db)([.-].*)?|state-(clean-shutdown|corrupt|from-backup|was-restored)|diverged"
     r"|(owners\.)?lock|node\.(lock|sock)|(audit|node)\.log(\.\d+)?|(embedded|settings)\.toml|reserve"

@@ -21,7 +21,8 @@ def has_key_text(value: object) -> bool:
 def cut_at_key_text(message: str) -> str:
     """Return `message` up to the first key or certificate in it.
 
-    All the rest is dropped, because a key that is quoted in a message may lack the last line that marks its end.
+    Everything from there on is dropped, not just the key. A message may quote a key without its `-----END` line, so
+    there is no reliable way to tell where the key ends.
     """
     match = _KEY_TEXT.search(message)
     return message if match is None else f"{message[: match.start()]}... (the text of a key or certificate is left out)"
@@ -30,6 +31,7 @@ def cut_at_key_text(message: str) -> str:
 def is_surely_path(path: str | os.PathLike[str]) -> bool:
     """Return whether `path` is clearly a file's path, and so safe to print, rather than a secret passed by mistake."""
     text = os.fsdecode(path)
-    # The root directory does not count, because a random password may begin with a slash.
+    # Strip the slash so that `/` does not count as an existing directory. Otherwise a random password that begins with
+    # a slash would pass for a path.
     is_in_a_directory = os.path.isdir(os.path.dirname(text).rstrip("/"))
     return (os.path.lexists(text) or is_in_a_directory or text.endswith((".key", ".pem"))) and not has_key_text(text)

@@ -1,8 +1,9 @@
 """`AsyncClient`, the asyncio client. Its methods also implement the blocking `Client`.
 
 Each method prepares its requests, and hands them to a `Dispatcher` for the I/O. The blocking client substitutes a
-dispatcher that blocks the calling thread, and runs these coroutines without an event loop. So the methods here must do
-all their waiting through the dispatcher.
+dispatcher that blocks the calling thread, and runs these coroutines without an event loop. The methods here must
+therefore do all their waiting through the dispatcher: awaiting anything else, such as `asyncio.sleep`, would fail in
+the blocking client.
 
 A *stored key* is a key as the server sees it, including the prefix of the client's namespace.
 """
@@ -84,7 +85,7 @@ def _check_revision(revision: int) -> None:
 
 
 class LocalReads(Protocol):
-    """Answers linearizable reads without asking the server, where possible. Clients of an embedded store have this."""
+    """Answers linearizable reads without asking the server, where possible. Only embedded stores offer such reads."""
 
     def try_get(self, key: bytes) -> KeyValue | Literal[False] | None:
         """Read one key without waiting. Return None if it does not exist, and False if the caller must use `read`."""
@@ -398,7 +399,9 @@ class AsyncClient(Generic[V]):
 
         try:
             return [self._decode(kv) for kv in kvs]  # the fast path, which copies each entry at most once
-        except UndecodableValue:  # decode again, so that a bad entry raises only when its value is read
+        # Some value cannot be decoded. Decode the entries again in a way that postpones the error until the caller
+        # accesses that entry's `value`, so that the other entries stay usable.
+        except UndecodableValue:
             entries = (None if kv is None else calls.strip_namespace(kv, self.prefix) for kv in kvs)
             return [None if kv is None else decode_entry(self._values, kv) for kv in entries]
 
@@ -682,7 +685,7 @@ class AsyncClient(Generic[V]):
         can_await: bool,
         keeps_lease: bool = False,
     ) -> V | None:
-        """Implement `update`, and `incr` on servers without increments.
+        """Implement `update`. `incr` also uses this method if the server cannot increment a counter itself.
 
         Args:
             can_await: Whether `function` may return an awaitable. The blocking client has no loop to await it on.
@@ -775,10 +778,10 @@ class AsyncClient(Generic[V]):
     ) -> AsyncIterator[Change[V]]:
         """Iterate over the past changes of a key or prefix, oldest first, fetching them in pages.
 
-        The iteration stops at the revision that was current when it began.
+        The iteration stops at the revision that was current when the iteration began.
 
-        Changes from before the last compaction are no longer available, with one exception: for each key that existed
-        at that compaction, its last put before the compaction is kept.
+        Changes from before the last compaction are no longer available, with one exception. If a key existed at the
+        time of that compaction, the key's last put before the compaction is still returned.
 
         Args:
             prefix: Include all keys that start with `key`.
@@ -848,11 +851,13 @@ class AsyncClient(Generic[V]):
 
         The rollback is a new write, so watchers see it and it can be rolled back too.
 
-        Keys with a lease are not restored, and other clients may change them during the call. If such keys keep
-        appearing under the prefix, the call can still fail with `PlanConflict`. To avoid that, pass `atomic=False`.
+        Keys with a lease are not restored, and other clients may change them during the call. However, if new keys with
+        a lease keep appearing under the prefix, the call can fail with `PlanConflict`. To avoid that failure, pass
+        `atomic=False`.
 
         If `to` is older than the last compaction, a prefix cannot be restored. A single key can still be restored if it
-        existed at `to` and did not change until the compaction, because compaction keeps the last value of each key.
+        existed at `to` and did not change between `to` and the compaction, because compaction keeps the last value of
+        each key.
 
         Args:
             to: The revision or point in time whose values to restore. By default, the rollback undoes the most recent
@@ -860,13 +865,14 @@ class AsyncClient(Generic[V]):
             prefix: Include all keys that start with `key`.
             changes: The revisions to undo, such as the `Plan.revisions` of an earlier call. The changes of all other
                 revisions stay. Pass either `to` or `changes`, not both.
-            dry_run: Return the plan without writing it. This needs no write permission.
-            unchanged_since: The `base_revision` of the plan that a dry run returned. The call then writes exactly that
-                plan, or nothing.
-            atomic: If False, the call may split its writes into several transactions, each of which checks only that
-                the keys it writes are unchanged. The call splits them if they do not fit in one transaction, which on a
-                default server holds 1.5 MiB, or over 10,000 small keys. It also splits them if the single transaction
-                fails because other keys under the prefix changed, such as keys with a TTL.
+            dry_run: Return the plan (the writes that the call would make) without writing it. This needs no write
+                permission.
+            unchanged_since: To apply a plan that you have reviewed, pass the `base_revision` of the plan that the dry
+                run returned. The call writes either exactly that plan or nothing.
+            atomic: If False, the call may split its writes into several transactions. Each transaction checks only its
+                own keys for concurrent changes. The writes are split in two cases. First, they may not fit in one
+                transaction, which on a default server holds 1.5 MiB, or over 10,000 small keys. Second, the single
+                transaction may fail because other keys under the prefix have changed, such as keys with a TTL.
             timeout: Time limit per request in seconds.
 
         Raises:
@@ -876,8 +882,8 @@ class AsyncClient(Generic[V]):
             NotFound: If none of the revisions in `changes` wrote to the key or prefix.
             PlanConflict: If the keys changed after `unchanged_since`, after the revisions in `changes`, or during the
                 call.
-            PlanTooLarge: If the transaction is too large. Besides the writes, it contains a comparison for each key
-                that stays unchanged.
+            PlanTooLarge: If the transaction is too large. Unchanged keys count towards its size too, because it
+                contains a comparison for each of them.
             UnknownOutcome: If the rollback may or may not have been applied. With `atomic=False`, the subclass
                 `PartlyApplied` means that at least one of the transactions was written before the failure.
         """
@@ -993,7 +999,8 @@ class AsyncClient(Generic[V]):
 
         Args:
             limit: The number of permits. A caller gets a permit once fewer than `limit` callers are ahead of it in the
-                queue, including the current holders. Each caller applies the `limit` that it passed itself.
+                queue, including the current holders. The cluster does not enforce a common limit: if callers pass
+                different values, each caller waits according to its own `limit`.
         """
         return AsyncSemaphore(
             self._connections, name, limit, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
@@ -1096,7 +1103,7 @@ class AsyncClient(Generic[V]):
         )
 
     def _key(self, key: Text) -> bytes:
-        """Return the stored key for `key`."""
+        """Return `key` as the server stores it, with the namespace prefix in front."""
         return self.prefix + to_bytes(key)
 
     def _keys(self, key: Text, *, prefix: bool) -> KeyRange:

@@ -60,8 +60,8 @@ class DeadlineExceeded(KvError):
 class UnknownOutcome(KvError):
     """A write was sent, but the client cannot determine whether it was or will be applied.
 
-    The write is applied at most once. Read the key to find out, or retry in a form that is safe to repeat, such as
-    `compare_and_swap`.
+    The write is applied at most once. To find out whether it has been applied, read the key. Alternatively, retry the
+    write in a form that is safe to repeat, such as `compare_and_swap`.
     """
 
     def __str__(self) -> str:
@@ -123,8 +123,8 @@ class Compacted(OutOfRange):
     To recover a watch, read the keys again and watch from that read's revision plus one.
 
     Attributes:
-        compact_revision: The oldest available revision, or 0 if unknown. A server that refuses a read does not report
-            this revision, so it is then 0.
+        compact_revision: The oldest available revision, or 0 if unknown. It is 0 if the server refused a read, because
+            the server's error for a read does not include this revision.
     """
 
     def __init__(self, *, code: Code, message: str, endpoint: str, compact_revision: int = 0) -> None:
@@ -182,8 +182,8 @@ class ClusterChanged(KvError):
     Acknowledged writes may be gone. Discard cached keys and revisions, then read again. The client stays usable: new
     calls go to the new cluster.
 
-    If a write may have been applied, it raises the subclass `ClusterChangedUnknownOutcome`. A write that raises a plain
-    `ClusterChanged` was not applied.
+    A write that fails with a plain `ClusterChanged` was not applied. A write that may have been applied fails with the
+    subclass `ClusterChangedUnknownOutcome` instead.
     """
 
 
@@ -196,9 +196,10 @@ class ClusterChangedUnknownOutcome(ClusterChanged, UnknownOutcome):
 
 
 class NotAcquired(KvError):
-    """A `with` block did not get its lock, permit or leadership within `timeout`. `acquire` returns False instead.
+    """A `with` block did not get its lock, semaphore permit or leadership within `timeout`.
 
-    The message lists the current holders, unless the cluster does not answer in time.
+    `acquire` does not raise this error, but returns False. The error's message lists the current holders, unless the
+    cluster does not answer in time.
     """
 
 

@@ -77,7 +77,8 @@ _CONTEXT_SETTINGS: Final[_Sources] = {
 def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], ClientOptions]:
     """Return the endpoints and options in the environment. See `Client.from_env`."""
     context = choose_context()
-    # If a context applies, `choose_context` has checked that none of these variables is set, except KV_TIMEOUT.
+    # If a context applies, this finds only KV_TIMEOUT. `choose_context` would have raised an error if any other
+    # variable in `_VARIABLES` were set.
     options = _parse(dict(os.environ), _VARIABLES, overrides)
     if context is not None:
         return context.endpoints, options | _parse_context(context, overrides) | overrides
@@ -112,8 +113,8 @@ def _parse_context(context: Context, overrides: ClientOptions) -> ClientOptions:
 def refuse_http_with(endpoints: str | Iterable[str], tls_variables: Sequence[str]) -> None:
     """Raise ValueError if an endpoint uses `http://` although the variables `tls_variables` turn TLS on."""
     if tls_variables and "http" in map(url_scheme, split_urls(endpoints)):
-        # Tell the user to unset KV_USER too. If they unset only the certificate variables, the client would send the
-        # password of the TLS cluster to this `http://` endpoint, unencrypted.
+        # The advice includes unsetting KV_USER. If the user unset only the certificate variables, the client would send
+        # the password that is meant for the TLS cluster to this `http://` endpoint, unencrypted.
         names = " ".join([*tls_variables, *variables_set(("KV_USER",))])
         raise ValueError(
             f"http:// endpoints cannot be combined with the certificates in the environment; run `unset {names}`, "

@@ -58,17 +58,17 @@ DATA_FILES = ("acceptor.db", "high-water", "state.db")
 """The main files of a store. A directory that has none of them holds no store."""
 
 RESTORE_MARKER = "state-from-backup"
-"""The marker file that a restore creates before any other data.
+"""The marker file that a restore creates before it writes any data.
 
-It stays until the node belongs to a cluster. If the restore fails or its `state.db` is lost, the marker keeps the node
-from starting as a new, empty store.
+The marker stays until the node belongs to a cluster. If the restore fails, or if the restored `state.db` is lost, the
+marker keeps the node from starting as a new, empty store.
 """
 
 RESTORED_MARKER = "state-was-restored"
 """The name to which `RESTORE_MARKER` is renamed once the node belongs to a cluster.
 
-If the node later loses its data, this marker still keeps it from founding a new, empty cluster. Unlike
-`RESTORE_MARKER`, it lets the node rejoin its cluster with `--auto-join`.
+If the node later loses its data, the renamed marker still keeps the node from creating a new, empty cluster. Unlike
+`RESTORE_MARKER`, the renamed marker allows the node to rejoin its cluster with `--auto-join`.
 """
 
 RESTORE_SCRATCH_PREFIX = "state.db.restoring-"
@@ -133,8 +133,9 @@ class DataDirectory:
             fd = os.open(self._lock_file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            # The previous holder may have deleted the file since it was opened here. A lock on a deleted file is
-            # worthless, because another process can create and lock a new file.
+            # The process that held the lock before may have deleted the lock file after the `os.open` above. A lock on
+            # a deleted file is worthless, because another process can create a new lock file and lock that. So treat
+            # the directory as locked.
             if not os.fstat(fd).st_nlink:
                 raise BlockingIOError
             with nullcontext() if must_write else suppress(OSError):
@@ -158,19 +159,22 @@ class DataDirectory:
     def find_missing(self, *others: Path) -> Path | None:
         """Return the path of a file that has been deleted or moved, or None. The directory must be locked.
 
-        This checks the lock file, the log's database and WAL, and `others`. Writes to a deleted file succeed, so
-        nothing else would tell the node that its writes are lost.
+        This checks the lock file, the acceptor log's database and WAL, and the paths in `others`. Writes to an open
+        file still succeed after the file has been deleted. Without this check, the node would therefore not notice that
+        its writes are lost.
         """
         try:
             lock_status, *_ = map(os.stat, self._open_files + others)
-        # Only a missing file is reported here. Other errors, such as a failing disk, also make the writes fail.
+        # Report only a missing file. Any other error, such as a failing disk, needs no report here, because it also
+        # makes the node's writes fail.
         except OSError as error:
             return Path(error.filename) if error.errno in (errno.ENOENT, errno.ENOTDIR) else None
-        # The lock file may have been replaced by a different file than the one that this process has locked.
+        # A lock file exists, but it may be a new file with the same name. In that case, the file that this process has
+        # locked is missing.
         return None if os.path.samestat(lock_status, self._lock_identity) else self._lock_file
 
     def is_on_another_volume(self) -> bool:
-        """Return whether a mount or an unmount since `lock` has put another data directory at this path."""
+        """Return whether this path now leads to another data directory, because of a mount or unmount after `lock`."""
         try:
             return self._lock_file.stat().st_dev != self._lock_identity.st_dev
         except OSError:
@@ -229,9 +233,10 @@ def is_state_lost(directory: Path) -> bool:
 
 
 def _refuse_data_in_subdirectory(path: Path) -> None:
-    """Raise `DirectoryUnusable` if the data is in a subdirectory of `path`.
+    """Raise `DirectoryUnusable` if the data of `kvstore-etcd` or etcd is in a subdirectory of `path`.
 
-    A node would otherwise start a new, empty cluster beside that data, breaking the invariant *Never empty*.
+    Without this check, the node would overlook that data and start a new, empty cluster in `path`. The invariant *Never
+    empty* in `docs/internals/protocol.md` forbids that.
     """
     if holds_store(path):
         return
@@ -265,7 +270,7 @@ def set_aside(file: Path) -> Path | None:
     """Durably rename a closed file, with its WAL if it has one, to `NAME.damaged`, `NAME.damaged.2` and so on.
 
     The first unused name is taken. A file that was set aside earlier is never overwritten, because it may hold the only
-    copy of the data (the invariant *Last copy*).
+    copy of the data (the invariant *Last copy* in `docs/internals/protocol.md`).
 
     Returns:
         The new path, or None if `file` does not exist.
@@ -279,8 +284,8 @@ def set_aside(file: Path) -> Path | None:
     wal = Path(f"{file}-wal")
     if wal.exists():
         try:
-            # Link the WAL instead of renaming it. After a crash, the database then has its WAL whether or not the
-            # database itself was already renamed.
+            # Create a hard link instead of renaming the WAL, so that the WAL has both names while the database is
+            # renamed. Whichever name the database has after a crash, there is a WAL with the matching name.
             os.link(wal, f"{kept}-wal")
         except OSError:  # the file system has no hard links
             wal.rename(f"{kept}-wal")
@@ -289,8 +294,9 @@ def set_aside(file: Path) -> Path | None:
     if did_exist:
         file.rename(kept)
     wal.unlink(missing_ok=True)
-    # Delete the WAL index (-shm) too. If a program still reads the old database, the index stays in use, and SQLite
-    # would use it for the WAL of a new database with the same name.
+    # Delete the WAL index (the -shm file) too. Another program may still be reading the old database, which keeps the
+    # index in use. SQLite would not reset such an index, and would wrongly use it for a new database with the same
+    # name.
     Path(f"{file}-shm").unlink(missing_ok=True)
     sync_directory(file.parent)
     return kept if did_exist else None
@@ -299,24 +305,25 @@ def set_aside(file: Path) -> Path | None:
 def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T:
     """Replace `database` by the closed database `new`, atomically and durably, even while `database` has readers.
 
-    Existing readers keep the old file and the old WAL. When such a reader closes, SQLite notices that its file has
-    moved, and so neither checkpoints nor deletes the new WAL.
+    Existing readers keep the old file and the old WAL. When such a reader closes, SQLite notices that the reader's file
+    has moved, and so neither checkpoints nor deletes the new WAL.
 
-    One danger remains. A connection that was opened before the swap, but first reads after it, pairs the old file with
-    the new WAL. An explicit checkpoint on that connection would move commits into the old file.
-    `kvstore.acceptor_log.schema.CheckpointLock` prevents that.
+    One danger remains. SQLite opens the WAL only at a connection's first read. If a connection is opened before the
+    swap but first reads after the swap, it therefore pairs the old file with the new WAL. An explicit checkpoint on
+    that connection would move new commits into the old file. `kvstore.acceptor_log.schema.CheckpointLock` prevents such
+    a checkpoint.
 
-    `reopen` must open and read `database`, and its result is returned. The caller must close its old connection only
-    afterwards. It must never write to the old connection again, even if this function raises `OSError` or
-    `sqlite3.Error`.
+    `reopen` must open and read `database`, and the result of `reopen` is returned. The caller must close its old
+    connection only after this function has finished. The caller must never write to the old connection again, even if
+    this function raises `OSError` or `sqlite3.Error`.
     """
     with closing(sqlite3.connect(new)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
     with new.open("rb") as file:
         platform.fsync(file.fileno())
-    # Keep a connection open, so that the new WAL index (-shm) exists and is in use while it is moved into place. If the
-    # index were missing even briefly, a reader that had just opened the old WAL could rebuild the index from the old
-    # WAL.
+    # Keep a connection to the new database open during the renames, so that its WAL index (the -shm file) exists and is
+    # in use. The new index thus replaces the old index without a gap. If there were no index even briefly, a reader
+    # that had just opened the old WAL could build an index for that WAL, under the name that the new database needs.
     with closing(sqlite3.connect(new)) as connection:
         connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
         new.rename(pending_replacement(database))  # after a crash, `DataDirectory.lock` continues from here
@@ -328,9 +335,10 @@ def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T
 
 
 def pending_replacement(database: Path) -> Path:
-    """Return the path at which a replacement waits to be renamed to `database`.
+    """Return the temporary path of a new database that is about to replace `database`.
 
-    Once a file exists at that path, it holds the current data, and `database` and its WAL are obsolete.
+    As soon as a file exists at the temporary path, that file holds the current data. `database` and its WAL are
+    obsolete from then on.
     """
     return database.with_name(f"{database.name}.next")
 

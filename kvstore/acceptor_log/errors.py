@@ -48,7 +48,7 @@ class WrongCluster(StorageError):
 
 
 class DirectoryLocked(StorageError):
-    """The data directory is in use. `pid` is None if the holder has not written its pid yet."""
+    """The data directory is already locked. `pid` is None if the process with the lock has not written its pid yet."""
 
     def __init__(self, directory: Path, *, pid: int | None) -> None:
         holder = "another process" if pid is None else f"process {pid}"
@@ -107,7 +107,7 @@ class CorruptLog(StorageError):
 
 
 class LogIntegrityError(CorruptLog):
-    """The database cannot be verified against the high-water mark."""
+    """The log's database cannot be verified against the high-water file, which records where the log ended."""
 
     def __init__(self, problem: str, *, in_mark: str, in_database: str) -> None:
         super().__init__(
@@ -123,7 +123,7 @@ class LogRollbackDetected(CorruptLog):
 
 
 class UnfinishedReset(CorruptLog):
-    """A reset of the log was interrupted."""
+    """A reset, which replaces a corrupt log with an empty log, was interrupted."""
 
     def __init__(self) -> None:
         super().__init__("an earlier reset of the acceptor log has not finished")

@@ -1,16 +1,18 @@
 """The high-water file: an independent record of where the node's Paxos log ends, used to detect lost writes.
 
 The log is stored in SQLite, which silently discards the tail of its WAL after a flipped bit, and silently opens a
-database whose WAL is missing. A mark that states where the log ends is therefore written here after every sync of
-the log, before any message that depends on that sync is sent. A database that ends before this mark has lost data. A
-database that ends after the mark is normal.
+database whose WAL is missing. To detect such a loss, the node writes a *mark* to this file, which states where the log
+ends. The mark is written after every sync of the log, and before the node sends any message that depends on that sync.
+A database that ends before the mark has lost data. A database that ends after the mark is normal.
 
-Each mark goes to the page cache immediately, which survives SIGKILL. A background thread syncs it within about 10 ms,
-so that several commits share one flush. Losing the latest marks in a power failure only makes the check less strict.
+Each mark goes to the page cache immediately, where it survives SIGKILL. A background thread syncs the file within about
+10 ms, so that several marks share one sync. Losing the latest marks in a power failure only makes the check less
+strict.
 
-The file has three checksummed blocks. Each write has a number, and the intact block with the highest number is current.
-Two blocks would not be enough, because writes continue during a sync: one block is durable and left alone, one is being
-synced, and one takes new writes. A torn write can never affect the durable block.
+The file has three blocks, each of which holds a checksummed mark. The writes are numbered, and the current mark is in
+the intact block with the highest write number. Three blocks are needed because writes continue during a sync: one block
+is durable and left alone, one is being synced, and one takes new writes. A torn write can therefore never damage the
+durable block.
 """
 
 import errno
@@ -68,9 +70,9 @@ class HighWaterFile:
     """Writes marks to an existing file and syncs them on a background thread.
 
     Attributes:
-        durable_sequence: The `sequence` of the last synced mark. After a power failure, the file may hold only that
-            mark, and the next start verifies the log against it. Truncation must therefore not delete any record after
-            this sequence number.
+        durable_sequence: The number of the log's last record, according to the last mark that was synced. After a power
+            failure, the newer marks may be lost, and the next start verifies the log against the synced mark. A
+            truncation of the log must therefore not delete any record after `durable_sequence`.
     """
 
     def __init__(self, path: Path, *, fdatasync: Callable[[int], None] = platform.fdatasync) -> None:
@@ -113,7 +115,9 @@ class HighWaterFile:
         """Write `mark` to every block, syncing each one before touching the next."""
         assert not self._thread.is_alive(), "the sync thread must not be running"
         try:
-            self._fdatasync(self._fd)  # The previous process's last write may not be durable yet.
+            # The loop below leaves `_durable_block` for last, and relies on that block being on disk. Sync first,
+            # because the previous process may have written the block without syncing it.
+            self._fdatasync(self._fd)
             for _ in range(BLOCKS):
                 self._active_block = (self._durable_block + 1) % BLOCKS
                 self._write_block(mark)
@@ -193,7 +197,9 @@ class HighWaterFile:
             try:
                 self.sync()
             except OSError as error:
-                self._failure = error  # Fail the next write. A retried fsync could falsely succeed.
+                # Make the next `write` fail. Do not retry the sync, because a second fsync can report success although
+                # the data was lost.
+                self._failure = error
                 return
 
     def _record_failure(self, error: OSError) -> LogWriteFailed:

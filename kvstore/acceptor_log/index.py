@@ -88,7 +88,8 @@ class LogIndex:
         self.chain_hash = row.chain_hash
         if row.slot is not None:
             self.slots.set(row.slot, row.sequence)
-        # Every record except `LEARN` implies a promise of its ballot, which is the pair (round, acceptor id).
+        # Promises and votes both imply a promise of their ballot, but `LEARN` records do not. The tuple (round,
+        # acceptor id) is the row's ballot.
         if (row.round, row.acceptor_id) > self.promised and row.implies_promise:
             self.promised = row.ballot
 
@@ -116,12 +117,12 @@ class LogIndex:
     def last_deletable_sequence(self, *, first_slot: Slot, durable_mark_sequence: int) -> int:
         """Return the sequence number of the last record that can be deleted to truncate the log to `first_slot`.
 
-        Because of the hash chain, records can be deleted only from the start of the log, in append order. The deletion
-        has two limits:
+        Each record's chain hash depends on the record before it, so records can be deleted only from the start of the
+        log, in append order. The deletion has two limits:
 
         - It must stop before the latest record of any slot that is kept.
-        - It must not go beyond `durable_mark_sequence`, the sequence number of the high-water mark on disk. A restart
-          compares that mark with the log's chain hash at the same sequence number.
+        - It must not go beyond `durable_mark_sequence`, the record number in the last high-water mark that was synced.
+          A restart needs the log's chain hash at that record, to compare it with the hash in the mark.
         """
         assert first_slot >= self.truncated_prefix.first_slot, (
             f"the log begins at {self.truncated_prefix.first_slot}, not at {first_slot}"

@@ -58,7 +58,10 @@ class AcceptorLog(ABC):
 
     @property
     def replaced_log(self) -> ReplacedLog | None:
-        """The corrupt log that this one replaces, if any. Always None once `cluster_info` is stored."""
+        """The ids and addresses saved from the corrupt log that this log replaces.
+
+        This is None if this log replaces no other log, or once `cluster_info` is stored.
+        """
         return None if self.cluster_info else self._meta.replaced_log
 
     @property
@@ -90,7 +93,7 @@ class AcceptorLog(ABC):
     def sync(self) -> None:
         """Make all commits durable, or raise `LogWriteFailed`. Any thread may call this.
 
-        The thread that uses the log must neither write nor read records until it has called `on_synced`.
+        From the start of the sync until `on_synced` has been called, no records may be written or read.
         """
 
     def on_synced(self) -> None:
@@ -227,9 +230,10 @@ class AcceptorLog(ABC):
 
     @abstractmethod
     def _write_high_water_mark(self) -> None:
-        """Record where the log ends.
+        """Record where the log ends, so that the next start can detect lost records.
 
-        Call this only after a sync. If the mark covered unsynced records, a power loss would look like corruption.
+        Call this only after a sync. A power loss may remove unsynced records. If the mark included those records, the
+        next start would miss them and report the log as corrupt.
         """
 
     @property

@@ -32,7 +32,7 @@ class MemoryHighWater:
 
     @property
     def durable_sequence(self) -> int:
-        """The sequence number of the last synced mark, to which a power failure could revert the file."""
+        """The record number in the last synced mark. A power failure could lose all newer marks."""
         assert self.mark is not None, "nothing was written yet"
         return self.mark.sequence
 

@@ -29,11 +29,12 @@ class LogMetadata:
     """All metadata of a log.
 
     Attributes:
-        identity: Its `incarnation` is 0 until initialization finishes.
+        identity: The node, storage id and cluster that the log belongs to. `identity.incarnation` is 0 until the log
+            has been opened successfully for the first time.
         truncated_prefix: A summary of the records that truncation has deleted.
         cluster_info: The cluster's settings and members, or None until the node belongs to a cluster.
         peer_log_sequences: The highest record number that each peer has reported for its own log. A peer that later
-            reports a lower one has lost data.
+            reports a lower number has lost data.
         replaced_log: The ids and peer addresses saved from the corrupt log that this log replaces, if any.
     """
 

@@ -63,7 +63,8 @@ def load_or_create(
     if is_new and mark is None:
         _create_database(connection, LogMetadata.of_new_log(node_id, storage_id=_new_storage_id()))
         sync_directory(data.path)
-    # An empty database beside an existing mark means that the real database was lost.
+    # If the database is empty although a high-water file exists, the real database was lost. Passing None for `meta`
+    # makes `verify_files_present` report the loss.
     meta = None if is_new and mark is not None else read_meta(connection)
     return verify_files_present(meta, mark, mark_name_in_errors=data.high_water)
 
@@ -117,7 +118,11 @@ def _owner(source: Identity | HighWaterMark) -> str:
 def verify_files_present(
     meta: LogMetadata | None, mark: HighWaterMark | None, *, mark_name_in_errors: Path | str
 ) -> LogMetadata:
-    """Return `meta`. Raise `LogIntegrityError` if it is missing, or if an initialized log has no mark."""
+    """Return `meta`, after checking that neither the database nor the high-water file has been lost.
+
+    Raises:
+        LogIntegrityError: If `meta` is None, or if `mark` is None although the log has been opened before.
+    """
     if meta is None:
         raise LogIntegrityError(
             "the database has no node identity",
@@ -172,7 +177,9 @@ def verify_log(rows: Iterable[LogRow], *, truncated_prefix: TruncatedPrefix, mar
         raise LogIntegrityError(
             "records were lost", in_mark=f"sequence {mark.sequence}", in_database=f"sequence {index.sequence}"
         )
-    if hash_at_mark is None:  # An intact log is never truncated beyond the mark that is on disk.
+    # The record at which the mark ends has been truncated away, along with later records. In an intact log, truncation
+    # never goes beyond the mark that is on disk.
+    if hash_at_mark is None:
         raise LogIntegrityError(
             "the log begins after the mark",
             in_mark=f"sequence {mark.sequence}",
@@ -200,8 +207,9 @@ def read_rows(
     connection: sqlite3.Connection, *, truncated_prefix: TruncatedPrefix, path: Path
 ) -> Generator[LogRow, None, None]:
     """Yield the unverified rows in order. Raise `UnreadableLog` if SQLite's own integrity check fails."""
-    # Run SQLite's integrity check first, because verifying the rows would miss two kinds of corruption. A corrupt list
-    # of free pages lets the next write destroy records, and a corrupt index makes every write of the metadata fail.
+    # Run SQLite's integrity check first, because verifying the rows would miss two kinds of corruption. If SQLite's
+    # list of free pages is corrupt, the next write can destroy records. If an SQLite index is corrupt, every write of
+    # the metadata fails.
     page_error = find_page_error(connection, with_indexes=True)
     if page_error is not None:
         raise UnreadableLog(path, reason=" ".join(page_error.split()), is_corruption=True)
@@ -264,7 +272,7 @@ def is_log_unused(directory: Path) -> bool:
 def reassign_unused_log(directory: Path, *, node_id: NodeId) -> None:
     """Create a new log for `node_id` if the directory holds an unused log with another node id.
 
-    A first start with the wrong flags leaves such a log behind.
+    Such a log is left behind if the node was first started with the wrong flags. `is_log_unused` defines *unused*.
 
     Raises:
         StorageError: If the directory is in use or cannot be written.
@@ -313,8 +321,9 @@ def build_reset_meta(
     cluster = None if meta is None else meta.cluster_info
     earlier_log = None if meta is None else meta.replaced_log
     if earlier_log is not None and earlier_log.was_member and cluster is None:
-        # This is a second reset, before the node has finished rejoining after the first. The cluster may know the node
-        # by the storage id of any earlier log, so keep them all.
+        # The log that is being replaced is itself the result of a reset, and the node has not finished rejoining since
+        # that reset. The cluster may have the storage id of any of the node's earlier logs on record, so keep all these
+        # ids.
         replaced_log = replace(earlier_log, storage_ids=(*earlier_log.storage_ids, old_storage_id))
     else:
         cluster_id = max(source.cluster_id or b"" for source in sources)  # empty only if neither file has a cluster id
@@ -328,7 +337,10 @@ def build_reset_meta(
 
 
 def _prepare_reset(data: DataDirectory, meta: LogMetadata) -> None:
-    """Atomically create the new database beside the old one. From then on the old one is never opened again."""
+    """Atomically create the new, empty database beside the old database.
+
+    Once the new database exists, the node refuses to open the old database (see `check_no_reset_pending`).
+    """
     new = schema.clear_scratch_file(data.acceptor_db)
     with closing(schema.connect(new)) as connection:
         _create_database(connection, meta)

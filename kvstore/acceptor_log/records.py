@@ -4,8 +4,8 @@ Each row has a CRC-32 over its content and sequence number, which detects corrup
 against faulty disks, not attackers, and is about four times faster than BLAKE2b on large values.
 
 A checksum cannot detect missing rows, so each row also has a *chain hash*: a hash of the row, keyed with the previous
-row's chain hash. If two logs have the same chain hash in some row, they are equal up to that row. The chain hash covers
-a row's checksum instead of its value, so each value is read only once.
+row's chain hash. If two logs have the same chain hash in some row, they are equal up to that row. The chain hash is
+computed from the row's checksum instead of the row's value, so that a large value need not be hashed a second time.
 
 The last chain hash is also kept in the high-water file. Comparing the log with that file reveals whether the log has
 lost its last rows, or was replaced by an older copy or by another node's log.
@@ -81,7 +81,7 @@ def configuration_to_json(configuration: ClusterConfiguration) -> dict[str, Any]
     """Return the stored form of a configuration.
 
     This form is part of the state hash, which must be equal on all replicas. Any change to the form therefore needs a
-    new cluster version, and may apply only to configurations that have that `version`.
+    new cluster version. A configuration whose `version` field is lower than that new version must keep the old form.
     """
     return {
         "epoch": configuration.epoch,  # increases with each configuration change

@@ -1,11 +1,11 @@
 """SQLite specifics of the acceptor log (Paxos promises and votes): schema, durability settings and error translation.
 
-Other programs may read the database while the node runs, as `sqlite-utils rows acceptor.db accepts` does. SQLite
-checkpoints and deletes the WAL when the last connection closes. The node's connection holds a shared lock for as long
-as it is open, so a reader is never the last connection.
+Other programs may read the database while the node runs, as `sqlite-utils rows acceptor.db accepts` does. When the last
+connection to a database closes, SQLite checkpoints and deletes the WAL. That cannot happen when such a reader closes,
+because the node's connection holds a shared lock on the database for as long as the connection is open.
 
-That lock is a POSIX lock, which a process loses when it closes any file descriptor of the file. The node must therefore
-never open and close the database file other than through SQLite.
+The shared lock is a POSIX lock, which a process loses when it closes any file descriptor of the file. The node must
+therefore never open and close the database file other than through SQLite.
 """
 
 import fcntl
@@ -31,8 +31,8 @@ PAGE_BYTES = 16384
 # The WAL size that triggers a checkpoint. A smaller size would mean more checkpoints, each of which costs three syncs.
 # A larger size would make each checkpoint delay appends for longer.
 CHECKPOINT_BYTES = 4 << 20
-# Another program's open read transaction keeps SQLite from reusing the WAL, which then keeps growing. Once it has grown
-# by this much, the log continues in a copy of the database.
+# While another program keeps a read transaction open, SQLite cannot reuse the WAL, so the WAL keeps growing. Once the
+# WAL has grown by this much, the node replaces the database with a copy, and leaves the old file to the other program.
 BLOCKED_WAL_BYTES_MAX = 32 << 20
 # `UnicodeDecodeError` is included because SQLite's error messages can quote corrupt bytes, which the sqlite3 module
 # then fails to decode.
@@ -47,14 +47,16 @@ _WAL_INITIAL_BYTES = 1280 << 10  # preallocated at startup; commits then grow th
 _CHECKPOINT_LOCK_OFFSET = 121  # in the -shm file; see https://sqlite.org/walformat.html
 
 # How long to wait for another program's lock on the database.
-_OPEN_TIMEOUT_S = 10.0  # while the node is down, a reader locks the database to recover or checkpoint its WAL
+# This timeout applies at startup. While the node was down, another program may have locked the database to recover or
+# checkpoint the WAL.
+_OPEN_TIMEOUT_S = 10.0
 _WRITE_TIMEOUT_MS = 100  # a reader can hold the write lock for an instant
 
 # The views `promises` and `accepts` are for people who inspect the database. The server does not read them.
 _BALLOT: Final = f"round || '.' || (acceptor_id & {NODE_ID_MAX}) AS ballot"
-# A promise applies to all slots and has no slot of its own. Instead, the view shows `next_slot`: the slot at which the
-# log ended when the promise was made. The first SELECT of the union adds a row for the promised ballot at the last
-# truncation, which the `meta` table keeps.
+# The view `promises`. A promise applies to all slots, so it has no slot to show. The view instead shows `next_slot`,
+# the slot at which the log ended when the promise was made. The first SELECT of the union adds one more row, with the
+# ballot that was promised when the log was last truncated. That ballot comes from the `meta` table.
 _PROMISES: Final = f"""
     SELECT next_slot, {_BALLOT}, kind, sequence FROM (
         SELECT json_extract(value, '$.first_slot') AS next_slot, json_extract(value, '$.promised[0]') AS round,
@@ -129,7 +131,8 @@ class CheckpointLock:
     def take(self) -> None:
         """Take the lock, unless another program is running a checkpoint.
 
-        Call this again after each of the node's own checkpoints, because SQLite releases the lock when it finishes.
+        Call this again after each of the node's own checkpoints. SQLite uses the same lock for a checkpoint, and
+        releases the lock when the checkpoint has finished.
         """
         with suppress(BlockingIOError, PermissionError):
             fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _CHECKPOINT_LOCK_OFFSET)
@@ -231,7 +234,8 @@ def create(connection: sqlite3.Connection) -> None:
 def find_additions(connection: sqlite3.Connection) -> str | None:
     """Return a message that lists what other programs have added to the schema and how to remove it, or None.
 
-    Most additions do the log no harm, so this only serves to explain a failure.
+    Most additions are harmless, so they are not an error in themselves. The message is used only to explain why
+    something else has failed.
     """
     with suppress(*SQLITE_READ_ERRORS), closing(sqlite3.connect(":memory:", isolation_level=None)) as own:
         create(own)
@@ -262,14 +266,14 @@ def format_sqlite_error(error: sqlite3.Error | UnicodeDecodeError) -> str:
 def close_if_unread(connection: sqlite3.Connection) -> bool:
     """Close the connection to a replaced database, unless the old file still has a reader. Return whether it closed.
 
-    The connection must stay open to protect the new WAL from such a reader. When a reader closes, SQLite takes two
-    steps:
+    While the old file has a reader, `connection` must stay open, or the reader could delete the new database's WAL.
+    When a reader closes, SQLite takes two steps:
 
     1. It checks that the reader's file has not moved.
-    2. It tries to lock the file exclusively, and on success deletes the WAL by name.
+    2. It tries to lock that file exclusively. If it gets the lock, it deletes the WAL by name.
 
-    If the database is replaced between those steps, that name refers to the new WAL. Only this connection's shared lock
-    on the old file then makes step 2 fail.
+    If the database is replaced between the two steps, step 1 has passed, but the name now refers to the new WAL.
+    `connection` holds a shared lock on the old file, and only that lock keeps step 2 from deleting the new WAL.
     """
     try:
         connection.executescript("PRAGMA busy_timeout = 0; PRAGMA locking_mode = EXCLUSIVE; BEGIN IMMEDIATE")

@@ -135,8 +135,8 @@ class DiskSpace:
         self._is_low = available_bytes < needed_bytes
 
         is_full = usage.free_bytes < _FULL_BYTES
-        # Release the reserve only if two checks in a row find the disk full. If another program is still filling the
-        # disk, it would take the freed space too.
+        # Do not delete the reserve file at the first check that finds the disk full, but wait for a second check.
+        # Another program may still be filling the disk at the first check, and would take the freed space too.
         if is_full and self._was_full:
             self.release_reserve()
         self._was_full = is_full
@@ -149,7 +149,7 @@ class DiskSpace:
         if usage.free_inodes < _INODES_MIN:
             return f"low disk space: {usage.free_inodes} inodes free, {_INODES_MIN} needed"
 
-        # The reserve file must not take one of the needed inodes.
+        # Create the reserve file only if at least `_INODES_MIN` inodes remain free afterwards.
         has_room_for_reserve = usage.free_bytes >= 2 * self._reserve_bytes and usage.free_inodes > _INODES_MIN
         if has_room_for_reserve and not usage.reserve_bytes:
             self._volume.set_reserve(self._reserve_bytes)
@@ -165,12 +165,12 @@ class DiskSpace:
     def on_write_failed(self, now: float) -> None:
         """Record that the node has closed its databases because a write found the disk full.
 
-        Recovery repeats the failed write, so starting again with the same free space could fail in a loop. The node
-        therefore waits until there is `_START_BYTES` more free space than now.
+        When the node opens its databases again, recovery repeats the failed write. With the same free space, the write
+        could fail again and again. The node therefore normally waits until the free space has grown by `_START_BYTES`.
 
-        In two cases it also tries again without more space: if this call has released the reserve, or if the disk does
-        not look full. The first such retry is immediate. If the failures repeat, the node pauses before each retry, and
-        the pause doubles each time.
+        In two cases the node retries even though the free space has not grown: if this call has deleted the reserve
+        file, or if the disk does not look full. The first such retry is immediate. If the failures repeat, the node
+        pauses before each retry, and the pause doubles each time, up to `_RETRY_S_MAX`.
         """
         is_repeated = now - self._failed_at < 2 * _RETRY_S_MAX
         self._retry_s = min(max(2 * self._retry_s, 1.0), _RETRY_S_MAX) if is_repeated else 0.0

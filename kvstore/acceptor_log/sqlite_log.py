@@ -59,8 +59,8 @@ _SELECT = "SELECT * FROM records WHERE sequence = ?"
 _ROW_OVERHEAD_BYTES = 64
 _TRUNCATION_PAGES = 16  # roughly how many SQLite pages a truncation rewrites
 
-# The peer sequences are stored at most once in this many commits, because storing them makes a commit about a sixth
-# slower.
+# The record numbers that peers have reported for their logs are stored at most once in this many commits, because
+# storing them makes a commit about a sixth slower.
 _PEER_SEQUENCE_INTERVAL = 64
 
 
@@ -143,8 +143,8 @@ class SqliteAcceptorLog(AcceptorLog):
         self._replaced_connections: list[sqlite3.Connection] = []
         self._checkpoint_locks: dict[sqlite3.Connection, schema.CheckpointLock] = {}
 
-        # Set while `sync` runs. No other thread may run an SQL statement meanwhile, because the statement would have to
-        # wait for the checkpoint in `sync`, or would make that checkpoint fail.
+        # True while `sync` runs. No other thread may run an SQL statement during that time. `sync` may be running a
+        # checkpoint, and the statement would either have to wait for the checkpoint or make the checkpoint fail.
         self._is_syncing = False
         self._failure: str | None = None  # why a write failed; once this is set, all further writes are refused
 
@@ -175,7 +175,8 @@ class SqliteAcceptorLog(AcceptorLog):
 
     def _commit_truncation(self, first_slot: Slot) -> None:
         index = self._index
-        # Records after the last synced mark must stay, because a restart may have to verify the log against that mark.
+        # Keep the records that come after the last synced high-water mark. After a power failure, the log may have to
+        # be verified against that mark, which is impossible if the log begins after the mark.
         end = index.last_deletable_sequence(
             first_slot=first_slot, durable_mark_sequence=self._high_water.durable_sequence
         )
@@ -209,7 +210,10 @@ class SqliteAcceptorLog(AcceptorLog):
         return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:
-        """Store pending peer sequences, sync, close the files and unlock the directory. Idempotent."""
+        """Store the record numbers that peers have reported, sync, close the files and unlock the directory.
+
+        Calling this again has no effect.
+        """
         if self._closed:
             return
         self._closed = True
@@ -222,8 +226,9 @@ class SqliteAcceptorLog(AcceptorLog):
             if self._has_unstored_peer_sequences:
                 self._peer_sequences_due_at = self._commits
                 with suppress(DiskFull), self._transaction():
-                    # An empty transaction is enough, because `_transaction` adds the peer sequences. Without them, a
-                    # peer's data loss may go unnoticed.
+                    # An empty transaction is enough, because `_transaction` itself stores the record numbers that the
+                    # peers have reported. If these numbers were lost, this node might not notice later that a peer has
+                    # lost records.
                     pass
             self._sync_wal()
             self._high_water.write(self._index.high_water_mark(self._meta.identity))
@@ -294,7 +299,9 @@ class SqliteAcceptorLog(AcceptorLog):
 
     @contextmanager
     def _transaction(self) -> Iterator[None]:
-        """Run the `with` block as a transaction, which also stores the peer sequences if they are due.
+        """Run the `with` block as a transaction.
+
+        From time to time, the transaction also stores the record numbers that peers have reported for their own logs.
 
         Raises:
             DiskFull: The transaction was rolled back, and later writes may succeed.
@@ -328,7 +335,10 @@ class SqliteAcceptorLog(AcceptorLog):
             self._connection.execute("BEGIN IMMEDIATE")
 
     def _move_to_new_file(self) -> None:
-        """Continue in a copy of the database, and leave the old file to the program that is holding it."""
+        """Replace the database with a copy, because another program is blocking writes or checkpoints.
+
+        The log uses the copy from now on, and the other program keeps the old file.
+        """
         path = self.directory.acceptor_db
         logger.warning("another program is holding acceptor.db; continuing in a copy", extra={"path": path})
         try:
@@ -392,7 +402,10 @@ class SqliteAcceptorLog(AcceptorLog):
             self._checkpoint_locks.pop(closed).close()
 
     def _checkpoint(self) -> None:
-        """Copy the WAL into the database. Move to a new file if readers have prevented that for too long."""
+        """Copy the WAL into the database.
+
+        If readers in other programs have blocked the checkpoints for too long, replace the database with a copy.
+        """
         self._close_unread_files()
         self._blocked_wal_bytes += self._wal_bytes
         self._wal_bytes = 0
@@ -411,7 +424,9 @@ class SqliteAcceptorLog(AcceptorLog):
             self._blocked_wal_bytes = 0
         elif self._blocked_wal_bytes >= schema.BLOCKED_WAL_BYTES_MAX:
             self._blocked_wal_bytes = 0
-            with suppress(DiskFull):  # The commit is durable, and a later checkpoint tries again.
+            # A full disk can be ignored here, because the commits are already durable in the WAL. A later checkpoint
+            # tries again to replace the database.
+            with suppress(DiskFull):
                 self._move_to_new_file()
 
     def _read(self, sequence: int) -> LogRow | None:

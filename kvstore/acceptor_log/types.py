@@ -92,8 +92,8 @@ class ReplacedLog:
     """The details saved from a corrupt log when it was replaced. The node needs them to rejoin the cluster.
 
     Attributes:
-        storage_ids: The storage ids of the node's earlier logs, one of which the cluster has on record. There are
-            several after repeated corruption.
+        storage_ids: The storage ids of the node's earlier logs. The cluster has one of these ids on record. There are
+            several ids if the log became corrupt again before the node had rejoined.
         cluster_id: Empty if unknown.
         addresses: Peer addresses of the members.
         was_member: Whether the node had finished bootstrapping or joining.

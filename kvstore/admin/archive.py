@@ -53,7 +53,7 @@ from kvstore.state.transactions.put_batch import split_entry
 
 MANIFEST: Final = "archive.json"
 RETENTION: Final = "retention.json"
-# Appended to the manifest's `owner` while that archiver cannot read the cluster's log.
+# An archiver that cannot read the cluster's log appends this to its id in the manifest's `owner` field.
 CUT_OFF_SUFFIX: Final = "/cut-off"
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
@@ -70,8 +70,8 @@ class Manifest(NamedTuple):
     end: int = 0
     time_ms: int = 0  # the last time at which the archive was seen to hold the cluster's whole log
     # The names of *foreign* files, separated by spaces. These files are intact, but do not belong to the archived
-    # cluster's history. The archiver lists them here so that a restore can ignore them, because only a comparison with
-    # the running cluster reveals them.
+    # cluster's history. Only the archiver can detect that, by comparing them with the running cluster. It lists them
+    # here so that a restore knows to ignore them.
     foreign: str = ""
     drill_ms: int = 0  # The point in time to which the last successful drill (trial restore) restored the archive.
 
@@ -144,7 +144,7 @@ class File(NamedTuple):
         return f"revision {self.revision} ({format_time(self.time_ms)})"
 
     def digest(self, content: bytes) -> bytes:
-        """Return the checksum that is stored at the end of a segment. It covers the file's name and `content`."""
+        """Return the checksum that is stored at the end of a segment. It covers both `self.name` and `content`."""
         checksum = hashlib.sha256(self.name.encode())
         checksum.update(content)  # concatenating the name and the content would copy several megabytes
         return checksum.digest()
@@ -181,7 +181,7 @@ def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResp
 
 
 def runs_of(page: LogReadResponse) -> tuple[Run, ...]:
-    """Return the timeline that a segment or a node's response contains. A `Run` is one entry of a timeline."""
+    """Return the timeline in a segment or in a node's response, as a sequence of *runs* of consecutive slots."""
     return tuple(Run(run.first_slot, run.digest) for run in page.runs)
 
 
@@ -228,9 +228,9 @@ class Planner:
             last = span.files[-1]
             span.since_ms = min(base.time_ms for base in span.bases)
             span.until_ms = max(span.since_ms, last.time_ms)
-            # An idle cluster adds no segments, but the manifest's time keeps advancing. Use that time to extend the
-            # span that contains the manifest's end. Never use it to shorten the span, because the manifest may be out
-            # of date.
+            # An idle cluster adds no segments, but the archiver keeps advancing `manifest.time_ms`, the last time at
+            # which the archive was complete. The span that contains the manifest's end can therefore restore times up
+            # to `manifest.time_ms` too. Take the maximum, because the manifest may be older than the last segment.
             if span.files[0].end <= manifest.end <= last.end:
                 span.until_ms = max(span.until_ms, manifest.time_ms)
 
@@ -242,8 +242,10 @@ class Planner:
             if file.end <= end or file.kind == "base":
                 continue
             if file.first > end:
-                # A start file after a gap means that the archiver missed these slots. If it has saved a new base since
-                # then, the span simply ends here, and no segment is reported as missing.
+                # The slots from `end` to `file.first` are not in the archive. A file of kind "start" marks where the
+                # archiver resumed copying after it had missed slots, so in that case no segment was ever written for
+                # them. If the archiver has also saved a base since it resumed, end the span without an error. Otherwise
+                # report a missing segment.
                 if file.kind == "start" and file.end <= self.bases[-1].end:
                     return span
                 break
@@ -301,9 +303,9 @@ def _files_needed(files: list[File], span: Span, to: int | datetime | None) -> l
 
 
 def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]:
-    # The times that are shown to the user are those in the file names. If `time_ms` is exactly the time in a segment's
-    # name, that segment is the last file needed. For any other time that the span covers, all files are returned, and
-    # the replay finds out where to stop.
+    # The times in the file names are shown to the user, who may pass one of them back as `time_ms`. So if `time_ms` is
+    # exactly the time in a segment's name, stop after that segment. For any other time that the span covers, return all
+    # files, and let the replay find out from the batches' timestamps where to stop.
     for index, file in reversed(list(enumerate(files))):
         if file.kind == "log" and file.time_ms == time_ms:
             return files[: index + 1]
@@ -336,7 +338,8 @@ class Archive:
 
     Args:
         warn: Receives a message about each file that turns out to be unusable. That file is then ignored.
-        end: Ignore this slot and all later slots. It must be the `end` of a file.
+        end: If given, treat the archive as if it held only the slots below `end`. One of its files must end exactly
+            there.
     """
 
     def __init__(self, location: Location, warn: Warn = lambda _text: None, *, end: int | None = None) -> None:
@@ -357,11 +360,12 @@ class Archive:
         self._ignore_misleading_files(manifest)
 
     def _ignore_misleading_files(self, manifest: Manifest) -> None:
-        """Ignore files that are empty or from another history, and damaged segments whose names look suspicious."""
+        """Ignore the files that could mislead the planner: empty, from another history, or wrongly named."""
         location = self._location
         segments = [file for file in self._files if file.kind != "base"]
-        # The planner sees only file names, so a damaged file with a wrong name could mislead it. A segment is therefore
-        # verified before planning if it overlaps another segment, or goes beyond the manifest's end.
+        # The planner sees only file names, so a segment with a wrong name could mislead it. A segment's checksum covers
+        # its name, so verify now each segment whose name is suspicious: its slots overlap those of another segment, or
+        # go beyond the manifest's end.
         overlapping = set()
         for earlier, later in pairwise(segments):
             if later.first < earlier.end:
@@ -414,8 +418,9 @@ class Archive:
             try:
                 files = self.planner().plan(to)
             except AdminError as error:
-                # If the storage refused to serve a base, report that instead of the planner's error, since the base may
-                # be intact.
+                # The remaining files cannot reach `to`. If an earlier attempt failed because the storage refused to
+                # serve a base (for lack of permission, say), report that refusal. The base may be intact, so the
+                # planner's error would be misleading.
                 raise refusal or error from None
             try:
                 return self._build(files, to, data_dir, progress, options), files[-1]
@@ -510,9 +515,12 @@ class Archive:
     def _warn_of_omitted_auth_change(self, revision: int, end: int, read: Callable[[File], LogReadResponse]) -> None:
         """Warn if the restored store lacks a change to users, roles or authentication that followed `revision`.
 
-        These changes get no revision of their own. The states before and after a change therefore have the same
-        revision, and the user may have meant either state. The search begins at slot `end`, where the replay stopped,
-        and continues to the end of the segment that contains the next revision.
+        Such changes do not raise the revision. If a user is deleted between the writes of revisions 50 and 51, for
+        example, the store is at revision 50 both before and after the deletion. A restore to revision 50 gives the
+        earlier state, but the operator may have meant the later state.
+
+        The search for such a change begins at slot `end`, where the replay stopped. It continues to the end of the
+        segment that contains the next revision.
         """
         files, files_end, needed_end = [], end, self._manifest.end
         for file in self._files:
@@ -558,8 +566,9 @@ class _Replay:
         self._progress = progress
         self._revision = None if isinstance(to, datetime) else to
         self._time_ms = _unix_ms(to) if isinstance(to, datetime) else inf
-        # The file names show that the slots below `_earlier_end` were decided no later than `_time_ms`. These slots are
-        # always replayed, even if a wrong clock gave their batches later timestamps.
+        # If the time in a file's name is not after the target time, all of that file's slots were decided by the target
+        # time. `_earlier_end` is the end of the last such file. The slots below it are always replayed, even if a wrong
+        # clock gave their batches later timestamps.
         self._earlier_end = max((file.end for file in files if file.time_ms <= self._time_ms), default=0)
         self.suspect = self._base
 
@@ -570,7 +579,9 @@ class _Replay:
         for done, file in enumerate(self._segment_files, 1):
             self.suspect = file
             segment = next(segments)
-            if not is_base_confirmed:  # until a state hash has matched, a mismatch may be the fault of the base
+            # Until the replay has once matched a segment's state hash, blame a mismatch on the base, not on the
+            # segment.
+            if not is_base_confirmed:
                 self.suspect = self._base
             epoch = self._apply_segment(store, file, segment, epoch)
             store.commit_to_sqlite(NOTHING_UNLOGGED)
@@ -666,9 +677,10 @@ def _entries_up_to(batch: CommandBatch, store: Store, revision: int) -> Iterator
         if len(entry.put_batch.keys) > revision - store.revision:
             yield from takewhile(is_early, split_entry(entry))
         elif entry.update_leases.expire:
-            # An entry that expires several leases can create several revisions, so stop within its list of leases once
-            # `revision` is reached. Splitting the entry into one entry per lease would give a different state hash,
-            # because each entry records its author.
+            # An entry that expires several leases can create several revisions, and the target may be one of them. So
+            # pass the leases as an iterator that stops once the store reaches `revision`. The entry cannot be split
+            # into one entry per lease instead: applying an entry records its author, so more entries would give a
+            # different state hash.
             command = _StandIn(entry.update_leases, expire=takewhile(is_early, entry.update_leases.expire))
             yield cast("Entry", _StandIn(entry, update_leases=command))
         else:

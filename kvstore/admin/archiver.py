@@ -73,18 +73,22 @@ from kvstore.system.threads import start_in_own_thread
 logger = logging.getLogger(__name__)
 
 _SEGMENT_BYTES: Final = 8 << 20  # pages are added to a segment until it has at least this size
-_PRESENT: Final = 2**63  # a slot beyond the log, to ask only for the node's position
+# Reading the log from this slot, which is beyond any log's end, returns no slots, but only the node's position, time
+# and timeline.
+_PRESENT: Final = 2**63
 _NEW_ARCHIVE_KEEP_S: Final = 48 * 3600.0
 _DENIALS: Final = (Unauthenticated, PermissionDenied)  # the errors that are not retried, because retrying cannot help
 
 # The bounds of the pause between two reconciliations.
 _RECONCILE_MIN_S = 5.0
 _RECONCILE_MAX_S = 60.0
-# The bounds of the exponential backoff for a job that stays due.
+# The bounds of the exponential backoff with which a job (a base, pruning or a drill) is repeated if it is still due
+# after an attempt.
 _RETRY_MIN_S = 5.0
 _RETRY_MAX_S = 900.0
 
-# A base whose time is further ahead of the cluster's clock than this does not count as a recent base.
+# A new base is due unless there is a recent base. A base with a time in the future still counts as recent, but only if
+# it is less than this far ahead of the cluster's clock.
 _CLOCK_TOLERANCE_MS: Final = 60_000
 _RELEASE_WAIT_S: Final = 2.0  # After an error, how long the archiver tries to give up its claim before it exits anyway.
 # `_find_tip` lists the files of the last 1,000 slots, then of the last 30,000 slots, and only then all files.
@@ -92,7 +96,7 @@ _RECENT_SLOTS: Final = (1_000, 30_000)
 
 
 class _NoClaim(AdminError):
-    """This archiver has lost its claim and may not write. No other archiver has a claim, so a retry may succeed."""
+    """This archiver is no longer the archive's owner. No other archiver owns it either, so a new claim may succeed."""
 
     def __init__(self, location: Location) -> None:
         super().__init__(f"this archiver no longer has the claim on {location.url}")
@@ -111,7 +115,10 @@ class Report(NamedTuple):
 
 
 class _Verdict(NamedTuple):
-    """The result of verifying one `version` of a file. `version` is None if the file must be read again."""
+    """The result of verifying one `version` (size and tag) of a file.
+
+    `version` is None if the file could not be read, so that the next reconciliation tries again.
+    """
 
     version: Version | None
     problem: str = ""
@@ -119,7 +126,14 @@ class _Verdict(NamedTuple):
 
 
 class _Tip(NamedTuple):
-    """The end of the archived log: the newest segment or start file, and the latest page that the copying has read."""
+    """The end of the archived log.
+
+    Attributes:
+        file: The newest segment. If no slot has been copied since the archiver began or resumed copying, this is the
+            *start file* that marks that point (see `File`).
+        page: The latest response from which the log was copied. It has the cluster's position and timeline at that
+            time.
+    """
 
     file: File
     page: LogReadResponse
@@ -178,7 +192,7 @@ class Archiver(Collector):
         self._is_stopping = False
 
         # The state of the three steps.
-        self._tip: _Tip | None = None  # None while the archive has no intact segment or start file
+        self._tip: _Tip | None = None  # where the archived log ends, or None if no intact file shows that
         self._verdicts: dict[File, _Verdict] = {}
         self._reconcile_at = -inf  # When the next reconciliation is due, measured by `clock`. -inf means immediately.
         self._reconcile_lock = Lock()
@@ -213,7 +227,9 @@ class Archiver(Collector):
         self._give_up_claim()
 
     def _run_once(self) -> None:
-        for _ in range(2):  # After a new base was taken, a second round copies the log up to that base.
+        # A new base may be ahead of the copied log. So if the first round takes a base, a second round copies the log
+        # up to that base.
+        for _ in range(2):
             while not self.follow():
                 pass
             was_due = self.reconcile().due
@@ -240,7 +256,8 @@ class Archiver(Collector):
 
         def claim_and_follow() -> bool:
             if not self._has_claim:
-                # While the cluster is unreachable, fail here, before `claim` accesses the storage.
+                # Read from the cluster first. If the cluster is unreachable, this raises, and `claim` does not access
+                # the storage in vain at every retry.
                 self._read_log(_PRESENT)
                 self.claim(stop)
             return self.follow()
@@ -313,27 +330,30 @@ class Archiver(Collector):
                 self._record_retention()
                 self._upload(pending)
             except Exception:
-                # `_tip` may refer to a file that was not uploaded. The next `claim` finds the real tip again.
+                # While it waited to take over, this archiver advanced `_tip` through the files in `pending`, and some
+                # of them may not have been uploaded. Give up the claim, so that the next `claim` finds out again where
+                # the archive really ends.
                 self._give_up_claim()
                 raise
-        # Clean up only at the first claim. Later, an unfinished file may be a base that this archiver is still writing.
+        # Delete partly written files only the first time that this process claims the archive. At a later claim, such a
+        # file may be a base that another thread of this process is still writing.
         if is_first_claim:
             self._delete_unfinished_files()
 
     def _may_replace(self, stored: Manifest, *, term: int) -> bool:
         """Return whether this archiver may claim the archive without waiting.
 
-        It may if the archive has no other owner, or if the owner is cut off from the cluster that this archiver
-        reaches.
+        It may if the archive has no other owner. It usually also may if the owner has reported that it is *cut off*,
+        which means that the owner cannot read the cluster's log. The exception is described below.
         """
         if not stored.owner or self._is_owner(stored):
             return True
         if not stored.is_cut_off:
             return False
-        # A cluster of one node needs care. To clone that node, an operator stops it, which cuts off its archiver. The
-        # clone then looks the same as the original node after a restart, and the clone's archiver must not take over.
-        # So with one node, take over only if the term is the same as in the archive, which shows that the node has not
-        # restarted.
+        # If the cluster has one node, this archiver may be reading from a clone of that node, and must not take over
+        # from the original's archiver. (To clone the node, an operator stops it, which is what cuts off its archiver.)
+        # A clone cannot be told apart from the original after a restart. So with one node, take over only if the node
+        # has not restarted, which is the case if its term is still the term that is recorded in the archive.
         has_same_leader = self._tip is not None and self._tip.page.header.raft_term == term
         return has_same_leader or len(self._client.members()) > 1
 
@@ -343,9 +363,10 @@ class Archiver(Collector):
     def _write_claim(self, stored: Manifest | None, *, cluster_id: int, renewals: int) -> None:
         """Record this archiver as the owner. Raise `AdminError` if another archiver wrote since `stored` was read."""
         with self._manifest_lock:
-            # An owner that is cut off keeps rewriting the manifest until it sees this claim, and so may overwrite the
-            # claim. When replacing such an owner, advance `renewals` by 1000. The old owner's writes then have a lower
-            # count, so `_check_claim` ignores them as late writes.
+            # An owner that cannot read the log (`is_cut_off`) is still running. It keeps rewriting the manifest until
+            # it sees this claim, and so may overwrite the claim. When replacing such an owner, advance the manifest's
+            # counter `renewals` by 1000. Any manifest that the old owner still writes has a lower count, which tells
+            # `_check_claim` to ignore it.
             may_renew = stored is not None and stored.is_cut_off
             current = self._read_unchanged_manifest(stored, may_renew=may_renew)
             self._claimed_at_renewal = max(renewals, current.renewals if current else 0) + (1000 if may_renew else 1)
@@ -394,7 +415,7 @@ class Archiver(Collector):
                     self._location.delete(name)
 
     def _find_tip(self, manifest: Manifest) -> _Tip | None:
-        """Return the newest intact segment or start file, or None if there is none.
+        """Return the end of the archived log, according to the newest intact file other than a base, or None.
 
         Recent files are listed first. Listing a large archive is slow, and meanwhile the cluster could truncate the
         slots that must be copied next.
@@ -451,8 +472,8 @@ class Archiver(Collector):
     def _renew(self, **changes: Any) -> None:
         """Write the manifest with `changes`, or raise `AdminError` if another archiver or cluster has the archive.
 
-        If the stored manifest is not the one that this archiver last wrote, other files may have been lost too. A
-        reconciliation then becomes due at once.
+        If the stored manifest is not the one that this archiver last wrote, the storage may have lost a write, and may
+        have lost other files too. In that case, schedule an immediate check of the archive (`reconcile`).
         """
         with self._manifest_lock:
             if not self._has_claim:
@@ -498,8 +519,9 @@ class Archiver(Collector):
 
     def _read_log(self, first_slot: int) -> LogReadResponse:
         """Return a log page, or raise `AdminError` unless the cluster's history includes everything copied so far."""
-        # Read the tip and the manifest before making the call, which is linearizable. Another thread may advance them
-        # during the call, and they would then wrongly seem to be ahead of the cluster.
+        # Save `_tip` and `_manifest`, which say how far the log has been archived, before calling the cluster. The call
+        # is linearizable, so its response covers everything that was archived before the call. But another thread may
+        # archive more during the call, and the newer values could wrongly seem to be ahead of the cluster.
         tip = self._tip
         manifest = self._manifest
         page = self._client.maintenance.read_log(first_slot)
@@ -521,8 +543,9 @@ class Archiver(Collector):
         try:
             tip = self._tip = self._copy_log(self._write_as_owner)
         except KvError:
-            # Report in the manifest that this archiver is cut off. Do not exit if another archiver has taken over. That
-            # archiver may have finished by the time that the cluster answers again, and this archiver can then resume.
+            # The cluster's log cannot be read. Record that in the manifest, so that another archiver may take over. If
+            # another archiver has already taken over, `_renew` raises, but this archiver need not exit. The other
+            # archiver may be gone by the time that the cluster answers again, and this one can then resume.
             with suppress(AdminError):
                 self._renew(owner=self._id + CUT_OFF_SUFFIX)
             raise
@@ -561,8 +584,9 @@ class Archiver(Collector):
         if end >= page.applied_end:
             file = File(first, end, page.header.revision, page.time_ms, "log")
         else:
-            # The page's revision and time describe the end of the cluster's log, which this segment does not reach, so
-            # they cannot be used in the segment's name.
+            # A segment is normally named with the revision and time of the node's last response (`page`). Those values
+            # describe the end of the cluster's log, which this segment does not reach. So use the previous file's
+            # revision, as a lower bound, and the newest timestamp that has been copied.
             time_ms = max(last.time_ms, *map(batch_time_ms, segment.values))
             file = File(first, end, last.revision, time_ms, "log")
         write(file.name, _encode(file, segment))
@@ -603,9 +627,9 @@ class Archiver(Collector):
 
     def _survey(self) -> Report:
         """List and verify the archive's files, and build a report from them."""
-        # The order of these reads matters. List the files after reading the manifest, so that the listing includes
-        # every segment that the manifest counts. Read `present` after the listing, so that no listed file is ahead of
-        # `present`.
+        # The order of these three reads matters. The files are listed after the manifest is read, so that the listing
+        # includes every segment that the manifest counts. The cluster's position (`present`) is read after the listing,
+        # so that no listed file can be ahead of that position.
         written_end = self._manifest.end
         manifest = Manifest.read(self._location)
         versions = list_files(self._location)
@@ -613,9 +637,9 @@ class Archiver(Collector):
         if manifest is None or manifest.cluster_id != present.header.cluster_id:
             return Report(problems=(f"{self._location.url} has lost its {MANIFEST}; was it emptied or unmounted?",))
         if manifest.end < written_end:
-            # The stored manifest is out of date, because a write of it failed, or a delayed write put an older version
-            # back. The files beyond its end are still usable, so use the end that this archiver has reached. Ignore the
-            # manifest's time, because a restore can tell which times those files cover only from their names.
+            # The stored manifest is out of date: either a write of it failed, or a delayed write put an older version
+            # back. The files beyond its end are still usable, so use the end that this archiver has reached. Clear the
+            # time, so that the report relies only on the times in the file names, as a restore would have to.
             manifest = manifest._replace(end=written_end, time_ms=0)
 
         verdicts = self._read_back(versions, present, manifest)
@@ -630,8 +654,8 @@ class Archiver(Collector):
         if report.oldest_kept is not None:
             expired = [file for file in _files_before(report.oldest_kept, versions) if file.name not in foreign]
             report = report._replace(expired=tuple(expired))
-        # A base that was just taken can be ahead of the copied log, and so is in no span yet. Count it anyway when
-        # deciding whether a base is due, because the next segment will reach it.
+        # A base that was just taken can be ahead of the copied log, and `report` leaves out such bases. Count them
+        # anyway when deciding whether another base is due, because the next segment will catch up with them.
         new_bases = [file for file in _intact_bases(verdicts) if file.end > manifest.end]
         return report._replace(due=self._find_due_jobs(report, new_bases, now_ms=present.time_ms))
 
@@ -664,7 +688,8 @@ class Archiver(Collector):
         since_drill_ms = abs(now_ms - self._manifest.drill_ms)
         due = {
             "base": not has_recent_base,
-            # If the retention is unknown, report pruning as due. The job then fails, which alerts the operator.
+            # If the retention is unknown, report pruning as due although nothing can be pruned. `_prune` then fails
+            # with an error that asks the operator for --keep-hours.
             "prune": bool(report.expired) or self._keep_s is None,
             "drill": report.is_whole and 0 < self._drill_interval_ms <= since_drill_ms,
         }
@@ -675,8 +700,9 @@ class Archiver(Collector):
     ) -> dict[File, _Verdict]:
         """Verify the files that are new or changed, newest first. Return the verdicts on all files read so far.
 
-        One call does not read the whole archive, so that an archiver that has just started can report soon. The first
-        call goes back as far as the newest intact base. Each later call goes back by one more intact base.
+        One call reads only a part of the archive, so that an archiver that has just started can report soon. The first
+        call verifies the newest intact base and the segments after it. Each later call also verifies the next older
+        intact base and its segments, until the whole archive is covered.
         """
         verdicts = {
             file: verdict
@@ -732,10 +758,11 @@ class Archiver(Collector):
     def _choose_oldest_kept(self, bases: Sequence[File], now_ms: int) -> File | None:
         """Return the newest base that is at least `keep_s` old, or None if there is none.
 
-        A forward jump of the cluster's clock must not make bases expire early. So a base must be old enough by two
-        measures. The first measure is `now_ms` minus the base's time. The second is the sum of the intervals between
-        consecutive bases, from this base to the newest. A clock jump makes one of those intervals look long. Each
-        interval therefore counts for at most `base_interval_s`, and the longest interval is left out of the sum.
+        A base's age is `now_ms` minus the base's time. But a forward jump of the cluster's clock would inflate that
+        age, and make bases expire early. So the base must also be old enough by a second, cautious estimate: the sum of
+        the intervals between consecutive bases, from this base to the newest. A clock jump inflates one of those
+        intervals. To cancel its effect, each interval is capped at `base_interval_s`, and the longest interval is left
+        out of the sum.
         """
         if self._keep_s is None:
             return None
@@ -792,7 +819,8 @@ class Archiver(Collector):
         base = report.oldest_kept
         if base is None:
             return
-        # Verify the base again: once the older files are deleted, no other base can restore the period after it.
+        # Verify the oldest base to keep once more before deleting anything. Afterwards, the period from this base to
+        # the next can be restored only from this base.
         verdict = self._judge(self._read_log(_PRESENT), base, None)
         if verdict.problem:
             self._read_again([base])
@@ -842,7 +870,7 @@ class Archiver(Collector):
 
 
 def _write_start(present: LogReadResponse, write: Callable[[str, bytes], None]) -> _Tip:
-    """Record that copying begins at the current end of the log, and return the new tip."""
+    """Write a *start file*, which records that copying begins at the log's current end. Return the new `_Tip`."""
     end = present.applied_end
     start = File(end, end, present.header.revision, present.time_ms, "start")
     write(start.name, _encode(start, present))
@@ -850,7 +878,10 @@ def _write_start(present: LogReadResponse, write: Callable[[str, bytes], None]) 
 
 
 def _encode(file: File, segment: LogReadResponse) -> bytes:
-    """Return the contents of a segment or a start file. As a side effect, cut `segment`'s timeline down to one run."""
+    """Return the bytes to store as `file`: the serialized `segment`, followed by its checksum.
+
+    As a side effect, shorten the timeline in `segment` to a single entry (a *run*).
+    """
     run = last_run_below(runs_of(segment), file.end)  # the last run is enough to identify the history
     segment.ClearField("runs")
     if run is not None:
@@ -877,9 +908,9 @@ def _files_before(base: File, files: Collection[File]) -> list[File]:
 def _is_in_history(end: int, runs: Sequence[Run], present: LogReadResponse) -> bool:
     """Return whether the archived slots below `end` belong to the cluster's history.
 
-    `runs` is the timeline of the archived slots, and is compared with the cluster's timeline in `present`. If either
-    timeline has no run for slot `end - 1`, they cannot be compared. It is then enough that the cluster has applied that
-    slot.
+    `runs` is the timeline of the archived slots, and `present` is a node's response with the cluster's timeline. The
+    cluster must have applied slot `end - 1`, and the two timelines must have the same entry for that slot. If either
+    timeline has no entry for that slot, only the first condition is checked.
     """
     archived_run = last_run_below(runs, end)
     cluster_run = last_run_below(runs_of(present), end)

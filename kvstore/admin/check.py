@@ -227,8 +227,8 @@ def check_state(
         remedy = f"; {_advise_on_damage(data_dir)}" if needs_rebuild else ""
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
 
-    # An empty state is normal before a new node's first commit, because the log then still has every slot. It is an
-    # error only if the log has lost slots, or if the directory shows traces of earlier data.
+    # An empty state is normal until a new node first commits its state, and is harmless as long as the log has every
+    # slot. It is an error only if the log has lost slots, or if the directory shows traces of earlier data.
     if counters.applied_end == 0 and (_has_log_lost_slots(data_dir) or _describe_refusal_to_found(data_dir)):
         detail = f"the state is empty; {_advise_on_loss(data_dir)}"
         return [integrity, CheckResult(name="state", ok=False, detail=detail)]
@@ -242,7 +242,8 @@ def check_state(
 def can_log_rebuild_state(data_dir: Path) -> bool:
     """Return whether the acceptor log is intact and has every slot since the cluster was founded.
 
-    After a restore or `force-new-cluster`, the log has no slot 0, even before it is first truncated.
+    The result is always false for a cluster that was created by a restore or by `force-new-cluster`. Such a cluster
+    starts with data that is in no slot of its log, so the log is marked as truncated from the start.
     """
     with suppress(AdminError, StorageError), open_verified_log(data_dir) as (log, meta):
         lowest_slot, highest_slot = log.execute("SELECT min(slot), max(slot) FROM records").fetchone()
@@ -316,8 +317,8 @@ def _verify_copy(copy: Path, data_dir: Path) -> LogMetadata | AdminError | Stora
             if mark is None:
                 return AdminError(f"{data_dir} has no high-water file, so its acceptor log cannot be verified")
             check_files_belong_to_same_log(data_dir, mark, meta.identity)
-            # The mark also stores the cluster id and a count of the node's starts. Comparing them detects an
-            # `acceptor.db` that was replaced by an old copy.
+            # The high-water file (`mark`) also stores the cluster id and the number of times that the node has started.
+            # Compare both with the values in `acceptor.db`, to detect that the database was replaced by an old copy.
             verify_identity_against_mark(meta.identity, mark)
             rows = read_rows(connection, truncated_prefix=meta.truncated_prefix, path=data_dir / "acceptor.db")
             verify_log(rows, truncated_prefix=meta.truncated_prefix, mark=mark)

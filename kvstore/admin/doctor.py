@@ -38,8 +38,8 @@ _QUOTA_FRACTION_MAX: Final = 0.8
 _VOLUME_FRACTION_MIN: Final = 0.9
 _EXPIRY_MIN_S: Final = 30 * 86400  # the remaining life of a certificate
 _CLOCK_OFFSET_MAX_S: Final = 1.0
-# How long a link between nodes may stay down. This is twice the time that a node can take to give up one attempt to
-# connect and start the next.
+# How long a link between nodes may stay down before it is reported. A node can take up to half this time to abandon a
+# failed attempt to connect and begin the next attempt.
 _LINK_DOWN_MAX_S: Final = 8
 
 
@@ -120,8 +120,8 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
     try:
         with opener.open(f"{scheme}://{status.endpoint}/metrics", timeout=timeout_s) as response:
             families = list(text_string_to_metric_families(response.read().decode()))
-    # The endpoint may be a peer port. The status call still succeeds there, because `Client` finds the node's client
-    # port by itself, but a plain HTTP request fails.
+    # The reply was not HTTP/1, so the endpoint may be a peer port. That mistake did not show in the earlier status
+    # call, because `Client` finds its own way from a peer port to the node's client port.
     except BadStatusLine:
         report.error = "cannot read /metrics: no HTTP response; this may be a peer port, not a client port"
         return report
@@ -142,7 +142,8 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
 def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
     """Yield the problems of the cluster as a whole, and then the problems of each node."""
     clusters = {node.endpoint: node.cluster_id for node in nodes if node.cluster_id}
-    # Stop here. Comparing nodes of different clusters would suggest remedies that destroy data.
+    # If the nodes belong to different clusters, report only that. The other checks would compare the nodes with each
+    # other, and could suggest remedies that destroy data.
     if len(set(clusters.values())) > 1:
         listing = ", ".join(f"{cluster_id:016x} at {endpoint}" for endpoint, cluster_id in clusters.items())
         yield Finding(
@@ -188,8 +189,9 @@ def check_links(nodes: Sequence[NodeReport], *, examine_again: Callable[[], Sequ
 
 def _find_down_links(nodes: Sequence[NodeReport]) -> set[tuple[int, int]]:
     """Return (dialing node id, dialed node id) for each link that is down although both nodes are running."""
-    # A node counts as running once it has metrics about its peers. A starting node gets these metrics when it first
-    # dials its peers, and it accepts no connections from peers before then.
+    # Count a node as running only if it exports metrics about its peers. A starting node exports them from the time
+    # that it first dials its peers. Before that, it accepts no connections from peers, so it is normal for links to
+    # that node to be down.
     running = set()
     down = set()
     for node in nodes:
@@ -263,7 +265,10 @@ def _check_peer_tls(nodes: Sequence[NodeReport], modes: dict[int, str]) -> Itera
 
 
 def describe_largest_prefixes(client: Client) -> str:
-    """Describe the key prefixes that take the most space. Only print the text: a bundle must not contain keys."""
+    """Describe the key prefixes that take the most space.
+
+    The text contains keys, so it may be printed, but must not be saved in the file of `--bundle`.
+    """
     try:
         largest = client.maintenance.usage()[:3]
     except KvError as error:

@@ -112,8 +112,8 @@ class LocalDirectory(FsspecDirectory):
     def _list(self) -> list[dict[str, Any]]:
         entries = []
         for path in self._file_system.ls(self._root, detail=False):
-            # Skip a file that is deleted during the listing. With `detail=True`, older versions of fsspec would fail
-            # instead.
+            # Ask for each file's details separately, and skip a file that has been deleted since the listing. With
+            # `ls(detail=True)`, such a deletion would make the whole listing fail in older versions of fsspec.
             with suppress(FileNotFoundError):
                 entries.append(self._file_system.info(path))
         return entries

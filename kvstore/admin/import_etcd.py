@@ -50,8 +50,8 @@ Progress = Callable[[str, int, int], None]
 _ATTEMPTS: Final = 5
 _EVENT_TIMEOUT_S: Final = 60.0
 _PAGE_BYTES: Final = 4 << 20
-# In etcd, a page can be limited only by its number of keys, not by bytes. This maximum bounds the memory for a page
-# whose values are much larger than the values of the previous page.
+# The most keys to request in one page. etcd can limit a page only by its number of keys, so `_pages` derives that
+# number from the sizes in the previous page. This cap bounds the memory in case the next values are much larger.
 _PAGE_KEYS_MAX: Final = 256
 _FIRST_KEY: Final = b"\0"  # the smallest possible key
 _COLUMNS: Final = ("key", "value", "create_revision", "mod_revision", "version", "lease")
@@ -127,8 +127,8 @@ def _copy_auth(source: Client, state_db: Path) -> bool:
     for role in roles:
         commands.append(AuthCommand(role_add={"name": role}))
         if role == ROOT:
-            # The root role allows everything, so it needs no grants. The source may also report its permission as a key
-            # range that a grant would reject.
+            # The root role allows everything, so it needs no grants. Copying them could even fail, because the source
+            # may report this role's permission as a key range that is invalid in a grant.
             continue
         for permission in source.auth.role_permissions(role):
             grant = {"permType": permission.access.upper(), "key": permission.key, "range_end": permission.range_end}
@@ -190,7 +190,8 @@ def _pages(source: Client, stage: str, progress: Progress) -> Iterator[tuple[Key
 
 def _apply_events(watch: Watch, copy: sqlite3.Connection, *, until: int) -> None:
     """Apply all changes up to the revision `until`."""
-    # The watch covers all keys and every revision changes a key, so the watch reaches exactly that revision.
+    # The watch covers all keys, and every revision changes at least one key. So there is an event with exactly the
+    # revision `until`, and this loop does not wait in vain.
     while watch.revision < until:
         event = watch.next(timeout=_EVENT_TIMEOUT_S)
         if event is None or event.revision > until:
@@ -203,7 +204,8 @@ def _apply_events(watch: Watch, copy: sqlite3.Connection, *, until: int) -> None
 
 def _compare_page(copy: sqlite3.Connection, keys: KeyRange, page: RangeResult) -> None:
     """Raise `AdminError` unless `copy` has the same pairs as `page`, which etcd returned for the range `keys`."""
-    # On the last page of a range, read one more row, to detect a key that only the copy has.
+    # If etcd has no more keys in this range, read one extra row from the copy. That detects a surplus key in the copy
+    # after etcd's last key.
     limit = len(page.kvs) if page.more else len(page.kvs) + 1
     rows = copy.execute("SELECT * FROM pairs WHERE key >= ? ORDER BY key LIMIT ?", (keys.key, limit)).fetchall()
     rows = [row for row in rows if keys.range_end == NO_END or row[0] < keys.range_end]

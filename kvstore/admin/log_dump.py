@@ -43,8 +43,9 @@ def dump_records(log: Path, *, from_slot: int | None, to_slot: int | None) -> It
     error. For a missing or unreadable record, a dictionary with only that field is yielded.
     """
     meta = try_read_meta(log)
-    # The preceding record, or None if it is corrupt or unknown. For the first row, `TruncatedPrefix` supplies the
-    # sequence number and chain hash at which the deleted start of the log ended.
+    # The preceding record, against which the next row is verified, or None if that record is corrupt or unknown. The
+    # first row's predecessor may have been deleted by truncation, so `TruncatedPrefix` supplies its sequence number and
+    # chain hash.
     previous: LogRow | TruncatedPrefix | None = None if meta is None else meta.truncated_prefix
     for row in _read_rows(log):
         if isinstance(row, str):
@@ -83,7 +84,8 @@ def _format_if_selected(row: LogRow, *, from_slot: int | None, to_slot: int | No
 def _read_rows(log: Path) -> Iterator[LogRow | str]:
     """Yield all readable rows, and an error message for each unreadable range.
 
-    Each row has its own query, because `sqlite3` reads ahead and would lose the last good row before an error.
+    Each row is fetched by a separate query. With a single query, `sqlite3` would read one row ahead, and an error in
+    that row would also lose the good row before it.
     """
     last_sequence = -1  # no row has been read yet
     with closing(sqlite3.connect(log)) as connection:

@@ -341,7 +341,7 @@ def fetched(source: str, warn: Warn, progress: Progress) -> Iterator[Path]:
 def _split(url: str, warn: Warn, progress: Progress) -> tuple[Location, str]:
     """Split the URL of a file into its directory and its name."""
     directory, _, name = url.rpartition("/")
-    # The last slash is inside the password, so the URL has no file name.
+    # In a URL such as `ftp://user:pass/word@host`, the last slash is inside the password. Such a URL has no file name.
     if "@" in name and hide_secrets(url) != f"{hide_secrets(directory)}/{name}":
         raise AdminError(f"{hide_secrets(url)} must end with a file name")
     # Refuse a URL such as `s3://backup.db`. fsspec would treat the part before the file name as the local directory

@@ -18,8 +18,8 @@ def keeping_owner(directory: Path) -> Iterator[None]:
     of its nearest existing ancestor.
 
     Raises:
-        AdminError: If the path is unusable. Also if the directory is in a place where any user could have created it,
-            because that user would then be given the files.
+        AdminError: If the path is unusable, or lies in a place where any user could have created the directory. A user
+            who had created it in advance would be its owner, and would be given the files.
     """
     try:
         top = resolve_directory(directory)

@@ -132,8 +132,8 @@ def _replay_log(log: sqlite3.Connection, store: Store) -> int:
     """
     first_slot = store.applied_end
     values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first_slot,)))
-    # Track the current epoch, because a configuration takes effect only if its epoch is higher. Otherwise it is a
-    # no-op.
+    # A configuration in the log takes effect only if its epoch is higher than the current epoch, and is otherwise
+    # applied as a no-op. So keep track of the current epoch.
     epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
     while (encoded := values.get(store.applied_end)) is not None:
         value = decode_value(encoded)
@@ -209,16 +209,17 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[ClusterC
             reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
         )
         log.store_cluster_info(cluster)
-        # The state comes from a backup, so this log cannot rebuild it. A log that began at slot 0 would seem able to.
+        # The new cluster starts with data that is in no slot of this log. Mark the log as truncated, because a log that
+        # begins at slot 0 would be taken as complete, and a node might try to rebuild the state from it.
         log.truncate(first_slot=Slot(1))
 
 
 def _swap_files(staged: Path, data_dir: Path) -> None:
     """Move the old files of `data_dir` to `old-cluster-N`, and the new files from `staged` to `data_dir`.
 
-    This can be repeated after a crash. The old files are first collected in `staged/old-cluster`. Once that
-    subdirectory has all of them, it is moved to `data_dir/old-cluster-N`. So if a repeated run finds no
-    `staged/old-cluster`, it knows that any files in `data_dir` are new files.
+    This function can be run again after a crash. It first collects the old files in `staged/old-cluster`, then renames
+    that directory to `data_dir/old-cluster-N`, and only then moves the new files in. So a repeated run can tell where
+    it is: while `staged/old-cluster` exists, any files in `data_dir` are old, and afterwards they are new.
     """
     archive = staged / _ARCHIVE
     if archive.exists():

@@ -75,8 +75,8 @@ class RestoreSummary:
 
     revision: int
     keys: int
-    # The first 16 hex digits of the backup's SHA-256. If segments of an archive were replayed on the backup, the
-    # SHA-256 is computed from the resulting revision and state hash instead.
+    # The first 16 hex digits of the backup's SHA-256. A restore from an archive also replays log slots on the backup.
+    # In that case, the hash is taken over the resulting revision and state hash instead of the backup.
     sha256_prefix: str
     state_hash: bytes
 
@@ -107,8 +107,9 @@ def verify_backup(backup: Path) -> BackupIdentity:
             for frame in _read_frames(source, hashlib.sha256(), lambda _bytes: None):
                 if frame.kind is FrameKind.TABLES:
                     with closing(open_frame(frame.payload)) as tables:
-                        # Treat a backup from an unsupported cluster version as unusable. An archiver then takes a new
-                        # base, and `backup --keep` neither counts nor deletes the file.
+                        # Treat a backup whose cluster version is too old for this release like a damaged backup. An
+                        # archiver reacts by taking a new full backup. `kv-admin backup --keep` leaves the file alone,
+                        # and does not count it among the backups to keep.
                         if is_outdated_state(tables):
                             raise UnusableBackup(describe_refusal(backup))
                         runs = tuple(Run(slot, digest) for slot, _, digest in RUNS.read(tables, "ORDER BY first_slot"))
@@ -140,8 +141,8 @@ def hold_for_restore(data_dir: Path) -> Iterator[None]:
 
     This upholds the invariant *Never empty* (docs/internals/protocol.md): a failed restore must not lead to a node that
     serves a new, empty store. Enter this context before any step of a restore that can fail. The marker stays after
-    every failure, because a supervisor may start the node next. If the block raises, the exception gets a note that
-    says what a node would now do with the directory.
+    every failure, because a service manager may start the node even though the restore failed. If the block raises, the
+    exception gets a note that tells the operator whether a node could now start on the directory.
 
     Args:
         data_dir: A missing or empty directory, the root of an empty volume, or what an unfinished restore has left.
@@ -152,11 +153,13 @@ def hold_for_restore(data_dir: Path) -> Iterator[None]:
     """
     with _noting_what_is_left(data_dir), ExitStack() as cleanup:
         _require_empty(data_dir)  # Check before locking too, so that no lock file is created among unrelated files.
-        # If this runs as root, change the owner of the new files as soon as they exist. A restore that is killed could
-        # not do that at its end.
+        # If this process runs as root, `keeping_owner` gives the new files to the directory's owner when its block
+        # exits. Use a separate block for the lock file and the marker, so that they have the right owner even if the
+        # restore is killed later.
         with keeping_owner(data_dir):
             directory = DataDirectory(data_dir)
-            # Continue even if the volume is too full to write the process id, because the marker is still needed.
+            # `lock` normally writes this process's id to the lock file. If the volume is too full for that, continue
+            # anyway, so that the marker is still created.
             directory.lock(must_write=False)
             cleanup.callback(directory.remove_lock)
             _require_empty(data_dir)
@@ -228,7 +231,8 @@ def restore(
     try:
         with backup.open("rb") as source:
             _refuse_wrong_file(source, backup)
-            # A restore from an archive may have left scratch files when it tried another base.
+            # A restore from an archive calls this function again if a backup proves unusable. Remove the scratch files
+            # of any such earlier attempt.
             _remove_scratch(data_dir)
             scratch.mkdir(mode=0o700)
             sha256_prefix, index = _extract_database(source, new_state_db, backup, progress)
@@ -318,8 +322,8 @@ def _refuse_outdated_state(connection: sqlite3.Connection, backup: Path) -> None
 def _check_cluster_version(store: Store) -> None:
     """Refuse a backup whose cluster version is newer than this release supports.
 
-    The node cannot make this check when it starts. The cluster version is stored in the configurations, and a restore
-    deletes them.
+    This check cannot be left to the node's start. The cluster version is stored in the old cluster's configurations,
+    which the restore deletes.
     """
     versions = [ClusterConfiguration.of(stored.configuration).version for stored in load_configurations(store)]
     version = max(versions, default=0)
@@ -385,8 +389,8 @@ def _extract_database(
         with closing(create_scratch_state(target)) as connection:
             writer = SnapshotWriter(connection, StateLimits(), verifies_history=True)
             for frame in _read_frames(source, digest, progress):
-                # Refuse outdated data before `writer` sees it, because `writer` verifies rows by the rules of this
-                # release.
+                # Check for an outdated format before `writer` gets the frame. `writer` verifies rows by the rules of
+                # this release, which do not apply to outdated data.
                 if frame.kind is FrameKind.TABLES:
                     if writer.next_row:
                         raise InvalidSnapshot("its tables follow its history")
@@ -445,7 +449,8 @@ def _read_frames(source: BinaryIO, digest: "hashlib._Hash", progress: Callable[[
 def _check_database(connection: sqlite3.Connection) -> None:
     """Raise `StateCorrupt` unless an untrusted database is safe to read.
 
-    In a crafted file, rows could share pages, so that reading it would yield far more data than the file holds.
+    For example, an attacker could craft a file in which many rows point to the same pages. Reading that file would
+    yield far more data than the file's size.
     """
     # Checked here because `Store` would accept an empty file.
     if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():

@@ -35,8 +35,9 @@ def list_backups(directory: Path) -> list[Path]:
 def refuse_folder_of_backups(directory: Path) -> None:
     """Raise `AdminError` if `directory` holds backups and is not a node's data directory.
 
-    The message lists the newest backup of each cluster. The restore does not pick that backup by itself, because every
-    node must be restored from the same file, and a newer backup can appear between two restores.
+    This catches a user who passes a folder of backups instead of one backup. The message lists the newest backup of
+    each cluster, for the user to choose from. `kv-admin restore` does not choose the newest backup by itself, because
+    all nodes must be restored from the same file, and a newer backup could appear between the restores of two nodes.
     """
     if holds_store(directory):
         return

@@ -29,8 +29,8 @@ from kvstore.admin.file_systems import Retry, Transferred
 T = TypeVar("T")
 
 TIMEOUT_MIN_S = 5.0
-# The longest duration that is recorded for a request that timed out. This is the limit for size class 0, and it doubles
-# with each class.
+# After a request times out, the next request of similar size gets a longer timeout (see `_call`). This limit on the
+# recorded duration keeps the timeout from growing forever. It applies to size class 0, and doubles with each class.
 _TOOK_MAX_S: Final = 10.0
 # The timeout is `TIMEOUT_MIN_S` plus this many times the duration of the last request of similar size.
 _TIMEOUT_FACTOR: Final = 4
@@ -156,7 +156,9 @@ class Bucket:
             return
 
         part_bytes = max(_PART_BYTES, ceil(size_bytes / _PARTS_MAX))
-        # The token distinguishes the new object from the object that it replaces, which often has the same size.
+        # Tag the upload with a random token. If the response that completes the upload is lost, the token shows whether
+        # the stored object is the new one. The size would not show that, because the old object often has the same
+        # size.
         token = secrets.token_hex()
         upload_id = call("create_multipart_upload", Metadata={"upload": token})["UploadId"]
         parts: list[dict[str, Any]] = []
@@ -168,8 +170,8 @@ class Bucket:
                 parts.append({"PartNumber": number, "ETag": response["ETag"]})
             try:
                 call("complete_multipart_upload", UploadId=upload_id, MultipartUpload={"Parts": parts})
-            # An earlier attempt may have completed the upload, even though its response was lost. If so, the object has
-            # the token.
+            # S3 no longer knows this upload. An earlier attempt may have completed it, and only the response was lost.
+            # If the stored object has this upload's token, the upload has succeeded.
             except FileNotFoundError:
                 if token not in call("head_object").get("Metadata", {}).values():
                     raise
@@ -194,7 +196,8 @@ class Bucket:
         try:
             response = _wait(request, TIMEOUT_MIN_S + _TIMEOUT_FACTOR * took_s)
         except TimeoutError:
-            # The storage may only have become slow, so the next attempt gets about twice as much time.
+            # The storage may only have become slow. Record half the time waited as the request's duration. Multiplied
+            # by `_TIMEOUT_FACTOR` (4), that gives the next attempt about twice as much time.
             self._took_s[size_class] = min((time.monotonic() - began) / 2, _TOOK_MAX_S * 2**size_class)
             raise
         self._took_s[size_class] = time.monotonic() - began

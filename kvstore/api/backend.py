@@ -57,7 +57,10 @@ class NodeStatus:
     peer_releases: Mapping[int, str] = field(default_factory=dict)
     """The release that each peer ran when it last connected, by acceptor id."""
     election_grace_s: float = 0.0
-    """While there is no leader, the seconds left until the node stops expecting an election and assumes an outage."""
+    """While there is no leader, the seconds for which the node still assumes that an ordinary election is under way.
+
+    After that time, the node assumes an outage.
+    """
     round_trip_timeout_s: float = 0.0
     """The retransmission timeout for a round trip from the leader to a quorum; 0 until it is measured."""
     step_aside_reason: str = ""
@@ -98,7 +101,10 @@ class StateBackend(Protocol):
 
 
 class Backend(StateBackend, Protocol):
-    """The node operations that handlers use. Coroutines raise `ApiError`; callers must apply their own deadline."""
+    """The node operations that handlers use.
+
+    The coroutines report failures by raising `ApiError`. They have no timeout, so the handler must apply a deadline.
+    """
 
     limits: NodeLimits
     store_maintainer: StoreMaintainer
@@ -106,7 +112,7 @@ class Backend(StateBackend, Protocol):
     has_caught_up: bool
     """Whether `wait_for_read_index` has succeeded since the node started."""
     cannot_apply: str
-    """Why this node cannot apply the log, or empty if it can. It becomes the reason in `CannotApply`."""
+    """Why this node cannot apply the log, or empty if it can. `CannotApply` errors report this text to clients."""
     cannot_apply_listeners: Listeners
     """Notified when the node becomes unable to apply the log."""
     progress_listeners: Listeners

@@ -44,7 +44,7 @@ class Service:
 
     @cached_property
     def _no_leader_monitor(self) -> NoLeaderMonitor:
-        """The monitor that detects a lost leader, to fail the streams that use etcd's require-leader option."""
+        """The monitor that detects a lost leader. Streams with etcd's require-leader option fail when that happens."""
         return NoLeaderMonitor(self._backend, waits_for_election=True)
 
     async def authorize(self, request: Message, context: Context) -> None:
@@ -93,7 +93,10 @@ class Service:
                 raise
 
     async def _delete_compacted_rows(self, context: Context, *, and_vacuum: bool = False) -> None:
-        """Delete all compacted rows, pausing for other requests. If a read still needs some rows, wait for it."""
+        """Delete all compacted rows, pausing for other requests.
+
+        If a read in progress still needs some of the rows, wait until that read has finished.
+        """
         store = self._backend.store_maintainer
 
         def try_to_delete_all() -> Resumable[bool]:

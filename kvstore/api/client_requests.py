@@ -144,7 +144,10 @@ class ClientRequests:
                 del futures[write]
 
     def after_abandoned_writes(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once the writes that were cancelled or detached so far have been applied or lost."""
+        """Call `callback` once every write that has been abandoned so far has been applied or lost.
+
+        A write is abandoned when its call is cancelled or its session is detached.
+        """
         self.replica.writes.abandoned.when_settled(callback)
 
     # Writes from clients that have their own session, such as kvclient

@@ -4,8 +4,8 @@ The members come from the Paxos configuration. Their names and client URLs come 
 member writes (*publishes*) its own name and URLs.
 
 Unlike in etcd, a member that is added as a voter does not count towards a quorum until it has caught up. Until then,
-etcd's clients see it as an unstarted voter. So if a tool waits until the member is listed as started, it can rely on
-the member to vote.
+etcd's clients see it as an unstarted voter. So once the member is listed as started, a tool can be sure that the member
+votes.
 
 The member id that clients see is the node id, the node's `--id`. The configuration lists acceptor ids instead.
 """
@@ -88,12 +88,14 @@ class ClusterService(Service):
         if request.linearizable:
             await self._waits.wait_for_read_index(context)
         elif self._may_lack_names():
-            # Once a member has reported that it is ready, every node must list the member's name. This node may lack a
-            # name only because it is lagging, so it briefly tries to catch up.
+            # Even a serializable listing must show the name of every member that has reported that it is ready. A name
+            # is missing here, perhaps only because this node is lagging. So try briefly to catch up.
             with suppress(ApiError):
                 timeout_s = min(context.timeout_s / 2, _CATCH_UP_TIMEOUT_S)
                 await self._waits.wait_for_read_index(replace(context, timeout_s=timeout_s))
-            context.check_policy(self._backend.store.auth)  # check again, in case the suppressed error was a denial
+            # `wait_for_read_index` also checks the caller's access. Check again, in case `suppress` has hidden a
+            # denial.
+            context.check_policy(self._backend.store.auth)
 
         if request.with_details:
             members = await self._detailed_members(context)
@@ -151,8 +153,8 @@ class ClusterService(Service):
 
     async def _carry_out(self, change: Change, context: Context) -> ChangeOutcome:
         """Have the leader make a change and return its outcome, or raise `ApiError` if the leader refuses."""
-        # A write is authorized again when it is applied. A membership change is authorized only here, so this node's
-        # users and roles must be up to date.
+        # Unlike a write, a membership change is not authorized again when it is applied. So catch up first, and let
+        # `wait_for_read_index` check the caller against up-to-date users and roles.
         await self._waits.wait_for_read_index(context)
         outcome = await self._with_deadline(self._backend.change_members(change), context)
         refusal = outcome.refusal

@@ -13,8 +13,9 @@ key. The cleanup uses `INTERNAL_PRINCIPAL`, the node's own principal, because th
 
 Calls with the same name and lease, such as a call and its retry, share one key. So when a call fails, an earlier call
 may hold the lock through the same key, and the cleanup must not delete that key. A call is the key's *sole user* if no
-earlier call wrote the key, or if all earlier calls that wrote it are known to have failed. Only the cleanup of a sole
-user can be sure that no earlier call holds the lock.
+earlier call wrote the key, or if all earlier calls that wrote it are known to have failed. If the failed call is the
+sole user, no earlier call can hold the lock, so deleting the key is safe. Otherwise the cleanup leaves the key in place
+if it is the oldest in its queue.
 """
 
 import asyncio
@@ -71,7 +72,10 @@ from kvstore.state.errors import Compacted
 from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
 
 CLEANUP_BYTES_MAX: Final = 16 << 20
-"""The memory limit for the cleanups of one caller's failed calls. At the limit, that caller's new calls wait."""
+"""The memory limit for the cleanups of one caller. A *cleanup* is the task that removes a failed call from its queue.
+
+While a caller is at the limit, its new Lock and Campaign calls wait.
+"""
 _CLEANUP_BYTES: Final = 16 << 10  # memory of one cleanup: its task, its write, and the failed call's error
 _NAME_COPIES: Final = 12  # how many copies of a queue's name are in one waiter's requests and responses
 _VALUE_COPIES: Final = 4  # how many copies of a candidate's value are in those messages
@@ -151,7 +155,10 @@ class WaitQueues(Service):
         self._kv_without_timeout = KvService.create(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
-        """The (key, create revision, version) of each key that the cleanup of its sole user is now deleting."""
+        """The (key, create revision, version) of each key that is now being deleted because its call has failed.
+
+        A key is listed only if no earlier call can be holding the lock through it (see `_is_sole_user`).
+        """
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
         """The principal and key of each waiting call, by the call's `asyncio.Timeout`.
 
@@ -258,7 +265,8 @@ class WaitQueues(Service):
 
         enqueue.add_done_callback(leave_window)
         try:
-            # Shield the put from cancellation, because the cleanup needs the put's response.
+            # Let the put finish even if this call is cancelled. `_undo_enqueue` needs the put's response to delete the
+            # key.
             return await asyncio.shield(enqueue)
         except asyncio.CancelledError:
             self._clean_up(self._undo_enqueue(enqueue, account), account, _NAME_COPIES * len(name))
@@ -334,11 +342,11 @@ class WaitQueues(Service):
         return task
 
     async def _undo_enqueue(self, enqueue: asyncio.Task[_QueueEntry], account: Account) -> None:
-        """Wait for the put of an abandoned call, and then delete the key if the call is its sole user.
+        """Wait for the put of a cancelled call, and then delete the key if no other call can be using it.
 
-        That is the case if the call created the key, or overwrote the key of another abandoned call. Otherwise the key
-        stays: a retry with the same lease may have written the key before this call's put was applied, and that retry
-        may now be holding the lock.
+        The key is deleted if this call created it, or overwrote the key of another failed call. Otherwise the key
+        stays. For example, the client may have retried with the same lease, and the retry's put may have been applied
+        before this call's put. The retry may now be holding the lock through the same key.
         """
         try:
             entry = await enqueue
@@ -360,9 +368,9 @@ class WaitQueues(Service):
         if is_sole_user:
             self._pending_deletes.add(pending_delete)
 
-        # Deletions go through the write window, because many calls can fail at once, and each deletion is copied
-        # several times on its way through the log. A node that cannot apply the log bypasses the window. It would never
-        # see a deletion finish, and so would never release the deletion's place.
+        # Deletions go through the write window to limit their memory: many calls can fail at once, and each deletion is
+        # copied several times on its way through the log. A node that cannot apply the log bypasses the window. Such a
+        # node would never see a deletion finish, so the deletion would keep its place in the window forever.
         account = UNMETERED if self._backend.cannot_apply else account
         window = account.scheduler.writes
         units = write_units(1, 4 * len(entry.leader_key.key))
@@ -385,7 +393,8 @@ class WaitQueues(Service):
 def _deletion(entry: _QueueEntry, *, unless_oldest: bool) -> Entry:
     """Return a transaction that deletes a waiter's key, provided that no later call has overwritten the key.
 
-    With `unless_oldest`, the transaction also keeps the key if it is the oldest in its queue, and so holds the lock.
+    With `unless_oldest`, the transaction does not delete the key either if it is the oldest in its queue. The oldest
+    key holds the lock, possibly for an earlier call with the same lease.
     """
     key = entry.leader_key.key
     queue = _queue_range(entry.leader_key.name)

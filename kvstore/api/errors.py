@@ -12,11 +12,11 @@ from kvstore.state.errors import ApiError as ApiError  # noqa: PLC0414 - part of
 from kvstore.state.results import Rejection
 
 STEPPED_ASIDE = "this node has stepped aside: "
-"""The text that an error message puts before the reason why a node has stepped aside."""
+"""In an error message, the prefix of the text that says why a node has stepped aside."""
 STEPPED_ASIDE_TAG = "stepped_aside: "
-"""The text that `StatusResponse.errors` puts before the reason why a node has stepped aside.
+"""In `StatusResponse.errors`, the prefix of the text that says why a node has stepped aside.
 
-Programs match this text, so it must not change.
+Programs match this prefix, so it must not change.
 """
 
 

@@ -61,7 +61,9 @@ class HistoryService(Service):
         now_ms = self._backend.time_ms()
         origin_ms = now_ms if request.is_relative else 0
         time_ms = min(origin_ms + request.time_ms, 2**63 - 1)
-        now_ms = max(now_ms, store.stamps.time_ms)  # the leader's clock may be a little ahead
+        # The leader writes the stamps, and its time may be a little ahead of this node's time. The newest stamp must
+        # not count as being in the future.
+        now_ms = max(now_ms, store.stamps.time_ms)
         return RevisionAtResponse(
             header=self._header(),
             revision=store.stamps.revision_at(time_ms) if time_ms <= now_ms else None,

@@ -80,8 +80,8 @@ class KvService(Service):
         for request in requests:
             message = request.message
             key = message.key
-            # If the key accounts for the whole size of the message, no other field is set. This test is faster than
-            # listing the fields.
+            # If the size of the message is just that of its encoded key, no other field is set. This test is faster
+            # than listing the fields.
             is_plain = request.size_bytes == _FIELD_PREFIX_BYTES + len(key)
             if not is_plain:
                 plain_field_count = 2 if message.limit else 1
@@ -132,8 +132,8 @@ class KvService(Service):
                 break
             request.limit = max(0, request.limit - page.count)
             response = RangeStreamResponse(range_response=RangeResponse(kvs=page.kvs))
-            # While the stream waits for the client, only the response's memory is charged to the account, so free the
-            # page.
+            # Free the page before waiting for the client. During that wait, the account is charged only for the
+            # response, so the page's memory would go uncounted.
             del page
             yield response
             del response

@@ -38,10 +38,12 @@ PENDING_RENEWALS_MAX: Final = 4096
 """The node stops reading from a keep-alive stream while this many of the stream's requests are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long finished renewals wait for an earlier renewal on their stream before they are answered out of order."""
-_MOVE_S: Final = 10.0  # Ample time for a client to move to another node, even if many clients move at once.
+# The time that a client is allowed for moving to another node when this node stops. It is ample even if many clients
+# move at once.
+_MOVE_S: Final = 10.0
 _JUST_RENEWED_S: Final = 0.3
-# `_RenewalLoopDetector` reports a loop once this many renewals in a row have each come right after an answer. A single
-# such renewal could be a coincidence.
+# `_RenewalLoopDetector` recognizes a client that sends each renewal as soon as the previous one is answered. It reports
+# such a loop once this many renewals in a row have followed that pattern. A single renewal could do so by coincidence.
 _LOOP_STREAK_MIN: Final = 2
 
 _Renewing: TypeAlias = asyncio.Future[Mapping[int, int]]
@@ -55,7 +57,8 @@ class LeaseService(Service):
         super().__init__(backend, writes.waits)
         self.grant = writes.write_one
         self.revoke = writes.write_one
-        # One detector for each connection, shared by its keep-alive streams.
+        # Detects clients that renew their leases one after another, in a loop. There is one detector for each
+        # connection, shared by its keep-alive streams.
         self._loop_detectors: WeakKeyDictionary[Account, _RenewalLoopDetector] = WeakKeyDictionary()
 
     async def keep_alive(
@@ -63,9 +66,9 @@ class LeaseService(Service):
     ) -> AsyncIterator[LeaseKeepAliveResponse]:
         """Renew leases until the client closes its side. Requests that arrive together are renewed together.
 
-        Responses normally keep the order of the requests. But if a renewal is slow, later renewals are answered first.
-        Otherwise the stream's other leases could expire while one renewal waits to learn whether its lease has been
-        revoked.
+        Responses normally keep the order of the requests. But one renewal can be slow, for example while the node waits
+        to learn whether its lease has been revoked. Later renewals are then answered first, so that the stream's other
+        leases do not expire in the meantime.
 
         Yields:
             One response per request, with a TTL of 0 if the lease is gone.
@@ -129,8 +132,8 @@ class LeaseService(Service):
         if self._backend.store.leases.delegated_ttl_s(request.ID) is not None:
             with self._waits.deadlines.limit(context):
                 age_ms = await self._backend.lease_age_ms(request.ID)
-            # The lease has been revoked, or has a deadline in the log again. Catch up, because this node may not have
-            # applied that change yet.
+            # None means that the leader no longer renews the lease in memory: the lease has been revoked, or has a
+            # deadline in the log again. Catch up, because this node may not have applied that change yet.
             if age_ms is None:
                 await self._waits.wait_for_read_index(context)
         # The pacer interleaves the steps of `_describe` with other requests. If the responses being built use too
@@ -323,8 +326,10 @@ class _RenewalStream:
 
         lease_ids = [self._pending[number] for number in numbers]
         self._detector.on_started(self._loop.time())
-        # A client that renews in a loop may open a new stream for each renewal, on different connections and nodes. No
-        # detector would recognize that loop. So the first renewal of a stream is always urgent.
+        # An urgent renewal does not wait to share a slot with other renewals. That matters to a client that renews its
+        # leases one after another, because the waits would add up. `_detector` recognizes such a client, but not if the
+        # client opens a new stream for each renewal, on different connections and nodes. So the first renewal of a
+        # stream is always urgent.
         is_urgent = numbers[0] == 0 or self._detector.is_loop
         try:
             renewing = asyncio.ensure_future(self._backend.keep_alive(lease_ids, is_urgent=is_urgent))

@@ -148,7 +148,8 @@ class MaintenanceService(Service):
         """Activate, deactivate or list alarms."""
         if request.action != AlarmRequest.GET:
             return cast("AlarmResponse", await self._writes.write_one(request, context))
-        # Listing bypasses the log, because `etcdctl endpoint health` lists the alarms each time it runs.
+        # A listing is served as a read, without a log entry, because `etcdctl endpoint health` lists the alarms each
+        # time it runs.
         await self._waits.wait_for_read_index(context)
         response = AlarmResponse(header=self._header())
         for alarm in self._backend.store.alarms.all():
@@ -188,7 +189,8 @@ class MaintenanceService(Service):
             return await self._hash_kv(request, context)
 
     async def _hash_kv(self, request: HashKVRequest, context: Context) -> HashKVResponse:
-        # The hash covers all stored rows, and nodes delete compacted rows at their own pace. So finish deleting first.
+        # The hash covers all stored rows, including compacted rows that have not been deleted yet. Nodes delete those
+        # rows at their own pace, so finish deleting first, or the nodes' hashes could differ.
         await self._delete_compacted_rows(context)
         context.check_policy(self._backend.store.auth)
         store = self._backend.store
@@ -222,7 +224,11 @@ class MaintenanceService(Service):
         yield self._snapshot_response(digest, 0, revision)
 
     async def read_log(self, request: LogReadRequest, context: Context) -> LogReadResponse:
-        """Return a page of the log. The call fails on a partitioned node, so that an archiver tries another node."""
+        """Return a page of the log.
+
+        The call first waits for a read index, so it fails on a node that is cut off from the leader. The archiver then
+        tries another node.
+        """
         await self._waits.wait_for_read_index(context)
         await context.account.wait_until(context.account.can_build_large_response)
         with closing(Reservation(context.account, _LOG_PAGE_BYTES)):

@@ -31,9 +31,10 @@ READ_ONLY_PATHS: Final = (
     PATHS["Maintenance/HashKV"],
     PATHS["Maintenance/Snapshot"],
 )
-"""RPCs that never write. For any other RPC, the text of a `NotReady` error also says that no write was proposed.
+"""RPCs that never write.
 
-Only the error's text depends on this list, so the list need not be complete.
+When a node refuses any other RPC with `NotReady`, the error's text adds that no write was proposed. Only that text
+depends on this list, so the list need not be complete.
 """
 
 
@@ -118,9 +119,11 @@ class Context:
     def update_user(self, auth: Auth) -> None:
         """Look up the user of the client's certificate again, if `is_user_provisional` is set.
 
-        The call began while authentication was off, so the user may have been added since. Once a user is found while
-        authentication is on, the call is bound to that user and there are no more lookups. Deleting the user then makes
-        the call fail.
+        That flag means that the call began while authentication was off. The certificate's user may not have existed at
+        that time, and may have been added since.
+
+        Once a lookup finds the user while authentication is on, the call is bound to that user and there are no more
+        lookups. If the user is deleted later, the call fails.
 
         Raises:
             PermissionDenied: If authentication is on, and no user has the certificate's common name.
@@ -148,7 +151,8 @@ class Context:
     def audit_denial(self, message: str, request: Message | None = None) -> None:
         """Write an error to the audit log if it is a denial. `request` defaults to the call's request.
 
-        Use this for errors that the handler does not raise. `AuthInterceptor` records the errors that are raised.
+        Use this for a denial that the handler does not raise as an exception. If the handler raises the denial,
+        `AuthInterceptor` records it.
         """
         if message in ACCESS_DENIED_MESSAGES:
             self.audit(self, message, request)

@@ -52,7 +52,10 @@ async def yield_to_requests() -> None:
 
 
 def result_if_cheap(dry_run: Resumable[int]) -> int | None:
-    """Run a write's dry run without pausing. Return None if it needs more than `_CHEAP_UNITS` or is rejected."""
+    """Run a write's dry run without pausing, and return its result.
+
+    Return None if the dry run needs more than `_CHEAP_UNITS` work units, or if it rejects the write.
+    """
     units = 0
     with closing(dry_run):
         try:
@@ -72,8 +75,9 @@ async def run_in_slices(work: Resumable[T], account: Account) -> T:
     with closing(work):
         try:
             while True:
-                # `is_slice_over` is never true for an account that is exempt from charging, such as the node's own
-                # account. Counting work units makes those accounts pause too, and is deterministic.
+                # Pause after a number of work units, too. For an account that is exempt from charging, such as the
+                # node's own, `is_slice_over` is never true, so the work would otherwise never pause. Unlike the clock,
+                # work units are also deterministic.
                 if units >= WORK_PER_ITERATION or account.is_slice_over():
                     units = 0
                     if account.is_exempt:
@@ -106,8 +110,8 @@ class ReadPacer:
 
     def __init__(self) -> None:
         self._allowances: WeakKeyDictionary[object, _Allowance] = WeakKeyDictionary()  # by caller
-        # A restarted read takes three locks, in this order: its connection's lock, its caller's lock (in `_Allowance`),
-        # and the lock that all callers share.
+        # `run` restarts a read if memory is short, and restarted reads run one at a time. Each takes three locks, in
+        # this order: its connection's lock, its caller's lock (in `_Allowance`), and the lock that all callers share.
         self._connection_queues: WeakKeyDictionary[Account, asyncio.Lock] = WeakKeyDictionary()
         self._restart_queue = asyncio.Lock()
 
@@ -142,7 +146,8 @@ class ReadPacer:
 def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None) -> Resumable[T]:
     """Run `work`, and charge `account` for its memory. The work units give an upper bound on that memory.
 
-    For a read that has already been restarted, pass None as `allowance`. Such a read always finishes.
+    `allowance` is the memory that the caller's unfinished reads share (see `ReadPacer.run`). Pass None for a read that
+    has already been restarted, so that it is not restarted again.
 
     Raises:
         _ReadMemoryFull: If the read must start again.
@@ -169,7 +174,8 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
                     if allowance.is_exceeded_by_one_read:
                         raise _ReadMemoryFull
 
-                    # This read becomes the one that may exceed the allowance, and stops counting against it.
+                    # One read at a time may exceed the caller's memory allowance, and none does now. Let this read
+                    # exceed it, and stop counting the read's memory against the allowance.
                     allowance.used_units -= shared_units
                     shared_units = 0
                     exceeded_allowance = allowance

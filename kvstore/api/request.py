@@ -82,8 +82,9 @@ class Request(ABC, Generic[MessageT_co]):
     def withhold_command(self) -> None:
         """Make `to_entry` return a query for the result of an earlier attempt, instead of the command.
 
-        The pipeline calls this if it denies a write for which `may_be_retry` is set. The write's first attempt may have
-        been applied while the user still had the permission.
+        The pipeline calls this if the user lacks the permission for a write that may be a retry (`may_be_retry`). The
+        command must not be executed now. But its first attempt may have been applied while the user still had the
+        permission, and in that case the client must get that attempt's result.
         """
         raise NotImplementedError
 
@@ -117,7 +118,7 @@ class Gets(ABC):
     """A list of linearizable reads of single keys. A get is so cheap that a `Request` for each would be wasteful.
 
     Attributes:
-        keys: The keys that have not been answered yet. No key is the empty string.
+        keys: The keys of the gets that have not been answered yet. None of these keys is empty.
         as_records: Whether `answer_first` expects each value as an encoded item of `RangeResponse.kvs`.
     """
 
@@ -174,7 +175,8 @@ class ValidWrite(Generic[RequestT]):
 class MeasuredWrite(Generic[RequestT]):
     """A permitted write whose cost is known.
 
-    The footprint is not kept, because it can be many times larger than the message.
+    Unlike `ValidWrite`, it does not keep a transaction's footprint (the summary of its keys and leases), which can be
+    many times larger than the message.
 
     Attributes:
         read_keys: The keys whose values the write reads. Empty if the write was measured by a dry run.

@@ -73,7 +73,7 @@ class ConsensusWaits:
         context.check_policy(self._backend.store.auth)
 
     async def catch_up(self, context: Context) -> None:
-        """Wait for a read index, for a request that has had no effect yet.
+        """Wait for a read index, on behalf of a request that has had no effect yet.
 
         If the wait times out, the error tells the client that it can safely retry the request.
         """
@@ -136,8 +136,9 @@ class Deadlines:
     The alternative is an `asyncio.timeout` for each call, and a second timer to extend that timeout. A single get would
     then need about 10 % more CPU time. With the shared timer, a call may time out up to `DEADLINE_CHECK_S` late.
 
-    The timer fires every `DEADLINE_CHECK_S` only while a call is near its deadline. If it did so whenever a call is
-    waiting, it would fire constantly on a node with many idle clients, where some lease renewal is always waiting.
+    The timer fires every `DEADLINE_CHECK_S` only while a call is near its deadline, and not whenever a call is waiting.
+    On a node with many idle clients, some lease renewal is always waiting, so the timer would otherwise fire
+    constantly.
 
     Args:
         timeout_s: The server's own timeout. It is suspended while the node is busy, and for `_BUSY_GRACE_S` afterwards.
@@ -146,8 +147,9 @@ class Deadlines:
 
     def __init__(self, timeout_s: float, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._timeout_s = timeout_s
-        # The timer starts to check the server's timeout when a call is this old. It starts `_BUSY_GRACE_S` before the
-        # timeout, because the timeout must be extended if the node is busy at any time in that period.
+        # The age of a call at which the timer starts to check it for the server's timeout. The checks start
+        # `_BUSY_GRACE_S` before that timeout. If the node is busy at any time in that final period, the timeout must be
+        # extended, and only a check can notice that the node is busy.
         self._unchecked_s = timeout_s - _BUSY_GRACE_S
         self._is_busy = is_busy
         self._busy_until = 0.0  # the server's timeout is suspended until this loop time

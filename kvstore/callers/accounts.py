@@ -68,8 +68,8 @@ TASK_BYTES: Final = 6 << 10
 # The normal length of a pause, in event loop passes. One iteration of the node loop takes several passes.
 _PAUSE_PASSES: Final = 8
 _IDLE_CALLERS_MAX: Final = 256  # how many callers without a connection keep their usage totals
-# Has two uses: how long a caller is reported as slowed after a delay, and how long a connection may make no progress
-# before it can be closed to free memory.
+# This period has two uses. After a delay, a caller is reported as slowed for this long. And once a connection has made
+# no progress for this long, it can be closed to free memory.
 _RECENT_S: Final = 5.0
 
 T = TypeVar("T")
@@ -90,8 +90,8 @@ class CallerUsage(NamedTuple):
     waited_s: float  # time during which the caller had a slice or a write waiting
     held_bytes: int
     cut_offs: int  # how many of its connections were closed to free memory
-    # Whether the caller recently had to wait for memory, or had to wait for a turn or for the write window after using
-    # up its share of time.
+    # Whether the caller was recently delayed. Any wait for memory counts. A wait for a turn or for the write window
+    # counts only if the caller had already used up its share of time.
     is_slowed: bool
 
 
@@ -124,9 +124,10 @@ class Group(_Branch):
         self.waited_s = 0.0
         self.waiting_since = 0.0  # when `queue` last went from empty to not empty
         self.waited_until = 0.0  # the end of the last wait that `waited_s` includes
-        self.slowed_at = -math.inf  # for `CallerUsage.is_slowed`
+        self.slowed_at = -math.inf  # when this caller was last delayed, for `CallerUsage.is_slowed`
 
-        self.shared: Account | None = None  # see `Scheduler.shared_account`
+        # The account for work that serves several connections at once; see `Scheduler.shared_account`.
+        self.shared: Account | None = None
         # A heap of (tag, arrival number, child) for the children that may have a slice waiting.
         self.queue: list[tuple[float, int, Account | Group]] = []
 
@@ -162,9 +163,11 @@ class Group(_Branch):
     def pick_victim(self) -> "Account":
         """Choose a connection to close, from the caller or host that holds the most memory.
 
-        The victim is the oldest connection there that holds at least half as much memory as the largest connection.
-        Always choosing the largest would let a flood of idle connections displace every connection that is logging in,
-        because logging in takes slightly more memory.
+        Among the connections of that caller or host, consider those that hold at least half as much memory as the
+        largest one, and choose the oldest.
+
+        Always choosing the largest connection would be unfair to new clients. A connection that is logging in holds
+        slightly more memory than an idle one, so a flood of idle connections would get every login closed.
         """
         largest = max(self.children.values(), key=lambda child: child.held_bytes)
         if isinstance(largest, Account):
@@ -181,11 +184,11 @@ class Account(_Branch):
         is_anonymous: Whether the connection is in an anonymous pool.
         is_exempt: Whether the connection is neither charged nor made to wait. A peer's connection is exempt.
         unsent_bytes: The part of `held_bytes` that consists of responses that the client has yet to read.
-        reserved_bytes: The part of `held_bytes` that is reserved for the rest of large requests that have only partly
-            arrived.
+        reserved_bytes: The part of `held_bytes` that is reserved for uploads. When a large request has partly arrived,
+            memory is reserved for its remaining bytes.
         waiting: The slices that wait for a turn, oldest first.
-        may_move_until: The event loop time until which the node may ask this client to move to another node. After that
-            time, the lease that the client last renewed might expire during the move.
+        may_move_until: The event loop time until which a stopping node may ask this client to move to another node. If
+            the client moved any later, the lease that it last renewed might expire during the move.
     """
 
     def __init__(self, scheduler: "Scheduler", host: str, on_cut_off: Callable[[str], None]) -> None:
@@ -348,18 +351,22 @@ class Account(_Branch):
             branch.used_s += seconds
             start = max(branch.tag, group.clock - SLICE_S)
             branch.tag = start + seconds
-            # While children wait, the clock advances by each child's share of the time. A new connection starts with
-            # the clock as its tag, so this also keeps a stream of new connections from starving the older connections.
+            # While children wait, the clock advances by an equal share: the time divided by the number of competing
+            # children. A new connection takes the clock as its tag. So if the clock stood still, one new connection
+            # after another could go ahead of the older connections, and starve them.
             if group.queue:
                 group.clock += seconds / (len(group.queue) + 1)
             elif start > group.clock:  # nobody is waiting, so this time was not at anybody's expense
                 group.clock = start
             branch = group
         if self.is_closed and self.parent is not None:
-            # Give a closed account the maximum credit, so that its tasks go first. Finishing them frees memory that is
-            # no longer counted. A shared account is also marked as closed, and its tasks go first because they serve
-            # many calls. A nearly idle connection has almost the maximum credit too, so with any less, these tasks
-            # would wait for as long as such a connection had work.
+            # Give a closed account the maximum credit, so that its tasks go first. There are two kinds of closed
+            # account. The tasks of a closed connection should go first because they hold memory that is no longer
+            # counted. The tasks of a shared account (`Scheduler.shared_account`) should go first because they serve
+            # many calls.
+            #
+            # Less credit would not be enough. A nearly idle connection has almost the maximum credit, and would go
+            # ahead of these tasks whenever it had work.
             self.tag = self.parent.clock - SLICE_S
 
     def next_slice(self, _now: float) -> _Slice | None:
@@ -401,8 +408,9 @@ class Account(_Branch):
         """Return whether to build another response, rather than wait until the client has read earlier responses.
 
         Once more than half of the memory is in use (`PRESSURE`), a connection's unread responses may take only a small
-        fraction of the free memory. So some memory always stays free for new connections, although none is reserved for
-        them (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+        fraction of the free memory. As each connection leaves most of the free memory to the others, some memory always
+        stays free for new connections, without being reserved for them (Choudhury and Hahne, "Dynamic queue length
+        thresholds", 1998).
         """
         if not self.unsent_bytes:
             return True
@@ -438,8 +446,8 @@ class Account(_Branch):
     def can_parse_large_request(self) -> bool:
         """Return whether there is memory to parse a large request.
 
-        Parsing has a higher threshold than reading input. A request that has been read already holds memory, which is
-        freed only once the request has been parsed and served.
+        Parsing has a higher threshold than reading input, so it continues after reading has stopped. The reason is that
+        an unparsed request already holds memory, and only parsing and serving the request can free that memory.
         """
         return self._is_below(self._for_requests(PARSING))
 
@@ -462,8 +470,9 @@ class Account(_Branch):
     def _for_requests(self, threshold: float) -> float:
         """Return the threshold for taking in requests, which is higher while the connection has unsent responses.
 
-        Those responses may be waiting for an HTTP/2 window update from the client. The update can be behind further
-        requests in the input, and then the node must read those requests to reach it.
+        HTTP/2 flow control may be holding those responses back until the client's next window update. That update
+        arrives on the same connection as the requests, and may be queued behind some of them. The node must read those
+        requests first, or it never gets to the update.
         """
         return threshold + WINDOW_UPDATES if self.unsent_bytes else threshold
 
@@ -529,8 +538,9 @@ def drop_tracebacks(error: BaseException) -> None:
 class _Gate(asyncio.Future[None]):
     """The future that a task awaits while its next step is queued. `open` runs that step immediately.
 
-    An ordinary future would wake the task in the next event loop pass, which is too late for two reasons. The scheduler
-    has to see how long one step takes before it starts another. And that pass may also contain a slow disk write.
+    An ordinary future would wake the task only in the next event loop pass, which is too late for two reasons. First,
+    the scheduler has to see how long one step takes before it starts another. Second, the next pass may also contain a
+    slow disk write, which would delay the step.
     """
 
     def add_done_callback(self, wake: Callable[[Any], object], /, *, context: Context | None = None) -> None:
@@ -539,7 +549,10 @@ class _Gate(asyncio.Future[None]):
         self._context = context
 
     def cancel(self, msg: object = None) -> bool:  # noqa: ARG002
-        """Refuse cancellation. The task then raises `CancelledError` in its coroutine when the queued step runs."""
+        """Refuse to be cancelled, so that the task keeps waiting for its turn.
+
+        The task's cancellation is not lost: asyncio raises `CancelledError` in the coroutine when the queued step runs.
+        """
         return False
 
     def open(self) -> None:
@@ -606,7 +619,8 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
         finally:
             self._error = None
 
-    def throw(self, error: Any, *_: Any) -> Any:  # a task passes only the exception
+    # asyncio's `Task` passes only the exception, so further arguments are ignored.
+    def throw(self, error: Any, *_: Any) -> Any:
         self._error = error
         # The error's traceback will include this frame. If the frame also referred to the error, that reference cycle
         # would keep the task's buffers alive.
@@ -727,7 +741,8 @@ class Scheduler:
     def retire_if_idle(self, group: Group) -> None:
         """Mark a group as idle if it has no connections.
 
-        The `_IDLE_CALLERS_MAX` most recent idle groups are kept, so that a caller cannot reset its tag by reconnecting.
+        An idle group is not deleted at once, or a caller could erase the record of its used time (its tag) by
+        reconnecting. The `_IDLE_CALLERS_MAX` most recent idle groups are kept.
         """
         if not group.connections:
             self._idle[group] = None
@@ -747,7 +762,8 @@ class Scheduler:
                 now = self.clock()
                 seconds = now - started_at
                 account.charge(seconds)
-                # The event loop was free for other work since the last slice, so add that time back to the turn.
+                # No slice ran between the end of the last slice and the start of this one, so the event loop was free
+                # for other work. Add that gap to the time that is left in the turn.
                 if not self.is_contended:
                     self.left_s = min(self.left_s + started_at - self._slice_ended_at, 2 * TURN_S)
                 self.left_s -= seconds
@@ -807,11 +823,14 @@ class Scheduler:
 
 
 class MemoryLimit:
-    """Sets the memory limit and shares that the predicates of `Account` test, and wakes tasks that wait for memory.
+    """Shares the memory between callers, and wakes the tasks that wait for memory.
 
-    The limit in force is `root.memory_max`. It starts from `configured_bytes`. The gauge's headroom (see
-    `MemoryGauge.usable_bytes`) and the memory that no account has declared are subtracted, and `overcommit_bytes` is
-    added.
+    This class computes the memory limit and each caller's share. The predicates of `Account`, such as `can_read_input`,
+    compare the memory in use with those values.
+
+    The limit in force is `root.memory_max`. It is `configured_bytes` with three adjustments. Headroom for the
+    allocations between two measurements is subtracted (see `MemoryGauge.usable_bytes`). Memory that the process uses
+    but no account has declared is subtracted too. Finally, `overcommit_bytes` is added.
 
     Attributes:
         is_under_pressure: Whether callers held more than half of the limit at the last measurement. Work normally waits
@@ -843,7 +862,9 @@ class MemoryLimit:
         self.overcommit_bytes = 0
         self.awaited_since: dict[Account, float] = {}
         self._waits: dict[asyncio.Future[None], _Wait] = {}
-        self._input_progress_at = 0.0  # when the connections whose input waits for memory last had a chance to continue
+        # A connection's input is blocked while the node does not read it for lack of memory. This is the last time at
+        # which no input was blocked, or at which blocked input had a chance to continue.
+        self._input_progress_at = 0.0
         self.measure()
 
     def measure(self) -> None:
@@ -923,14 +944,17 @@ class MemoryLimit:
         return self._root.held_bytes > self._root.memory_max
 
     def _needs_memory(self, blocked: set[Account]) -> bool:
-        """Return whether the node is over its limit, or the input of any connection is `blocked` for lack of memory."""
+        """Return whether the node is over its limit, or has stopped reading any connection for lack of memory.
+
+        `blocked` holds the accounts of the connections that the node has stopped reading.
+        """
         return self._is_full() or bool(blocked)
 
     def _note_input_progress(self, blocked: set[Account], *, has_woken: bool) -> None:
         """Restart the timer that measures how long input has been stuck, unless input is still stuck.
 
-        Input is not stuck if no connection is `blocked`, or if a task has just been woken and the node is within its
-        limit.
+        `blocked` holds the connections that the node has stopped reading for lack of memory. Input is not stuck if
+        there are none. It is not stuck either if a waiting task has just been woken and the node is within its limit.
         """
         has_found_room = has_woken and not self._is_full()
         if not blocked or has_found_room:
@@ -968,8 +992,8 @@ class MemoryLimit:
         """Raise the limit by one step during a deadlock, and otherwise lower it by one step towards its normal value.
 
         In a deadlock, all memory is held by requests that need more memory before they can be served. This can happen
-        because the limit may have been lowered after the requests were admitted. It is unknown how much memory they
-        lack, so the limit rises at each poll until some wait ends.
+        because the limit may have been lowered after the requests were admitted. The node does not know how much more
+        memory the requests need, so it raises the limit at each poll until a waiting task can continue.
         """
         step_bytes = self.gauge.precision_bytes
         is_deadlocked = self._needs_memory(blocked) and not self._will_free_memory(blocked)
@@ -981,13 +1005,15 @@ class MemoryLimit:
     def _close_stalled(self, blocked: set[Account]) -> None:
         """If memory is needed, close the largest stalled connection that holds more than its share.
 
-        A connection is stalled if its client has made no progress in reading or sending for a grace period. The
-        `blocked` connections, whose input waits for memory, count as stalled only if they seem to wait for each other:
-        together they hold more than half of the limit, and none of them has been able to continue for two grace
-        periods.
+        A connection is stalled if its client has made no progress in reading or sending for a grace period.
 
-        The grace period shrinks as the memory in use rises above the limit. This protects the node in case some work
-        takes memory without ever waiting for it.
+        The `blocked` connections are those that the node has stopped reading for lack of memory. Their clients cannot
+        make progress, so these connections normally do not count as stalled. They do count if they seem to be waiting
+        for each other's memory: together they hold more than half of the limit, and none of them has been able to
+        continue for two grace periods.
+
+        The grace period shrinks as the memory in use rises above the limit. So if some work keeps allocating memory
+        without checking the limit, the node closes connections sooner and sooner.
         """
         if not self._needs_memory(blocked):
             return

@@ -8,8 +8,9 @@ with 400 MiB resident and a baseline of 100 MiB, the growth is 300 MiB. If the a
 *missed* 50 MiB.
 
 The node's own memory can grow too. So the baseline rises slowly towards the resident size minus the declared memory,
-which is 150 MiB in the example. The baseline does not rise while the growth exceeds half of the limit and callers hold
-enough memory to be a possible cause of the growth.
+which is 150 MiB in the example. But a rising baseline must not hide memory that callers have caused. So the baseline
+stays where it is while two conditions hold: the growth exceeds half of the limit, and callers hold enough memory to be
+a possible cause of the growth.
 """
 
 import math
@@ -20,7 +21,8 @@ from kvstore.callers.thresholds import PRESSURE
 
 # The most memory that can be allocated between two measurements. The worst case is encoding the largest transaction.
 _STEP_BYTES: Final = 48 << 20
-# The baseline rises by at most the memory limit in this many seconds. With a limit of 512 MiB, that is 2 MiB a second.
+# Limits how fast the baseline rises: it needs this many seconds to rise by an amount equal to the memory limit. With a
+# limit of 512 MiB, the baseline rises by at most 2 MiB a second.
 _BASELINE_RISE_S: Final = 256
 
 

@@ -42,23 +42,25 @@ CLOSE_AT_ONCE: Final = 2.0
 # reads its input and lets it create watches.
 FAIR_SHARES: Final = 1 / 4
 
-# Keeps memory available for light callers while another caller floods the node. If a caller is within its share, each
-# threshold from `FULL` to `RESPONSES` is raised for it to at least `FULL + RESERVE / number of callers`. With two
-# callers, that is 1.5 times the limit.
+# Keeps memory available for light callers while another caller floods the node. A caller that is within its share gets
+# higher thresholds: for that caller, each threshold from `FULL` to `RESPONSES` is at least
+# `FULL + RESERVE / number of callers`. With two callers, that is 1.5 times the limit.
 RESERVE: Final = 1.0
 
-# Added to the thresholds for uploads, input and parsing if a client has unread responses. Those responses may be
-# waiting for an HTTP/2 window update, which the node can reach only by reading the requests that the client sent before
-# it.
+# Added to the thresholds for uploads, input and parsing if a client has unread responses. HTTP/2 flow control may be
+# holding those responses back until the client's next window update. That update may be queued in the connection's
+# input, behind further requests. With the higher thresholds, the node keeps reading requests, gets to the update, and
+# can send the responses.
 WINDOW_UPDATES: Final = 1 / 4
 
 # Above `PRESSURE`, one connection's unread responses may take this fraction of the free memory.
 UNREAD_RESPONSES: Final = 1 / 64
 
-# If the connections with unfinished uploads or unread responses hold this fraction of the limit, the node waits for
-# those transfers to free memory, instead of allowing callers to exceed the limit.
+# If the connections with unfinished uploads or unread responses hold this fraction of the limit, finishing those
+# transfers will free memory. The node therefore waits for the transfers, instead of allowing callers to exceed the
+# limit.
 IN_TRANSIT: Final = 1 / 8
 
-# Memory that no account has declared lowers the limit, but never below this fraction of the configured limit. The
-# undeclared memory may be the node's own, and have nothing to do with callers.
+# Memory that no account has declared lowers the limit, but never below this fraction of the configured limit. There is
+# a floor because the undeclared memory may be the node's own, and have nothing to do with callers.
 FLOOR: Final = 1 / 4

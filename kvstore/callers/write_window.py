@@ -102,13 +102,14 @@ class WriteWindow:
         # The write units in flight, by caller. A caller with nothing in flight has no entry.
         self._shares: dict[object, int] = {}
         self._waiting: dict[object, list[_Waiter]] = {}  # a heap for each caller
-        self._reserved: Counter[object] = Counter()  # the part of `_shares` that came from the reserve
+        # The write units in `_shares` that were admitted through the caller's reserve.
+        self._reserved: Counter[object] = Counter()
         self._units = 0  # the write units in flight, of all callers
         self._apply_s = 0.0  # the running total of the time spent on applying
         self._arrivals = itertools.count()
-        # A running total of the time spent on applying, divided by the write units that were in flight at the time. For
-        # each of its write units, a ticket is charged the amount by which this total grew while the ticket was in the
-        # window.
+        # The time spent on applying per write unit, as a running total. Each period of applying adds its duration
+        # divided by the write units then in flight. For example, if this total grows by 1 ms while a ticket of 5 write
+        # units is in the window, the ticket's account is charged 5 ms.
         self._unit_s = 0.0
 
     @property
@@ -195,8 +196,8 @@ class WriteWindow:
         """Resize the window if the ticket's writes were the fastest so far."""
         latency_s = self._clock() - ticket.entered_at
         # A write that took long because the node was busy applying says nothing about the network, and must not widen
-        # the window. Only the first measurement needs this check, because later measurements can only narrow the
-        # window.
+        # the window. Only the first measurement can widen the window, so only it needs this check. A later measurement
+        # counts only if its latency is lower, which narrows the window.
         was_busy = self._apply_s - ticket.apply_s_at_entry > latency_s / 4
         if was_busy and self._latency_min_s == math.inf:
             return

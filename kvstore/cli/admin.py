@@ -242,7 +242,8 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
     The file that --bundle saves contains addresses, but no keys, values or secrets.
     """
     if bundle:
-        # It is not too late to refuse the file, because click opens and overwrites it only at the first write.
+        # Refuse to overwrite one of a node's files with the bundle. The file is still intact here, because click opens
+        # it only at the first write.
         refuse_node_file(bundle.name)
     with credentials.connect(Client, endpoints, timeout=timeout) as client:
         tls = None
@@ -268,7 +269,8 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
         except KvError as error:
             members = ()
             known_members = _list_members_without_quorum(client, statuses)
-            # The cause may be a wrong password or address, so do not send the operator to recover from quorum loss.
+            # Listing the members fails without a quorum, but also with a wrong password or address. So do not advise
+            # the operator to recover from quorum loss.
             remedy = "resolve any findings below, then run this command again"
             findings.append(Finding(f"cannot list the members: {error}", remedy))
         statuses += tuple(find_other_members(statuses, known_members, fetch_statuses=fetch_statuses))
@@ -359,7 +361,8 @@ def sql(*, directory: Path, query: str | None, output: str) -> None:
     try:
         with contextlib.closing(sqlite3.connect(f"{state.absolute().as_uri()}?mode=ro", uri=True)) as connection:
             rows = list(sqlite_utils.Database(connection, execute_plugins=False).query(query))
-    # SQLite's error message quotes a corrupt schema, whose bytes need not be valid UTF-8.
+    # If the schema is corrupt, SQLite's error message quotes it. Python raises this error if the quoted bytes are not
+    # valid UTF-8.
     except UnicodeDecodeError as error:
         raise AdminError(f"{state} is corrupt ({format_sqlite_error(error)}); run kv-admin check") from error
     except sqlite3.Error as error:
@@ -493,7 +496,8 @@ def archive(
     ):
         archiver = Archiver(
             client,
-            # The directory must be private, or another user who created it first could delete or replace the archive.
+            # Require a local archive directory to be private. If another user had created the directory in advance,
+            # that user could delete or replace the archive.
             Location(url, logger.warning, progress, is_private=True),
             base_interval_s=base_hours * 3600,
             keep_s=None if keep_hours is None else keep_hours * 3600,
@@ -571,7 +575,7 @@ def import_etcd_command(
     """
     require_suitable_sqlite()
     refuse_node_file(backup)
-    # Exactly-once writes need a session, a kvstore extension that etcd lacks.
+    # Turn off `exactly_once`, because it needs a retry session, which etcd does not support.
     with credentials.connect(Client, endpoints, timeout=timeout, exactly_once=False) as client, _progress() as progress:
         task = progress.add_task("connecting", total=None)
         summary = import_etcd(
@@ -640,8 +644,8 @@ def restore_command(
     last_file = None  # set only when restoring from an archive
     with hold_for_restore(data_dir), _activities() as progress:
         require_suitable_sqlite()
-        # Parse --to here instead of in a click callback. `hold_for_restore` has now marked the directory, so no node
-        # starts on it even if the restore fails because of a typo in --to.
+        # Parse --to here instead of in a click callback, so that `hold_for_restore` has already marked the directory as
+        # an unfinished restore. If --to has a typo, the marker then keeps a node from starting empty there.
         to = _parse_moment(moment)
         location = None if source == "-" else Location(source, _warn, progress)
         if location is not None and location.is_directory():
@@ -848,7 +852,8 @@ def _activities(print_line: Callable[[str], None] = _print_to_stderr) -> Iterato
             nonlocal next_line_at
             if not bar.disable:
                 if bar.tasks[0].description != activity:
-                    # A reset keeps the previous activity's speed out of the time estimate.
+                    # Reset the bar, so that the estimate of the remaining time does not use the previous activity's
+                    # speed.
                     bar.reset(task, description=activity)
                 bar.update(task, completed=done, total=total)
             elif time.monotonic() >= next_line_at:

@@ -117,7 +117,10 @@ def list_command(*, certs_dir: Path, output: str) -> None:
 
 
 def _parse_nodes(arguments: tuple[str, ...]) -> dict[int, list[str]]:
-    """Parse `ID=HOST,HOST` arguments into hosts by node id. Call this first, so that a mistake leaves no files."""
+    """Parse `ID=HOST,HOST` arguments into hosts by node id.
+
+    Call this before writing any certificate, so that a mistake in the arguments leaves no files behind.
+    """
     hosts_by_node: dict[int, list[str]] = {}
     for argument in arguments:
         match = re.fullmatch(r"([1-9][0-9]{0,9})(?:=(.+))?", argument)

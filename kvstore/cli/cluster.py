@@ -98,7 +98,8 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
     for stop_signal in _STOP_SIGNALS:
         signal.signal(stop_signal, signal.default_int_handler)
 
-    has_started = False  # if `start` fails, stop no nodes: they may belong to another `kv-cluster up`
+    # If `start` fails, no nodes must be stopped, because any running nodes may belong to another `kv-cluster up`.
+    has_started = False
     try:
         with _defer_stop_signals():
             cluster.start()
@@ -293,7 +294,7 @@ def _report_changes(cluster: LocalCluster) -> None:
 
 @contextmanager
 def _defer_stop_signals() -> Iterator[None]:
-    """Block the stop signals temporarily, so that an interrupt cannot orphan a node."""
+    """Hold back SIGINT, SIGTERM and SIGHUP during the block, so that an interrupt cannot leave a node orphaned."""
     signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
     try:
         yield

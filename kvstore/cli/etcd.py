@@ -174,8 +174,9 @@ class _InitialCluster:
     ) -> tuple[int, dict[int, Address]]:
         """Return this node's id, and the peer addresses of all members by node id.
 
-        The initial members are numbered in the order of their names. A member that joins later asks its peers for the
-        id that MemberAdd assigned. Once the node is a member, the id comes from the data directory.
+        The members of a new cluster are numbered from 1, in the order of their names. A member that joins later asks
+        its peers which id it was given by `etcdctl member add`. At any later start, the id is read from the data
+        directory.
         """
         is_founding = is_new and is_log_unused(directory)
         node_id: int | None = None if is_founding else read_node_id(directory)
@@ -186,7 +187,8 @@ class _InitialCluster:
         elif node_id is None:
             node_id = _ask_for_node_id(directory, own_address, other_addresses, peer_tls)
 
-        # The ids of the other members matter only when a new cluster is formed.
+        # Give the other members the remaining ids, in the order of their names. For a new cluster, these are their real
+        # ids. Otherwise they may be wrong, which is harmless, because they matter only for forming a cluster.
         other_ids = (number for number in itertools.count(1) if number != node_id)
         peers = dict(zip(other_ids, other_addresses, strict=False))
         peers[node_id] = own_address
@@ -221,8 +223,8 @@ class _InitialCluster:
         """Return this node's id in a new cluster: the position of its name among the sorted names, from 1."""
         has_default_address = f"http://{self._advertised}" == _PEER_URL
         if not self._are_members_given and not has_default_address:
-            # Without --initial-cluster, each member of a larger cluster would start a separate cluster, as it does in
-            # etcd.
+            # The custom peer URL suggests a cluster of several members. Without --initial-cluster, each of them would
+            # found a separate cluster of one, as happens in etcd. So refuse to start.
             raise ConfigError(
                 f"{directory} has no data, and a member with --initial-advertise-peer-urls may belong to a cluster of "
                 "several members; pass --initial-cluster with the NAME=URL of all members, even if there is only one"
@@ -243,8 +245,8 @@ def _ask_for_node_id(directory: Path, own: Address, others: list[Address], peer_
 def _choose_directory(given: Path) -> Path:
     """Return the directory for the node's files: either `given`, or a private subdirectory of it.
 
-    The subdirectory is used if `given` is sticky and writable by all, such as the top of a tmpfs, because any user
-    could create files there in advance.
+    The subdirectory is used if `given` is sticky and writable by all, like /tmp or the top of a tmpfs. In such a
+    directory, any user could create files under the node's file names before the node does.
     """
     subdirectory = given / INNER_DIRECTORY
     is_shared = os.path.isdir(given) and given.stat().st_mode & _SHARED_MODE == _SHARED_MODE
@@ -252,8 +254,9 @@ def _choose_directory(given: Path) -> Path:
     if os.path.lexists(subdirectory) and (is_shared or not has_data):
         return subdirectory
     if has_data or os.path.isdir(given / "member"):
-        # Keep `given`, so that the start-up checks see the existing data. They refuse etcd's data (in `member`), and a
-        # store in a shared directory. Using the subdirectory would bypass those checks, and hide the data.
+        # `given` already holds a store, or etcd's data (in `member`). Using the subdirectory would hide that data, and
+        # the node would start empty. So return `given`, and leave it to the start-up checks to refuse etcd's data, or a
+        # store in a directory that all users can write to.
         return given
     return subdirectory if is_shared else given
 
@@ -436,14 +439,15 @@ def command(context: click.Context, /, **settings: Any) -> None:
 command.params += options("kvstore-etcd", ServerConfig, TlsFlags)
 for _parameter in command.params:
     if _parameter.name in _MAXIMUMS:
-        _parameter.type = click.IntRange(min=1)  # etcd has no upper limit, so `_adjust` lowers a larger value
+        # Etcd has no upper limit for these flags, so accept any size here. `_adjust` lowers it to kvstore's maximum.
+        _parameter.type = click.IntRange(min=1)
 for _name in (*IGNORED, *REFUSED):
     # etcd's flags can appear with or without a value.
     command.params.append(click.Option([f"--{_name}"], is_flag=False, flag_value="true", hidden=True))
 
 
 def _pop_ignored_flags(settings: dict[str, Any]) -> dict[str, str]:
-    """Remove the flags that have no effect, and return the reason for each one that was given."""
+    """Remove the flags that have no effect from `settings`, and return why each given flag is ignored."""
     ignored = {}
     for flag, reason in IGNORED.items():
         value = settings.pop(flag.replace("-", "_"))

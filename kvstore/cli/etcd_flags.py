@@ -91,7 +91,8 @@ _PREFIX_BY_SECTION: Final = {
     "socket-options": "socket-",
     "discovery-config": "discovery-",
 }
-# The settings whose flag has a different name. The keys already include the section's prefix.
+# The settings of the configuration file whose flag has a different name. Each key is the setting's name with the prefix
+# from `_PREFIX_BY_SECTION` already added.
 _FLAG_BY_SETTING: Final = {
     "allowed-cn": "client-cert-allowed-cn",
     "allowed-hostname": "client-cert-allowed-hostname",
@@ -115,8 +116,8 @@ def read_config_file(path: Path) -> dict[str, str]:
         ConfigError: If the file is unreadable or malformed.
     """
     try:
-        # Pass PyYAML the file, not its text. Given a text, its errors quote the offending line, which may hold a
-        # private key.
+        # Give PyYAML the open file instead of a string. When PyYAML parses a string, its errors quote the offending
+        # line, which may hold a private key.
         with path.open("rb") as file:
             document = yaml.safe_load(file) or {}
     except OSError as error:

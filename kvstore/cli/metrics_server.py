@@ -1,4 +1,7 @@
-"""Serves the metrics of `kv-admin archive`, with few enough connections to leave file descriptors for archiving."""
+"""Serves the metrics of `kv-admin archive`.
+
+The number of connections is limited, so that they cannot use up the file descriptors that archiving needs.
+"""
 
 import socket
 import sys

@@ -81,7 +81,8 @@ def check_values(context: click.Context) -> None:
     flags = {flag for option in context.command.params for flag in option.opts}
     for name, value in context.params.items():
         flag, _, _ = str(value).partition("=")
-        # The value is missing and click took the next flag for it, as in `--data-dir $UNSET --certs-dir=certs`.
+        # If the value is the name of a flag, the real value is missing and click has used the next flag in its place.
+        # That happens with `--data-dir $UNSET --certs-dir=certs`, for example.
         if flag in flags:
             raise ConfigError(f"{flag_of(name)} needs a value, but is followed by {flag}")
         if isinstance(value, int) and value.bit_length() > 64:
@@ -168,8 +169,8 @@ def _describe_source(error: click.ClickException) -> str:
 
 
 def _exit_with_error(name: str, problem: str, source: str = "") -> NoReturn:
-    # Leave `source` out of a JSON error. The parent program that asks for JSON has generated the settings itself, so
-    # its user has never seen the file or variable.
+    # Leave `source`, the variable or file that supplied the bad setting, out of a JSON error. JSON is requested by a
+    # parent program that has generated the settings, so its user has never seen that variable or file.
     is_json = JSON_START_ERROR_VARIABLE in os.environ
     click.echo(encode_start_error(problem) if is_json else f"{name}: {problem}{source}", err=True)
     sys.exit(_EXIT_CANNOT_START)

@@ -150,8 +150,8 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
                 raise InvalidSetting(f"{name} is {value!r}; expected true or false", path)
         elif type(value) not in (str, int) or "\0" in str(value):
             raise InvalidSetting(f"{name} is {value!r}; expected a string or an integer", path)
-    # Convert the values to strings, so that they get the same checks as the values of flags. Given an integer for a
-    # path, click would treat it as a file descriptor.
+    # Convert the values to strings, so that they get the same checks as values on the command line. For example, if the
+    # file gave an integer for a path, click would otherwise treat it as a file descriptor.
     context.default_map = {name: str(value) for name, value in settings.items()} | dict(context.default_map or {})
 
 
@@ -254,7 +254,8 @@ def _build_config(settings: dict[str, Any]) -> ServerConfig:
     embedded_config = config.data_dir / EMBEDDED_CONFIG
     if os.path.exists(embedded_config):
         owner = embedded_config.stat().st_uid
-        if owner != os.geteuid():  # the owner could not open the files that this process creates
+        # If this process ran as another user, the store's owner could not open the files that it creates.
+        if owner != os.geteuid():
             raise ConfigError(f"{config.data_dir} is an embedded store that belongs to user {owner}; run as that user")
     return config
 

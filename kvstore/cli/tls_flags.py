@@ -123,8 +123,9 @@ class TlsFlags:
         client = replace(
             client,
             require_certificate=self.client_cert_auth is not False or bool(client.allowed_hostnames),
-            # Check the node's certificate against the trusted CA only if both come from `directory`. Otherwise the
-            # node and its clients may have different CAs.
+            # Check that the trusted CA signed this node's own certificate, but only if both files come from
+            # --certs-dir. If another flag gives either file, different CAs may sign the node's and the clients'
+            # certificates.
             verify_own_certificate=not (self.cert_file or self.trusted_ca_file),
         )
         return client, peer

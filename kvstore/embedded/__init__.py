@@ -95,8 +95,8 @@ class PendingClient(Generic[V]):
     async def __aenter__(self) -> "AsyncClient[V]":
         import asyncio  # noqa: PLC0415  # slow to import, and `open` should start its node first
 
-        # If this task is cancelled, the thread still runs to its end. The client that it returns is then
-        # garbage-collected, which releases the node.
+        # If this task is cancelled, the thread still finishes opening the store. The node is not leaked: nothing refers
+        # to the client that the thread returns, so the client is garbage-collected, which releases the node.
         client = await asyncio.to_thread(_open, self._path, self._settings, is_async=True)
         self._client = cast("AsyncClient[V]", client)
         return self._client

@@ -24,8 +24,9 @@ class EmbeddedClient(Client):
         self._node = node
         self._inner._context.check_connection = node.check_connection  # noqa: SLF001
         self._reads = _read_locally(self._inner, node, is_async=False)
-        # Namespaces, watches and leases can outlive the client, but keep its dispatcher alive. So release the node only
-        # when the dispatcher is garbage-collected.
+        # A namespace, watch or lease may still be in use after this client object has been garbage-collected. Each of
+        # them holds a reference to the client's dispatcher. So tie the release of the node to the garbage collection of
+        # the dispatcher, not of the client.
         weakref.finalize(self._dispatcher, node.release).atexit = False
 
     def close(self) -> None:
@@ -34,7 +35,8 @@ class EmbeddedClient(Client):
         try:
             super().close()
         finally:
-            # A finalizer may call this on a client's background thread, which must not block while the node stops.
+            # The garbage collector may run a finalizer that calls `close` on one of the client library's background
+            # threads. Such a thread must not block, so release the node without waiting for it to stop.
             if is_background_thread():
                 self._node.release()
             else:
@@ -49,8 +51,9 @@ class EmbeddedAsyncClient(AsyncClient):
         self._node = node
         self._context.check_connection = node.check_connection
         self._reads = _read_locally(self, node, is_async=True)
-        # Watches and leases can outlive the client, but keep its connections alive. So release the node only when the
-        # connections are garbage-collected.
+        # A watch or lease may still be in use after this client object has been garbage-collected. Each of them holds a
+        # reference to `_connections`. So tie the release of the node to the garbage collection of `_connections`, not
+        # of the client.
         weakref.finalize(self._connections, node.release).atexit = False
 
     async def close(self) -> None:

@@ -22,9 +22,9 @@ a local read to take effect when it tests the lock.
    authentication is on.
 2. *The node changes a key's cell before a write of the key takes effect,* and a cell never returns to an earlier value.
 3. *An entry's pair has taken effect, and is at least as new as the row in its cell.* A pair that was read from
-   `state.db` has taken effect because the file holds only whole transactions. A pair that came from the node is new
-   enough because the slot that wrote the row was decided before the node was asked. An empty cell means that the key
-   has no row.
+   `state.db` has taken effect because the file holds only whole transactions. For a pair that came from the node, the
+   client read the cell first. So the slot that wrote the cell's row was decided before the node was asked, and the
+   node's linearizable answer includes that write. An empty cell means that the key has no row.
 
 By (3), the pairs had taken effect before the lock was tested. The cells were unchanged after the test, so by (1) and
 (2), no later write of these keys had taken effect. All the pairs were therefore current at the time of the test, which
@@ -33,8 +33,8 @@ same client made it, so the read need not see it. That is equally true of a read
 
 The argument does not rely on clocks. The table does have a deadline, which a working node keeps extending. But when the
 deadline passes, the only effect is that reads go to the node. The deadline exists because a frozen node expires no
-leases, and clients must not go on seeing the keys of leases that should have expired. A dead node holds no lock, and
-`EmbeddedNode` restarts it.
+leases, and clients must not go on seeing the keys of leases that should have expired. If the node dies, its lock is
+released, so local reads stop until `EmbeddedNode` has restarted the node.
 
 Memory order: cells are aligned words, which a 64-bit process loads and stores atomically. CPython releases and retakes
 the GIL around a system call, which orders the memory accesses before and after the call, on ARM too. The node stores
@@ -76,22 +76,28 @@ from kvstore.system.platform import monotonic_clock
 
 CACHE_BYTES_MAX: Final = 32 << 20
 _ENTRY_BYTES: Final = 500  # the memory of an entry apart from its key and value
-# Reads with longer keys or larger results go to the node, because they may exceed one of the node's limits.
+# If a read has a longer key or a larger result than these sizes, it is sent to the node. Such a read may exceed one of
+# the node's limits, and must then fail as it would for any other client.
 _KEY_BYTES_MAX: Final = 1024
 _RESULT_BYTES_MAX: Final = RESPONSE_BYTES_MAX // 2
 _SEARCH_INTERVAL_S: Final = 0.05  # the minimum time between a failed search for the node's table and the next search
-# A task or greenlet yields after reading this many keys. Local reads never wait, so a task that keeps reading could
-# otherwise starve all other tasks.
+# After this many keys have been read locally, the asyncio task or greenlet lets other tasks run. A local read never
+# waits for I/O, so a task that reads in a loop could otherwise starve all other tasks.
 _KEYS_PER_PAUSE: Final = 100
 
 _new_reentrant_lock = process.unpatched_by_gevent("_thread", "RLock")
-# Held while a cache changes or SQLite runs, and acquired before each fork. A forked child thus never inherits one of
-# SQLite's internal locks in the locked state.
+# This lock is held while a cache changes or SQLite runs. A fork hook acquires it too, so the process never forks while
+# another thread is inside one of this module's SQLite calls. Otherwise the child could inherit one of SQLite's internal
+# locks in the locked state.
 _lock = _new_reentrant_lock()
 
 
 class _Entry(NamedTuple):
-    """A cached read. `cell` is the cell's value before `kv` was read, and `kv` is None if the key did not exist."""
+    """A cached read of one key.
+
+    `cell_index` is the position of the key's cell in the node's shared table. `cell` is the value that the cell had
+    before `kv` was read. `kv` is None if the key did not exist.
+    """
 
     cell_index: int
     cell: int
@@ -113,8 +119,8 @@ class _Rows:
         self._node = node
         self._uri = f"{node.state_db.as_uri()}?immutable=1&mode=ro"
         self._connection: sqlite3.Connection | None = None
-        # The value of `checkpointed_end` when the connection was opened. The connection's cached pages may lack the
-        # rows from this id on.
+        # The rows with ids below `_end` had been checkpointed into the main file when the connection was opened. The
+        # pages that the connection has cached may lack newer rows, so reading a newer row needs a new connection.
         self._end = 0
 
     def read(self, row: int, *, checkpointed_end: int) -> KeyValue | None:
@@ -130,7 +136,8 @@ class _Rows:
                     self.close()
                     self._connection = sqlite3.connect(self._uri, uri=True, check_same_thread=False)
                     self._connection.execute("PRAGMA mmap_size = 0")  # some SQLite builds use mmap by default
-                    # If another store has replaced the directory, its rows would pass their checksums too.
+                    # Check that the file just opened still belongs to this store. If the directory has been replaced by
+                    # another store, the checksums would not reveal that, because the other store's rows are valid too.
                     if not self._node.is_in_place():
                         self.close()
                         return None
@@ -151,7 +158,7 @@ class _Rows:
 
 
 class _Cache:
-    """The entries that belong to one table. When they exceed `CACHE_BYTES_MAX`, the oldest entries are evicted."""
+    """The cached reads that were made through one shared table. Above `CACHE_BYTES_MAX`, the oldest are evicted."""
 
     def __init__(self, table: RowTableReader, node: EmbeddedNode) -> None:
         self.table = table
@@ -163,7 +170,8 @@ class _Cache:
     def load(self, key: bytes) -> _Entry | None:
         """Return the entry for `key` from the cache or from `state.db`, or None if the node must be asked.
 
-        The entry matched the key's cell during this call. The caller must still test the lock and recheck the cell.
+        The entry was current during this call, according to the key's cell in the shared table. Before using the entry,
+        the caller must check that the node still holds the table's lock, and then that the cell is unchanged.
         """
         entry = self.entries.get(key)
         if entry is not None and self.table.words[entry.cell_index] == entry.cell:
@@ -209,9 +217,11 @@ class EmbeddedReads:
         process.objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the table in a forked child, which may be about to close all its file descriptors.
+        """Forget the shared table in a forked child, because the child may be about to close the table's descriptor.
 
-        Return the old cache. The caller keeps it alive, so that its finalizers do not run.
+        A process that daemonizes, for example, closes all its file descriptors after it forks.
+
+        Return the old cache. The caller keeps a reference to it, so that its finalizers do not run in the child.
         """
         inherited = self._cache
         self._cache = None
@@ -219,7 +229,7 @@ class EmbeddedReads:
         return inherited
 
     def close(self) -> None:
-        """Stop answering reads. They then take the client's ordinary path, where a closed client refuses them."""
+        """Stop answering reads locally. Later reads take the client's ordinary path, and fail because it is closed."""
         self._is_closed = True
         self._cache = None
 
@@ -247,7 +257,9 @@ class EmbeddedReads:
         if entries is not None and table.is_valid() and all(table.words[index] == cell for index, cell, _ in entries):
             return [entry.kv for entry in entries]
 
-        # Read the cells before asking the node, so that each answer is at least as new as its cell.
+        # The node's answers are cached together with the values of the keys' cells in the shared table. Read the cells
+        # before asking the node. In the opposite order, a write in between could pair an old answer with a new cell,
+        # and the old answer would seem to be current.
         cells = [table.find_cell(key) for key in keys]
         kvs = await ask_node()
         for key, (index, cell), kv in zip(keys, cells, kvs, strict=True):

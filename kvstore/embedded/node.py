@@ -82,21 +82,23 @@ _OWN_FILE: Final = re.compile(
     r"(acceptor\.db|high-water|node\.(log|lock|sock)|state[.-]).*|(owners\.)?lock|embedded\.toml"
     r"|reset-root-password(\.tmp)?"
 )
-# Other files that a directory may hold before it has an acceptor log.
+# Files that do not make a directory count as holding unrelated data, although they are not in `_OWN_FILE`. A new store
+# may be created in a directory that has these files.
 _EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|reserve|audit\.log")
 
 # The `EmbeddedNode` objects in this process that have been opened and not yet released.
 _nodes: set["EmbeddedNode"] = set()
-# Held while a lock file is briefly open, and acquired before each fork. Otherwise a forked child could inherit the file
-# descriptor, and keep the file locked.
+# This thread lock is held whenever a lock file is opened for a short time. A fork hook acquires it too, so the process
+# cannot fork while such a file is open. Otherwise the child could inherit the file descriptor, and keep the file
+# locked.
 _fork_lock = threading.RLock()
 
 
 class EmbeddedNode:
-    """One user's handle on the node of a directory.
+    """A handle on the node of a directory. Each call of `kvstore.open` creates one, which is a *user* of the node.
 
-    Entering the context starts or replaces the node if necessary. Then call `wait_started`, and finally `close`. Exit
-    the context only if opening fails, because `__exit__` undoes the start.
+    Entering the context starts or replaces the node if necessary. Then call `wait_started`, and finally `close`. Call
+    `__exit__` only if opening fails, because `__exit__` undoes the start.
     """
 
     def __init__(self, path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
@@ -109,7 +111,8 @@ class EmbeddedNode:
         check_path(path, settings)
         self._directory = resolve(path, partial(resolve_directory, exclusive=True))
         self._given = convert(settings)
-        # The settings from `settings.toml`, overridden by the arguments of `open`, as of this user's last turn.
+        # The settings from `settings.toml`, overridden by the arguments of `open`. They are read again whenever this
+        # object holds `node.lock` in order to start a node or attach to it.
         self._settings: Settings = {}
         self._environment = processes.import_environment() | {JSON_START_ERROR_VARIABLE: "1"}
         self._config = self._directory / EMBEDDED_CONFIG
@@ -119,16 +122,19 @@ class EmbeddedNode:
         # Comparing them with the current files shows whether either has been replaced.
         self._identity: os.stat_result | None = None
         self._lock_identity: os.stat_result | None = None
-        # The file descriptor of `owners.lock`, if this user holds the lock. A finalizer may close the descriptor, and
-        # cannot take a thread lock. So the descriptor is kept in a list, whose `pop` is atomic.
+        # The file descriptor of `owners.lock`, while this object holds that file lock. The list has at most one item.
+        # The descriptor must be closed only once, even by a finalizer, which cannot safely take a thread lock. A list
+        # solves that, because its `pop` is atomic.
         self._owner_fds: list[int] = []
         self._is_released = False
 
-        # Holds `node.lock`. A user that starts a node in `open` keeps this lock until the node has started.
+        # Holds `node.lock`, the lock that gives the right to start or replace the node. If `open` starts a node, the
+        # lock is kept until the node has started.
         self._turn = ExitStack()
         self._child: Process | None = None  # the last node that this user started
         self._created: list[Path] = []  # the directories that this user created, outermost first
-        # Whether `owners.lock` existed, and the earlier contents of `embedded.toml`, for `__exit__` to restore.
+        # What the directory was like before this object changed it: whether `owners.lock` existed, and what
+        # `embedded.toml` contained. If opening fails, `__exit__` restores both.
         self._had_lock_file = True
         self._previous_config = b""
         # The pid of the node that last accepted a connection. It is 0 if unknown, as for a node in another container.
@@ -150,9 +156,11 @@ class EmbeddedNode:
         return self
 
     def __exit__(self, *_exc_info: object) -> None:
-        """Release the node after a failed `open`, and remove any unused lock file or directory that this user created.
+        """Clean up after a failed `open`.
 
-        If this user started a node that has exited, also restore the earlier `embedded.toml` and `node.log`.
+        Release the node, and remove the lock file and the directories that this call of `open` created, unless they are
+        in use. If this call started a node that has since exited, also restore the earlier contents of `embedded.toml`
+        and `node.log`.
         """
         with self._turn, suppress(OSError):
             if self._child is not None and not processes.is_alive(self._child):
@@ -180,8 +188,9 @@ class EmbeddedNode:
 
         def has_started() -> bool:
             nonlocal head
-            # Start a node only if this user has not started one yet. A second start would overwrite the saved state
-            # that `__exit__` must restore.
+            # If this call attached to a running node and that node has died since, start a new node. But never start a
+            # node twice. `_start` saves the old contents of `embedded.toml` for `__exit__` to restore, and a second
+            # start would overwrite that copy.
             if self._child is None:
                 if not self._is_running():
                     self._try_to_start_or_attach()
@@ -194,8 +203,9 @@ class EmbeddedNode:
 
         with self._reporting_os_errors():
             is_started = wait_until(has_started, timeout_s=_TIMEOUT_S)
-            # It is not an error if the node answers but is still verifying or fetching its data. The node then reports
-            # that state in response to each call of the client.
+            # A timeout is an error only if the node has never answered the probe. A node that answers may just need
+            # longer to verify or fetch its data. Until it has finished, it refuses each client call with an error that
+            # says what it is doing.
             if not is_started and not head:
                 raise OpenError(f"the node of {self._directory} is silent after {_TIMEOUT_S:g} s; see {self._log}")
             if self._child is not None:
@@ -230,10 +240,10 @@ class EmbeddedNode:
         return False
 
     def resume_after_fork(self) -> None:
-        """Supervise the node from a forked child.
+        """Start supervising the node in a process that has just been forked.
 
-        The child shares its parent's lock on `owners.lock`. But the node is not its child process, so it cannot reap
-        the node.
+        The forked process shares its parent's lock on `owners.lock`, so it needs no new lock. But it is not the parent
+        of the node's process, and therefore cannot reap that process.
         """
         self._child = None
         self._start_supervising()
@@ -306,21 +316,27 @@ class EmbeddedNode:
         return any(named.resolve().is_relative_to(path) for named in named_by_settings if named.is_absolute())
 
     def _check_entry(self, path: Path) -> None:
-        """Refuse a file that belongs to another Unix account, which may once have had write access to the directory."""
+        """Raise an error if a file in the directory belongs to another Unix account.
+
+        That account may have created the file at a time when it could write to the directory.
+        """
         status = path.lstat()
         is_store_file = path.name == _KEPT_SETTINGS or _OWN_FILE.fullmatch(path.name)
-        # Files that root owns are allowed unless they are the store's own files. Root may have put certificates here.
+        # A file that root owns is allowed, because root may have put certificates here. But the store's own files, such
+        # as its databases, must belong to this account.
         if is_store_file or status.st_uid not in (0, os.geteuid()):
             check_own(path, status)
 
     def _try_to_create_and_own(self) -> bool:
-        """Create the directory if necessary and become an owner. Return False if the caller should try again."""
+        """Create the directory if necessary, and lock its `owners.lock`. Return False if the caller should retry."""
         self._check_path(created=self._created)
-        # Another user whose start has failed may delete the directory at any point before this user owns it.
+        # Until `owners.lock` is locked, the directory can disappear at any time, because a concurrent `open` that fails
+        # removes the directories that it created.
         with suppress(FileNotFoundError):
             self._identity = self._directory.lstat()
             if self._try_to_own():
-                # Check the directory again. Now that this user holds the lock, no other user can remove it.
+                # Check the directory again, now that the lock on `owners.lock` keeps a concurrent `open` from removing
+                # it.
                 self._check_directory()
                 return True
         return False
@@ -332,10 +348,12 @@ class EmbeddedNode:
             raise OpenError(f"cannot open {self._directory}: it has been replaced by a link to {target}")
 
     def _try_to_own(self) -> bool:
-        """Become an owner of the directory unless its node is stopping. Return whether this user is now an owner.
+        """Take a shared lock on `owners.lock`, and return whether this object now holds that lock.
 
-        If this user already took the lock, check that its file descriptor is still open. A program that daemonizes
-        closes all its descriptors, and so loses the lock.
+        The lock cannot be taken while the directory's node is stopping.
+
+        If this object took the lock earlier, take it again only if its file descriptor is no longer open. A program
+        that daemonizes closes all its descriptors, and so loses the lock.
         """
         if any(map(self._is_lock_file, self._owner_fds)):
             return True
@@ -349,8 +367,9 @@ class EmbeddedNode:
             except BlockingIOError:
                 return False
             on_failure.callback(os.close, fd)
-            # If any user still has this descriptor number on record, the application must have closed that user's
-            # descriptor, and the number has been reused. Remove the stale record.
+            # The kernel has just given out `fd`, so that number was free. If an `EmbeddedNode` still lists the number
+            # in `_owner_fds`, the application must have closed that object's descriptor. Remove the stale number, or
+            # that object could later close the new descriptor.
             for node in [*_nodes, self]:
                 with suppress(ValueError):
                     node._owner_fds.remove(fd)  # noqa: SLF001
@@ -366,7 +385,7 @@ class EmbeddedNode:
         self._unlock()
         self._lock_identity = status
         self._owner_fds.append(fd)
-        if self._is_released:  # another thread may have released this user during this call
+        if self._is_released:  # another thread may have called `release` during this call
             self.release()
         return not self._is_released
 
@@ -409,7 +428,7 @@ class EmbeddedNode:
     # Starting and replacing the node
 
     def _is_running(self) -> bool:
-        """Return whether a node holds the lock on `embedded.toml`, or this user's child process is alive."""
+        """Return whether a node holds the lock on `embedded.toml`, or the node that this object started is alive."""
         with _fork_lock, suppress(FileNotFoundError), open(self._config, "rb", opener=open_own) as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -428,9 +447,10 @@ class EmbeddedNode:
             return True
 
     def _try_to_take_turn(self, turn: ExitStack) -> bool:
-        """Try to lock `node.lock` until `turn` is closed, and return whether that succeeded.
+        """Try to lock `node.lock` without waiting, and return whether that succeeded.
 
-        Closing `turn` deletes the file, so that a forked child cannot keep the turn.
+        On success, the lock is held until the caller closes `turn`. Closing `turn` also deletes the file. A forked
+        child may have inherited the locked descriptor, but its lock on a deleted file blocks nobody.
         """
         path = self._directory / "node.lock"
         with ExitStack() as stack, suppress(BlockingIOError, FileNotFoundError):
@@ -446,7 +466,7 @@ class EmbeddedNode:
         return False
 
     def _try_to_start_or_attach(self) -> bool:
-        """Make sure that a node runs with the given settings. Return False if another user has the turn."""
+        """Make sure that a node runs with the given settings. Return False if someone else holds `node.lock`."""
         if not self._try_to_take_turn(self._turn):
             return False
         self._choose_endpoint()
@@ -467,16 +487,20 @@ class EmbeddedNode:
         return True
 
     def _dismiss(self) -> None:
-        """Ask the running node to stop, and wait until it has. This user must have the turn."""
+        """Ask the running node to stop, and wait until it has stopped. The caller must hold `node.lock`."""
         with open(self._config, "a", encoding="utf-8", opener=open_own) as file:
             file.write(DISMISSED)
         if not wait_until(lambda: not self._is_running(), timeout_s=_TIMEOUT_S):
             raise OpenError(f"cannot replace the node of {self._directory}: it has not stopped in {_TIMEOUT_S:g} s")
 
     def _choose_endpoint(self) -> None:
-        """Agree with the other users on the node's socket, and create its directory. This user must have the turn."""
+        """Choose the path of the node's socket, and create its directory. The caller must hold `node.lock`.
+
+        Every process that opens the store must arrive at the same path.
+        """
         path = self._directory / "node.sock"
-        # A client would take a comma in the path for a separator between endpoints.
+        # Put the socket under /tmp if its path in the data directory is too long, or contains a comma. A client would
+        # read the comma as a separator between two endpoints.
         if len(os.fsencode(path)) > _SOCKET_PATH_BYTES_MAX or "," in str(path):
             digest = hashlib.sha256(os.fsencode(self._directory)).hexdigest()
             earlier_endpoints = f"{self._read(EMBEDDED_CONFIG)}\n{self.endpoint}"
@@ -484,9 +508,10 @@ class EmbeddedNode:
         self.endpoint = f"unix://{path}"
 
     def _try_settings(self) -> None:
-        """Raise `OpenError` if a dry run of the node refuses the settings.
+        """Raise `OpenError` if `kv-server --dry-run` refuses the settings.
 
-        This is checked before the running node is stopped, so that a typo does not interrupt the other users.
+        This is checked before the running node is stopped, so that a typo does not interrupt the other processes that
+        use the node.
         """
         with tempfile.TemporaryDirectory() as scratch:
             config = Path(scratch, "config")
@@ -505,9 +530,9 @@ class EmbeddedNode:
         return f"{_RELEASE_PREFIX}{RELEASE}\n{to_toml(self._settings | path_settings)}".encode()
 
     def _start(self) -> None:
-        """Start a node. This user must have the turn, and no node may be running."""
-        # An old node whose files were deleted does not count as running, but it keeps listening until it notices the
-        # deletion. Wait for it to stop.
+        """Start a node. The caller must hold `node.lock`, and no node may be running."""
+        # If the files of an old node were deleted, `_is_running` no longer detects that node. But the node keeps
+        # listening on the socket until it notices the deletion, so wait for it to stop.
         wait_until(lambda: not self._is_listening(), timeout_s=_RESTART_DELAY_MAX_S)
         if self._child is not None:
             processes.reap(self._child)
@@ -528,17 +553,18 @@ class EmbeddedNode:
 
     def _start_supervising(self) -> None:
         """Restart the node whenever it dies, in the background, until `release`."""
-        # Unlike `Thread.start`, this does not wait for the thread, which is safer in a child that has just forked.
+        # Use `_thread` directly. `Thread.start` would wait until the new thread is running, and it is safer not to wait
+        # in a process that has just been forked.
         _thread.start_new_thread(self._supervise, (os.getpid(),))
 
     def _supervise(self, pid: int) -> None:
-        """Poll the node and restart it when it has died, until this user is released. `pid` is this process's id."""
+        """Poll the node, and restart it whenever it has died. Return after `release`. `pid` is this process's id."""
         delay_s = 0.0
         restart_at = 0.0
         reaped_child: Process | None = None  # the last child that has been reaped
         was_dead = False
-        # Under gevent, this loop is a greenlet and survives a fork. It must stop in the child, which starts its own
-        # loop.
+        # Stop if the process has forked. Under gevent, this loop is a greenlet, and so keeps running in a forked child.
+        # That copy must end, because the child starts a new loop in `resume_after_fork`.
         while pid == os.getpid():
             threading.Event().wait(_POLL_INTERVAL_S)
             child = self._child
@@ -547,8 +573,8 @@ class EmbeddedNode:
                 delay_s = self._on_exit(child, last_delay_s=delay_s)
                 restart_at = monotonic_clock() + delay_s
             if self._is_released:
-                # If other users keep alive a node that this user started, keep polling, in order to reap it when it
-                # exits.
+                # This object no longer uses the node. But if it started the node and other users keep the node running,
+                # keep polling, so that the node's process is reaped when it exits.
                 if child is None or child == reaped_child:
                     return
                 continue
@@ -560,7 +586,9 @@ class EmbeddedNode:
                 elif monotonic_clock() >= restart_at:
                     is_owner = self._try_to_own()
                     is_dead = is_owner and not self._is_running()
-                    if is_dead and was_dead:  # wait for a second poll, in case the directory is being deleted
+                    # Restart only if the node was dead at the previous poll too. It may have died because its directory
+                    # is being deleted, and the extra poll gives `_is_deleted` time to notice that.
+                    if is_dead and was_dead:
                         self._restart()
                     was_dead = is_dead
             except (OSError, OpenError) as error:
@@ -577,13 +605,13 @@ class EmbeddedNode:
         return min(2 * last_delay_s + _POLL_INTERVAL_S, _RESTART_DELAY_MAX_S) if has_failed else 0.0
 
     def _restart(self) -> None:
-        """Start a node with the kept settings, unless another user has the turn or has already started a node."""
+        """Start a node with the settings in `settings.toml`, unless a node runs or someone else holds `node.lock`."""
         with ExitStack() as turn:
             has_turn = self._try_to_take_turn(turn)
             if not has_turn or self._is_running():
                 return
             with _fork_lock:
-                # Lock again, because the `owners.lock` that this user locked may have been deleted.
+                # Lock `owners.lock` again, because the file that was locked earlier may have been deleted.
                 is_owner = self._try_to_lock()
             if is_owner:
                 self._choose_endpoint()

@@ -19,8 +19,8 @@ Settings = dict[str, str | int]
 
 # The settings that `EmbeddedNode` derives from the directory's path. A caller cannot set them.
 OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
-# If a call passes `peers` or `join`, the kept values of all these settings are discarded, because the old and new
-# values could conflict.
+# The settings that say how a node finds its cluster. If a call passes `peers` or `join`, the values of all these
+# settings that were saved by earlier calls are discarded, because they could conflict with the new values.
 _MEMBERSHIP: Final = frozenset(("peers", "auto_join", "join", "replace", "learner"))
 
 

@@ -22,7 +22,8 @@ from kvstore.system.platform import limit_unsent_bytes
 # The maximum number of events that are parsed in one slice for a caller that has not logged in. Each event may start a
 # task, and such callers are allowed little memory.
 _ANONYMOUS_EVENTS_MAX: Final = 32
-# Buffers up to this size, such as one small call, are covered by the fixed charge for a connection.
+# A connection's account is not charged for buffers that total at most this size, which is enough for one small call.
+# The fixed amount of memory that is charged for every connection covers them.
 _UNCOUNTED_BYTES: Final = 4 << 10
 # Large responses are written in pieces of this size. About one piece waits in the socket's write buffer, and another in
 # the kernel.
@@ -107,7 +108,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             self._calls.end_all(Code.UNAVAILABLE, reason)
             self._connection.close(text=reason)
         self.flush()
-        # The client is not reading. Waiting for it to read and disconnect would keep the buffer in memory.
+        # Output is left in the write buffer, so the client is not reading. Abort the connection, because waiting for
+        # the client to read and disconnect would keep that buffer in memory.
         if self._transport.get_write_buffer_size():
             self.abort()
 
@@ -220,8 +222,9 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
                 self._on_sent(len(output))
                 self._transport.write(output)
             if self._is_write_buffer_full:
-                # A full write buffer holds back large responses, but not small responses and control frames. If those
-                # pile up, stop reading the requests that cause them.
+                # While the write buffer is full, large responses are held back, but small responses and control frames
+                # are still written to it. If the buffer keeps growing, stop reading the client's requests, which cause
+                # that output.
                 if self._transport.get_write_buffer_size() > 2 * _PIECE_BYTES:
                     self._transport.pause_reading()
                 break

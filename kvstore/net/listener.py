@@ -43,21 +43,22 @@ _TLS_HANDSHAKE_TIMEOUT_S: Final = 60.0
 It is long, because a client that opens thousands of connections at once is slow to finish each handshake. An unfinished
 connection is evicted sooner if a new connection needs its place.
 """
-# How many connections of one host may wait in the scheduler at once to begin a TLS handshake. More would only delay
-# each other.
+# How many connections of one host may wait in the scheduler at once to begin a TLS handshake. If more handshakes began
+# together, they would only delay each other.
 _STARTING_MAX: Final = 16
 _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
 """Approximate memory of an idle connection."""
 _TLS_BYTES: Final = 40 << 10  # the additional memory of a connection with TLS
-# Anonymous connections are evicted first if there are more of them than the connection limit divided by this number.
-# With a limit of 800 connections, that is if more than 100 are anonymous.
+# At the connection limit, connections that have not logged in are evicted first if they number more than the limit
+# divided by this constant. For example, with a limit of 800, they are evicted first if there are more than 100 of them.
 _ANONYMOUS_DIVISOR: Final = 8
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
 """How many connections are accepted in one iteration of the event loop.
 
-It is small, because an evicted connection frees its file descriptor only in the next iteration.
+The number is small, because each new connection may evict an existing connection, whose file descriptor is freed only
+in the next iteration. Until then, both connections hold a descriptor.
 """
 _EVICTION_SAMPLE: Final = 256  # connections examined in one search for an idle one
 _EVICTABLE_AFTER_IDLE_S: Final = 0.1
@@ -145,9 +146,10 @@ class _Connection:
     host: str
     accepted_at: float
     grace_from: float = math.inf
-    """The loop time at which the client's grace period for logging in started.
+    """The loop time from which the client has `_LOGIN_GRACE_S` to log in.
 
-    It is infinity while the connection waits for this node, so that the wait is not held against the client.
+    It is infinity while this node is delaying the connection's set-up, so that the delay does not use up the client's
+    time.
     """
     account: Account = field(init=False)
     transport: asyncio.Transport | None = None
@@ -171,7 +173,8 @@ class _Connection:
         if self.handshake is not None:
             self.handshake.cancel()
             return
-        # The event loop owns the socket, so only shut it down. The loop closes it when it reads the end of file.
+        # The connection has no transport yet, but the event loop may already be using the socket, so do not close the
+        # socket here. Only shut it down. The loop closes it when it reads the end of file.
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_RDWR)
 
@@ -277,7 +280,10 @@ class Listener:
         await asyncio.gather(*self._establishing.values(), return_exceptions=True)
 
     async def _accept_in_turns(self, listening: socket.socket) -> None:
-        """Run the accept loop on an account of the anonymous pool, so that accepting takes turns with other work."""
+        """Run the accept loop under the scheduler, so that accepting connections takes turns with other work.
+
+        The loop's time is charged to the anonymous pool, the budget for connections that have not logged in.
+        """
         group = self._scheduler.group(self._pool, "node", "accept")
         account = self._scheduler.shared_account(group)
         await account.spawn(self._accept_loop(listening))
@@ -323,7 +329,7 @@ class Listener:
         account.hold(_idle_bytes(tls))
 
     async def _wait_for_room_in_pool(self) -> None:
-        """Wait until an eighth of the anonymous pool's memory is free, so that connections can buffer their input.
+        """Wait until an eighth of the memory for anonymous connections is free, so that they can buffer their input.
 
         Meanwhile, evict connections that have not logged in within `_LOGIN_GRACE_S`.
         """
@@ -349,8 +355,9 @@ class Listener:
                 anonymous_connection = self._by_account[self._pool.pick_victim()]
                 # An anonymous connection counts as idle since it was accepted, even if it has a call open.
                 candidates = {anonymous_connection: anonymous_connection.accepted_at}
-                # The anonymous connection will soon be old enough to evict, so let the new connection wait without a
-                # time limit.
+                # The candidate can be evicted as soon as it is `_EVICTABLE_AFTER_IDLE_S` old. So the new connection
+                # should wait for that, and never be refused. An infinite arrival time disables the limit on its wait
+                # below.
                 arrived_at = math.inf
             else:
                 candidates = _sample_idle(self._connections) or self._connection_of_hoarder(for_host=host)
@@ -360,7 +367,7 @@ class Listener:
                 logger.warning("connection limit reached, closing an idle connection; check ulimit -n", extra=fields)
                 self._evict(victim, f"kvstore: the limit of {self._limit} connections is reached")
             elif candidates and arrived_at > cutoff:  # the new connection has waited less than _EVICTABLE_AFTER_IDLE_S
-                # It is too early to tell whether the candidates stay idle.
+                # No candidate has been idle for long enough yet. Wait, and see whether one of them stays idle.
                 await asyncio.sleep(_EVICTABLE_AFTER_IDLE_S / 4)
             else:
                 logger.warning("connection limit reached, refusing a connection; check ulimit -n", extra=fields)
@@ -368,9 +375,10 @@ class Listener:
         return True
 
     def _connection_of_hoarder(self, *, for_host: str) -> dict[_Connection, float]:
-        """Return a connection to evict, with its accept time, if one caller holds over half of the connection limit.
+        """If one caller holds over half of the connection limit, return one of its connections to evict.
 
-        The result is empty if there is no such caller, or if that caller is `for_host`, the host of the new connection.
+        The result maps that connection to the time at which it was accepted. It is empty if there is no such caller, or
+        if the caller is `for_host`, the host of the new connection.
         """
         callers = [child for child in self._scheduler.root.children.values() if isinstance(child, Group)]
         caller = max(callers, key=lambda group: group.connections)
@@ -449,9 +457,9 @@ class Listener:
     async def _wait_to_start(self, account: Account) -> None:
         """Wait for a time slice in which to begin a TLS handshake.
 
-        If many connections of the host are waiting, the handshakes that are already in progress go first. Otherwise
-        thousands of handshakes would all take their costly first step before any of them took its second step, and they
-        would time out.
+        If many connections from the same host are waiting, the handshakes that are already in progress go first. A
+        handshake takes several steps, and the first step is costly. Without this rule, the node could run the first
+        step of thousands of handshakes before it finished any of them, and the handshakes would time out.
         """
         starting = self._starting.setdefault(account.host, asyncio.Semaphore(_STARTING_MAX))
         is_crowded = starting.locked()

@@ -21,8 +21,9 @@ _CLIENT_AND_PEER_OFFSETS: Final = (0, 1)  # from a node's first port
 class ReservedBasePort(int):
     """The first port of a block, reserved against other callers of `free_base_port` while this object lives.
 
-    The TCP ports of a stopped node look free, so they cannot show that the block is taken. The reservation therefore
-    binds a UDP socket to the base port, which makes the same reservation fail in any other process.
+    Checking whether a block's TCP ports are in use is not enough, because the ports of a temporarily stopped node look
+    free. So this object binds a UDP socket to the base port. Any other process that tries to reserve the block fails to
+    bind the same UDP port.
 
     Pass `int(port)` to `getaddrinfo`, which rejects subclasses of int.
     """

@@ -55,12 +55,13 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self.account = account
         self._peername = peername
         self._protocol = protocol
-        # Each step, with the bytes of input that it holds.
+        # The queued work, such as delivering input. Each item is a function and the size of the input that it holds.
         self._steps: deque[tuple[Callable[[], object], int]] = deque()
         self._is_waiting = False  # whether `_steps` wait for their turn; the socket is not read meanwhile
         self._is_paused = False  # whether the layer above has called `pause_reading`
         self._memory_wait: asyncio.Task[None] | None = None
-        # The largest amount of memory that an upload waits for. A larger amount may never be free all at once.
+        # The most free memory that a partly received request waits for, even if it needs more. A larger amount might
+        # never be free all at once.
         self._awaitable_bytes = account.scheduler.memory.gauge.usable_bytes // 2
 
     def defer(self, step: Callable[[], object]) -> None:
@@ -72,10 +73,10 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
                 asyncio.get_running_loop().call_soon(self.account.run, self._run_step)
 
     def expect(self, missing_bytes: int) -> None:
-        """Reserve memory for the `missing_bytes` of the requests that have arrived in part.
+        """Reserve memory for the `missing_bytes` that partly received requests still lack.
 
-        If there is not enough memory, stop reading until there is. Otherwise the node's memory could fill up with parts
-        of requests, none of which can be served.
+        If there is not enough memory, stop reading until there is. Without the reservation, the node's memory could
+        fill up with parts of requests, none of which can be served.
         """
         account = self.account
         size = _UPLOAD_COPIES * missing_bytes
@@ -95,9 +96,9 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
             self._wait_for_memory(lambda: account.can_reserve_upload(awaited_bytes), reserve_bytes=size)
 
     def can_expect(self, missing_bytes: int) -> bool:
-        """Return whether the memory for `missing_bytes` more of an upload is available now, or can be waited for.
+        """Return whether `expect(missing_bytes)` could reserve the memory that it needs, either now or after a wait.
 
-        It can be waited for if it is at most half of the usable memory.
+        Waiting counts as an option only if the reservation is at most half of the node's usable memory.
         """
         size = _UPLOAD_COPIES * missing_bytes
         reserved_bytes = self.account.reserved_bytes
@@ -144,9 +145,10 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._continue()
 
     def _take_input(self, step: Callable[[], object]) -> None:
-        """Call `step`, and pause reading if it has taken memory while the node is short of memory.
+        """Call `step`, which processes input, and pause reading afterwards if necessary.
 
-        Reading resumes when there is enough memory again, or when the memory that the step took has been freed.
+        Reading is paused if `step` has increased the connection's memory use while the node is short of memory. Reading
+        resumes when the node has enough memory again, or when the additional memory has been freed.
         """
         account = self.account
         held_bytes_before = account.held_bytes - account.unsent_bytes
@@ -183,8 +185,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
     def get_buffer(self, _size_hint: int) -> memoryview:
         """Return the buffer for one read. When memory is short, limit it to a connection's share of the free memory."""
         account = self.account
-        # Keep an anonymous caller's reads small. TLS decrypts a whole read without pausing, which takes long if the
-        # read consists of tiny records.
+        # Keep the reads small if the caller has not logged in. TLS decrypts all data of one read without pausing, and
+        # that takes long if the data consists of many tiny TLS records.
         if account.is_anonymous:
             return _read_buffer.view[:_READ_BYTES_MIN]
         if account.scheduler.memory.is_under_pressure and not account.is_exempt:
@@ -219,7 +221,10 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._protocol.data_received(data)
 
     def eof_received(self) -> bool | None:
-        """Pass the end of the input on. It cannot overtake queued steps: the socket is not read while they wait."""
+        """Tell the layer above that the input has ended.
+
+        No earlier input can still be queued, because the socket is not read while any input is waiting.
+        """
         return self._protocol.eof_received()
 
     def pause_writing(self) -> None:

@@ -1,10 +1,15 @@
 """Paces the set-up of new connections, so that a burst of them does not starve the established connections.
 
 The scheduler shares time among all connections that have work waiting. Letting hundreds of new connections in at once
-would cause two problems. First, each of them would finish its set-up late. Second, if the process stalls while it
-serves an established connection, that connection is charged for the stall. It then waits until every other waiting
-connection has had as much time, that is, for the length of the stall times their number. Its client could lose a lease
-meanwhile. So a new connection starts only when few other new connections are waiting in the scheduler.
+would cause two problems:
+
+- Each new connection would get so little time that it would finish its set-up late.
+- An established connection could be locked out. If the process stalls while it serves a connection, the stall is
+  charged to that connection. The connection is not served again until every other waiting connection has had as much
+  time. After a stall of 0.1 s with 300 connections waiting, that can take 30 s, and the client could lose a lease
+  meanwhile.
+
+So a new connection starts only when few other new connections are waiting in the scheduler.
 
 The kernel's backlog cannot serve as the queue, because it has a single order for all callers. A caller that kept its
 new connections busy would keep all other callers out. In this queue, hosts take turns, and no connection waits for more
@@ -20,10 +25,11 @@ from kvstore.callers import Account, Scheduler
 NEW_WAITING_MAX: Final = 16
 """How many new connections may wait in the scheduler before further ones are held back."""
 WAIT_MAX_S: Final = 3.0
-"""The longest time for which a connection is held back.
+"""The longest time for which a new connection is held back.
 
-It is below the usual timeout of a call. Taking turns by host does not help a client that shares a proxy's address with
-a flood of connections, and that client's call should still succeed.
+Hosts take turns in the queue, but that does not help a client that is behind the same proxy as a flood of connections,
+because they all count as one host. This limit is below the usual timeout of a call, so that the call of such a client
+still succeeds.
 """
 _SET_UP_S: Final = 0.01  # A connection no longer counts as new once it has used this much of the node's time.
 _POLL_S: Final = 0.01

@@ -58,9 +58,10 @@ class Acceptor:
             Whether the ballot was promised.
         """
         if message.ballot < self.promised:
-            # Safety would allow sending this Nack at once. It waits for the disk because this node may be a candidate
-            # itself, whose own Prepare is still waiting for the disk. If the Nack arrived before that Prepare, the
-            # rejected node would campaign again, and the two candidates would keep preempting each other.
+            # Safety would allow sending this Nack at once, but it waits for the disk so that it cannot overtake a
+            # Prepare. This node may be a candidate itself, with a Prepare that is still waiting for the disk. If the
+            # Nack arrived before that Prepare, the rejected node would campaign again, and the two candidates would
+            # keep preempting each other.
             self._outbox.send_when_durable(sender, Nack(self.promised))
             return False
         self._promise(message.ballot)
@@ -110,7 +111,8 @@ class Acceptor:
     def _must_abstain(self, message: Accept, stored: AcceptedValue | None, decided_end: Slot) -> bool:
         """Return whether to ignore an Accept that the promise allows. Not voting is always safe (§2.2)."""
         # Slots below `first_slot` are already decided and have been deleted from the log. Slots far ahead of
-        # `decided_end` are refused because every undecided vote stays in memory, which would grow without bound.
+        # `decided_end` are refused too. Every vote stays in memory until its slot is decided, so without this limit the
+        # memory use of a lagging node would grow without bound.
         if not self.first_slot <= message.slot < decided_end + self._config.lookahead_slots:
             return True
         # A vote must not overwrite a decided value. The promise alone does not prevent that, because the value may have
@@ -137,8 +139,10 @@ class Acceptor:
     def is_safe_to_decide(self, slot: Slot) -> bool:
         """Return False while the log on disk may still hold a different, older value for `slot`.
 
-        The state machine can reach disk before the log does. If the slot were applied now and the node crashed, the
-        restarted node would send its peers the older value as the decided one and break the Agreement invariant.
+        Suppose that the slot were applied now, and the node crashed after the state machine had reached the disk but
+        before the log had. After the restart, the slot would count as decided, while the log still held the older
+        value. The node would send that older value to lagging peers as the decided value, and they would disagree with
+        the rest of the cluster.
         """
         write_id = self._pending_overwrites.get(slot)
         if write_id is not None and self._barrier.is_durable(write_id):

@@ -29,7 +29,7 @@ class CatchUpScheduler:
         self._source: AcceptorId | None = None
         self.retry_at: float | None = None  # earliest time of the next request; None means immediately
         self._page_start: Slot | None = None  # the first slot of the request in flight, or None without a request
-        self._asked_at: dict[AcceptorId, float] = {}  # when each peer was first asked for that page
+        self._asked_at: dict[AcceptorId, float] = {}  # when each peer was first asked for `_page_start`
         self._round_trip_s = 0.0  # how long the last page took to arrive
         self.window = Window(config, bytes_max=config.page_bytes_max)
         self._empty_responses = 0
@@ -114,7 +114,7 @@ class CatchUpScheduler:
         self.window = Window(self._config, bytes_max=self._config.page_bytes_max)
 
     def _rotate_source(self, peers: tuple[AcceptorId, ...]) -> None:
-        self._reset_window()  # the window was measured on the link to the previous peer
+        self._reset_window()  # the limit on the size of a page was tuned to the link to the previous peer
         if self._source in peers:
             self._source = peers[(peers.index(self._source) + 1) % len(peers)]
         else:

@@ -37,7 +37,8 @@ class ConfigurationSchedule:
     def at(self, slot: Slot) -> Configuration:
         """Return the configuration in effect at `slot`.
 
-        The result can still change until the slot α positions earlier is decided.
+        The result is final only once slot `slot - α` is decided. Until then, an undecided slot may hold a new
+        configuration that applies to `slot`.
         """
         for entry in reversed(self._entries):
             if entry.from_slot <= slot:
@@ -59,9 +60,9 @@ class ConfigurationSchedule:
         """Schedule a configuration decided in `slot` to take effect α slots later, unless it is outdated.
 
         A configuration is outdated if its epoch is not higher than the newest decided epoch. For example, a leader
-        proposes epoch 5 and is deposed, and its successor gets a different epoch 5 decided. A later phase 1 can still
-        find the first proposal and get it chosen. That proposal would undo the successor's change, so it is treated as
-        a no-op.
+        proposes a configuration with epoch 5 and is deposed. The next leader gets a different configuration with epoch
+        5 decided. A later phase 1 can still find the first proposal and get it chosen in a later slot. Using the first
+        proposal would undo the second leader's change, so it is treated as a no-op.
 
         Returns:
             Whether the configuration was scheduled.

@@ -128,14 +128,14 @@ class Paxos:
 
         Call this about once per heartbeat interval while the message is arriving.
 
-        Set `may_be_decided` if the incomplete message could be a `Decided` message, because it arrives on the
-        connection that carries catch-up. This node then keeps waiting for it, instead of requesting the same slots
-        again.
+        Set `may_be_decided` if the message is arriving on the connection that carries catch-up, and so could be a
+        `Decided` message, the response to a request for missing slots. This node then keeps waiting for the response,
+        instead of requesting the same slots again.
         """
         self._advance_clock(now)
         self._on_sign_of_life(peer)
-        # The peer's later messages are queued behind the large one, so it gets no replies for now. Tell it that this
-        # node is alive.
+        # The peer's later messages, such as heartbeats, are queued behind the large message, so this node cannot answer
+        # them yet. Tell the peer that this node is alive nevertheless.
         self._outbox.send(peer, Receiving())
         if may_be_decided:
             self._catch_up.on_partial_response(peer, self._now)
@@ -175,9 +175,11 @@ class Paxos:
         """Request a read index for a linearizable read (Raft thesis, §6.4).
 
         The index is reported once a quorum has confirmed that this node is still the leader. If a follower has
-        requested the index, pass that follower as `asker`. The follower then counts towards the quorum without
-        answering a heartbeat, unless it has promised a higher ballot. The index is therefore valid only for the reads
-        that were waiting at that follower when it sent the request.
+        requested the index, pass that follower as `asker`. Unless the follower has promised a higher ballot, its
+        request counts as its confirmation, so it need not answer a heartbeat.
+
+        A confirmation covers only the reads that arrived before it was given. With an `asker`, the index is therefore
+        valid only for the reads that were already waiting at the follower when the follower sent its request.
 
         Returns:
             An id that later appears in `Effects.reads_ready` or `Effects.reads_failed`.
@@ -191,12 +193,13 @@ class Paxos:
     def confirm_ballot(self, now: float) -> ReadId:
         """Ask a quorum to confirm that no higher ballot had completed phase 1 when this call was made.
 
-        This is a weaker check than `confirm_leadership`. The index in its result covers the values that were chosen
-        under earlier leaders. It need not cover this leader's own proposals, so it cannot serve a linearizable read.
+        This is a weaker check than `confirm_leadership`. The resulting `ReadReady.index` covers the values that were
+        chosen under earlier leaders, but may not cover this leader's own proposals. The index therefore cannot be used
+        for a linearizable read.
 
-        In return, the check needs only heartbeat replies and waits for no disk write. There are two exceptions: a new
-        leader must first decide the slots that it found in phase 1, and during a change of configuration this method
-        behaves like `confirm_leadership`.
+        The advantage is that the check normally needs only heartbeat replies, and waits for no disk write. There are
+        two exceptions. A new leader must first decide the slots that it found in phase 1. And during a change of
+        configuration, this method behaves like `confirm_leadership`.
 
         Returns:
             An id that later appears in `Effects.reads_ready` or `Effects.reads_failed`.
@@ -456,8 +459,8 @@ class Paxos:
     def _on_accepted(self, sender: AcceptorId, message: Accepted) -> None:
         """Count a vote, either as the leader or as a follower that receives the leader's vote.
 
-        If a peer sends a vote in a ballot that it leads itself, that peer is a leader that shares its vote with this
-        node (see `shared_votes`). Every other vote goes to this node's proposer.
+        Every ballot contains the id of its leader. If that id is the sending peer's, the peer is a leader that is
+        sharing its own vote with this node (see `shared_votes`). Every other vote goes to this node's proposer.
         """
         is_from_peer = sender != self._acceptor_id
         is_in_own_ballot = sender == message.ballot.acceptor_id
@@ -491,7 +494,8 @@ class Paxos:
     def _request_missing_slots(self) -> None:
         if self._catch_up.is_idle(self._learner.decided_end):
             return
-        # Fetch from the first slot not yet learned. Undecided slots below that one are only waiting for a log write.
+        # Fetch from the first slot whose chosen value is unknown. This node already has the values of any undecided
+        # slots before that slot, and will decide them once they are written to its log.
         learned_end = self._learner.learned_end
         source = self._catch_up.start_request(learned_end=learned_end, peers=self._catch_up_peers, now=self._now)
         if source is not None:
@@ -506,8 +510,9 @@ class Paxos:
         """
         election = self._election
         election.detector.heard_from(peer, self._now)
-        # A large message can also delay an election. If this node is a candidate, the message may be a long Promise. If
-        # this node has promised the peer's ballot, the message may be the peer's first Accept as leader.
+        # A large message can also delay an election that is making progress, so give that election more time. If this
+        # node is a candidate, the large message may be a Promise with many votes. If this node has promised the peer's
+        # ballot, the large message may be the peer's first Accept as leader.
         is_electing = self._proposer.role is Role.CANDIDATE or peer == self._acceptor.promised.acceptor_id
         if election.leader == peer:
             election.follow(election.ballot, self._now)
@@ -518,7 +523,8 @@ class Paxos:
         # Forget the leader, which has timed out, even if this node turns out to be unable to campaign.
         self._election.set_leader(None, self._election.ballot)
         if self._acceptor.promised > self._barrier.durable_promise:
-            # This node's promise is not durable yet. A new campaign would only wait for the same disk.
+            # Do not start a pre-vote while this node's latest promise is still waiting for the disk. A new campaign
+            # would begin with another promise, which would have to wait for the same disk.
             self._election.restart_timer(Delay.CAMPAIGN, self._now)
             return
         was_candidate = self._proposer.role is Role.CANDIDATE
@@ -559,7 +565,10 @@ class Paxos:
 
     @property
     def _catch_up_peers(self) -> tuple[AcceptorId, ...]:
-        """The other members, plus the leader if it joined in a configuration that this node has not learned yet."""
+        """The peers from which this node can fetch missing slots: the other members, and the leader.
+
+        The leader is not among the known members if it joined in a configuration that this node has not learned yet.
+        """
         members = self._learner.configurations.members_of_undecided_slots(self._learner.decided_end)
         peers = tuple(member for member in members if member != self._acceptor_id)
         leader = self._election.leader

@@ -16,12 +16,13 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig
 class FailureDetector:
     """Counts a peer as alive for one election timeout after each sign of life.
 
-    There are two signs of life: a message of the current ballot between a leader and its follower, and a large message
-    that is still arriving. Other messages do not show that the peer still leads or follows. For example, a deposed
-    leader sends PreVote, and so does a follower that no longer hears the leader.
+    There are two signs of life. One is a message that a leader and its follower exchange in the current ballot. The
+    other is part of a large message that is still arriving. Other messages do not count, because they do not show that
+    the peer still leads or follows. For example, a PreVote may come from a leader that has been deposed, or from a
+    follower that no longer hears the leader.
 
-    This timeout does not adapt to the round-trip time. High latency delays all heartbeats alike, so the gaps between
-    them stay the same.
+    The detector uses the configured election timeout, and does not adapt it to the round-trip time. High latency delays
+    all heartbeats alike, so the gaps between them stay the same.
     """
 
     def __init__(self, config: PaxosConfig) -> None:
@@ -122,8 +123,8 @@ class Election:
     def _draw_s(self, delay: Delay) -> float:
         lowest, highest, unit = delay.value
         factor: float = self._rng.uniform(lowest, highest)
-        # The adaptive delays apply when an election is already under way. They therefore leave out `campaign_delay_s`,
-        # whose purpose is to let other voters campaign first.
+        # `campaign_delay_s` lets other voters start an election before this node does. The delays that use the adaptive
+        # timeout apply when an election is already under way, so `campaign_delay_s` is not added to them.
         if unit is Unit.ADAPTIVE_TIMEOUT:
             return factor * self._timeouts.election_timeout_s
         unit_s = self._config.heartbeat_s if unit is Unit.HEARTBEAT else self._config.election_timeout_s
@@ -185,8 +186,8 @@ class Election:
     def on_pre_vote_granted(self, now: float) -> None:
         """Postpone this node's own pre-vote after granting a peer's pre-vote, to give that peer time to win.
 
-        Only the first grant postpones it. Otherwise a peer that keeps trying in vain could hold this node back forever,
-        although this node may be the only one that can reach a quorum.
+        Only the first grant postpones this node's pre-vote. Otherwise a peer that keeps starting pre-votes and losing
+        them could postpone it forever, although this node may be the only one that can reach a quorum.
         """
         if not self._has_postponed_pre_vote:
             self._has_postponed_pre_vote = True

@@ -39,8 +39,8 @@ class Window:
             return
         allowed_s = self._idle_round_trip_s + self._delay_max_s
         if round_trip_s <= allowed_s:
-            # The window grows to at most four times the data that was actually sent. If the window is mostly unused, a
-            # fast round trip does not show that the link could carry more.
+            # Grow the window, but not beyond four times the data that was actually sent. If little data was sent, a
+            # fast round trip does not show that the link could carry a full window.
             grown = max(self.bytes, size_bytes) * allowed_s / max(round_trip_s, allowed_s / 2)
             self.bytes = max(self.bytes, min(int(grown), 4 * size_bytes, self._bytes_max))
         elif self.bytes > self._bytes_min:
@@ -56,14 +56,15 @@ class _Mark(NamedTuple):
 
     heartbeat_number: int
     sent_bytes: int  # the total size of the Accepts sent before that heartbeat
-    ahead_bytes: int  # how many of those bytes were not yet known to be delivered
+    ahead_bytes: int  # the part of `sent_bytes` that was still in flight when the heartbeat was sent
 
 
 class AcceptFlow:
     """Tracks the Accepts on their way to one member.
 
-    A reply to a heartbeat shows that the Accepts sent before that heartbeat have left the link. Votes cannot show this,
-    because a member does not vote for every Accept.
+    A heartbeat queues on the link behind the Accepts that were sent before it. A reply to the heartbeat therefore shows
+    that those Accepts are no longer in flight. Votes are not used for this purpose, because a member does not vote for
+    every Accept that it receives.
     """
 
     def __init__(self, config: PaxosConfig) -> None:

@@ -60,8 +60,9 @@ class Follower:
             self._proposer.step_down_if_preempted(ballot, now)
             self._election.set_leader(None, ballot)
         if self._election.leader is None:
-            # A candidate fetches a long promise in pages, with one Prepare per page. Each Prepare therefore shows that
-            # the campaign is making progress, so give the candidate more time.
+            # If this node's votes do not fit in one Promise, the candidate fetches them in pages, with one Prepare per
+            # page. Even a repeated Prepare can thus mean that the campaign is making progress, so give the candidate
+            # more time.
             self._election.restart_timer(Delay.CAMPAIGN, now)
 
     def follow(self, sender: AcceptorId, message: Accept | Heartbeat, now: float) -> None:
@@ -76,8 +77,9 @@ class Follower:
     def decide_announced(self) -> None:
         """Decide the slots that the leader has announced as decided, after catch-up has filled a gap before them.
 
-        Slots are decided in order. If this node has votes in slots 8 and 9 but lacks slot 7, it can act on the
-        announcement of all three only once it has fetched slot 7.
+        For example, the leader announces that slots 7 to 9 are decided, and this node has voted in slots 8 and 9 but
+        missed slot 7. Slots are decided in order, so this node can decide slots 8 and 9 only once it has fetched slot
+        7.
         """
         ballot, end = self._announced
         # As in `on_heartbeat`, ignore a leader whose ballot is below the promised ballot.

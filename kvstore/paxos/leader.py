@@ -66,7 +66,10 @@ class FollowerProgress:
 
 @dataclass(slots=True)
 class PendingTransfer:
-    """A leadership transfer in progress. The Transfer message is `sent` once no slots are in flight."""
+    """A leadership transfer in progress.
+
+    The leader sends the Transfer message to `target` once no slots are in flight, and then sets `sent`.
+    """
 
     target: AcceptorId
     deadline: float
@@ -124,7 +127,10 @@ class LeaderState:
         return tuple(c for c in active if not is_quorum(c, self.phase_one.promised_by))
 
     def skip_reported_slots(self) -> None:
-        """Move `next_slot` past the slots reported as decided by a promise that arrived after the election."""
+        """Move `next_slot` past all slots that a promise has reported as decided.
+
+        This is needed when a promise arrives late, after this node has become the leader.
+        """
         self.next_slot = max(self.next_slot, self.phase_one.reported_decided_end)
 
     def next_recovered_value(self) -> Value | None:
@@ -162,13 +168,14 @@ class LeaderState:
                 proposal.chosen = is_quorum(self.configurations.at(slot), proposal.accepted_by)
 
     def decision_implies_higher_ballot(self, slot: Slot, value: Value) -> bool:
-        """Return whether `value` being chosen in `slot` proves that a higher ballot exists.
+        """Return whether the fact that `value` was chosen in `slot` proves that a higher ballot exists.
 
         Phase 1 finds every value chosen in a lower ballot. So if this leader neither found nor proposed the chosen
         value, the value was chosen in a higher ballot.
 
-        The leader must then step down. Its followers may have accepted a different value from it in that slot. If it
-        announced the slot as decided, they would decide that different value and break the Agreement invariant.
+        In that case the leader must step down, because it may have proposed a different value in that slot. When a
+        leader announces a slot as decided, each follower decides the value that it accepted from that leader. These
+        followers would thus decide a value that was not chosen.
         """
         proposal = self.in_flight.get(slot)
         if proposal is not None:
@@ -214,8 +221,9 @@ class LeaderState:
         These are the Accepts that `try_send` withheld earlier, and the Accepts that were lost.
 
         A timer alone cannot tell that an Accept was lost, because the Accept may still be queued on a slow link. An
-        Accept therefore counts as lost only if the member has answered a heartbeat that was sent after it, and the
-        member's vote cannot still be waiting for the member's disk.
+        Accept without a vote therefore counts as lost only if two conditions hold. First, the member has answered a
+        heartbeat that was sent after the Accept. Second, the missing vote cannot be explained by an unfinished sync of
+        the member's log.
         """
         due = []
         for slot, proposal in self.in_flight.items():
@@ -238,12 +246,12 @@ class LeaderState:
         """Return whether `member` has voted in a higher slot, for an Accept that was sent after the Accept of `slot`.
 
         A member sends its votes in the order in which the Accepts arrived. So if a later vote has arrived, the missing
-        vote in `slot` is not waiting for the member's disk. The flag `is_syncing` is not enough to find that out,
-        because new Accepts can keep a slow disk busy all the time.
+        vote in `slot` is not just waiting for the member's disk. The leader cannot simply wait for a heartbeat reply
+        without `is_syncing` instead, because new Accepts can keep a slow disk syncing all the time.
 
-        The leader records only the number of the last heartbeat before each Accept, or before its latest repetition. An
-        Accept therefore counts as later only if a heartbeat was sent between the two Accepts. If the link reorders
-        messages, the worst result is that an Accept is repeated needlessly.
+        The leader does not record the exact order in which it sent or repeated the Accepts, but only which heartbeat
+        preceded each of them. An Accept therefore counts as later only if a heartbeat was sent between the two Accepts.
+        If the link reorders messages, the worst result is that an Accept is repeated needlessly.
         """
         sent_after = self.in_flight[slot].sent_after[member]
         return any(
@@ -265,7 +273,10 @@ class LeaderState:
             follower.flow.on_heartbeat_sent(self.heartbeat_number)
 
     def schedule_announcement(self, deadline: float) -> None:
-        """Schedule a heartbeat for `deadline`, unless an Accept carries `decided_end` to the followers first."""
+        """Schedule a heartbeat that tells the followers the new `decided_end` no later than `deadline`.
+
+        If an Accept is sent before then, the Accept carries `decided_end`, and this extra heartbeat is canceled.
+        """
         self._announce_at = min(self._announce_at, deadline)
 
     def mark_announced(self, decided_end: Slot) -> None:

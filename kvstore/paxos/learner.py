@@ -79,7 +79,10 @@ class Learner:
             self._evict_oldest()
 
     def _settle_proposals(self, slot: Slot, value: Value) -> ProposalId | None:
-        """Return the id of this node's proposal that won `slot`, if any. Report its other proposals there as lost."""
+        """Return the id of this node's proposal that won `slot`, or None if none of its proposals won.
+
+        All other proposals that this node made for the slot are reported as lost.
+        """
         winner = None
         for proposal_id, proposed in self._proposals.pop(slot, ()):
             if proposed == value:
@@ -109,7 +112,10 @@ class Learner:
 
     @property
     def learned_end(self) -> Slot:
-        """The first slot whose chosen value is unknown. Undecided slots below it are waiting for a log write."""
+        """The first slot whose chosen value this node does not know.
+
+        This is higher than `decided_end` while a known value must be written to the log before its slot can be decided.
+        """
         slot = self.decided_end
         while (stored := self._acceptor.accepted.get(slot)) is not None and stored.learned:
             slot = Slot(slot + 1)
@@ -120,8 +126,8 @@ class Learner:
 
         The leader reports only that the slots are decided, and not their values, so this node takes each value from its
         own vote. A vote in `ballot` or higher is certain to hold the chosen value ("Paxos Made Simple", §2.2, P2b). A
-        vote in a lower ballot may be for a value that was never chosen. Deciding stops at the first slot that has such
-        a vote or no vote, and catch-up then fetches that slot.
+        vote in a lower ballot may be for a value that was never chosen. This method therefore stops at the first slot
+        in which this node has no vote, or only a vote in a lower ballot. Catch-up later fetches that slot from a peer.
         """
         slot = self.decided_end
         while slot < end:

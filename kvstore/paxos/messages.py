@@ -135,9 +135,9 @@ class HeartbeatReply:
 
 @immutable
 class Receiving:
-    """Tells a peer that a large message which it sent is still arriving at this node.
+    """Tells a peer that this node is in the middle of receiving a large message from that peer.
 
-    This shows the peer that this node is alive. Unlike a HeartbeatReply, it does not confirm the peer's leadership.
+    The peer learns from it that this node is alive. Unlike a HeartbeatReply, it does not confirm the peer's leadership.
     """
 
 

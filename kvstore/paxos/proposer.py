@@ -145,8 +145,8 @@ class Proposer:
         elif self.role is Role.CANDIDATE and self._is_quorum(phase_one.promised_by):
             self._become_leader(phase_one, now)
         elif self.role is Role.CANDIDATE and sender == self._acceptor_id:
-            # The local promise has just become durable. Extend the campaign by the time that this took, because the
-            # peers may need just as long to write their promises.
+            # This node's own promise has just become durable, so its Prepares are leaving only now. The peers may need
+            # just as long to write their promises, so extend the campaign by the time that the local write took.
             self._election.deadline += now - self._campaign_started_at
 
     def _become_leader(self, phase_one: PhaseOne, now: float) -> None:
@@ -229,8 +229,8 @@ class Proposer:
             is_decided = self._learner.decide_chosen(proposal.value, ballot=leader_state.ballot)
             if not is_decided:
                 break  # A write to the local log must finish first.
-            # Announce the decision at once if a follower is waiting for it. For a value recovered in phase 1, the
-            # leader does not know which followers are waiting, so it assumes that one is.
+            # Announce the decision at once if a follower's client is waiting for this value. For a value that an
+            # earlier leader proposed and phase 1 recovered, this leader cannot tell, so it also announces at once.
             is_awaited = proposal.awaited_by or self._learner.decided_end <= leader_state.phase_one.recovered_end
             leader_state.schedule_announcement(now if is_awaited else now + self._config.announce_delay_s)
 
@@ -357,9 +357,9 @@ class Proposer:
     def _cannot_make_progress(self, leader_state: LeaderState, now: float) -> bool:
         if not self._is_quorum([self._acceptor_id, *self._detector.alive(now)]):
             return True  # this leader has lost contact with a quorum (CheckQuorum in the Raft thesis, §6.2)
-        # The leader must fetch the slots that a promise reported as decided, but the only node that decided them may be
-        # down. Stepping down leads to a new phase 1, which can recover those slots from the votes of the remaining
-        # acceptors.
+        # If a promise reported slots as decided, the leader must fetch their values from a peer instead of proposing in
+        # them. But the only node that has decided them may have gone down since. So if the leader stays stuck on those
+        # slots, it steps down. The next phase 1 can recover them from the votes of the remaining acceptors.
         return (
             self._learner.decided_end < leader_state.phase_one.reported_decided_end
             and now - leader_state.progress_at >= 2 * self._timeouts.election_timeout_s
@@ -401,11 +401,13 @@ class Proposer:
     def confirm_ballot(self, now: float) -> ReadId:
         """Queue a check of the ballot. See `Paxos.confirm_ballot` for the result and errors."""
         leader_state = self.leader_state
-        # During a change of configuration, use the full check. A follower may have decided the new configuration from a
-        # shared vote before this leader has, and the new voters may have elected another leader. Heartbeat replies from
-        # the old voters would not reveal that. The full check waits until this leader has decided the slots whose votes
-        # it has shared, so that the new voters must reply too. It also raises `NotLeader` if this node is not the
-        # leader.
+        # During a change of configuration, heartbeat replies from the old voters are not enough. A follower that has
+        # received this leader's votes (see `shared_votes`) may have decided the new configuration before this leader
+        # has. The new voters may even have elected another leader, unknown to the old voters. So use
+        # `confirm_leadership`, which first waits until this leader has decided the slots whose votes it has shared. If
+        # one of those slots holds the new configuration, a quorum of the new voters must reply too.
+        #
+        # `confirm_leadership` also raises `NotLeader` if this node is not the leader.
         if leader_state is None or self.pending_configuration is not None:
             return self.confirm_leadership(None, now)
         read_id = self._new_read_id()

@@ -64,11 +64,12 @@ class PendingReads:
         """
         if not self._has_finished_recovery(decided_end):
             return []
-        # The index must cover the slots that were recovered in phase 1, and all slots of earlier configurations. Only
-        # the voters of the active configurations confirm a read. Their replies do not rule out that the voters of an
-        # earlier configuration chose values under another leader before the read arrived.
+        # The index must cover the slots that were recovered in phase 1. It must also cover all slots before the current
+        # configuration took effect. The voters of those slots may no longer be among the voters that confirm a read. So
+        # a confirmation does not rule out that they chose values under another leader before the read arrived.
         index_min = max(self._phase_one.recovered_end, self._configurations.effective_from(decided_end))
-        # For each `voucher`, this caches the number of the latest heartbeat that a quorum has answered.
+        # Each read has a `voucher`, a node that counts towards the read's quorum without answering a heartbeat. For
+        # each voucher, this caches the number of the latest heartbeat that a quorum has answered.
         confirmed: dict[AcceptorId, float] = {}
         ready = []
         still_waiting = []
@@ -76,10 +77,12 @@ class PendingReads:
             if read.voucher not in confirmed:
                 confirmed[read.voucher] = self._latest_confirmed(acked, read.voucher, decided_end)
             is_confirmed = read.heartbeat_number <= confirmed[read.voucher]
-            # The index may cover slots that the leader has not decided yet, because it has shared its votes in those
-            # slots with a follower. There are two reasons to wait until the leader has decided them. First, such a slot
-            # may hold a configuration, whose new voters must confirm the read too. Second, if this leader fails, those
-            # slots may stay empty, and the read would then keep waiting for them to be applied.
+            # The read's index may cover slots that the leader has not decided yet. That happens if the leader has sent
+            # its votes in those slots to a follower, which may decide them first (see `shared_votes`). The read waits
+            # until the leader has decided them too, for two reasons. First, one of the slots may hold a configuration,
+            # whose new voters must also confirm the read. Second, if this leader fails, the next leader may find no
+            # votes in those slots and leave them empty. A read that already had its index would be stuck until new
+            # writes filled them.
             is_decided = read.index <= decided_end
             if is_confirmed and is_decided:
                 ready.append(ReadReady(read.read_id, max(read.index, index_min)))
@@ -102,7 +105,8 @@ class PendingReads:
     def _latest_confirmed(self, acked: Mapping[AcceptorId, int], voucher: AcceptorId, decided_end: Slot) -> float:
         """Return the number of the latest heartbeat that a quorum has answered.
 
-        The leader and `voucher` have already vouched, so they count as having answered every heartbeat.
+        The leader and `voucher` count as having answered every heartbeat, because both are already known to have
+        promised no higher ballot. `voucher` is the follower that asked for the read index, or else the leader itself.
         """
         leader = self._phase_one.ballot.acceptor_id
         return self._configurations.highest_reached_by_quorum(decided_end, {**acked, leader: inf, voucher: inf})

@@ -50,9 +50,10 @@ def share_votes(leader: LeaderState, own: Accepted, outbox: Outbox) -> None:
 
 
 def _awaited_ends(leader: LeaderState, own: Accepted) -> dict[AcceptorId, Slot]:
-    """Map each follower that can use a vote in `own` to one past the last slot in which it can use one.
+    """Return the followers that can use a vote in `own`, each with the end of the slot range to send to it.
 
-    A follower can use a vote if its clients are waiting for that slot, and if it forms a quorum with the leader.
+    A follower can use a vote if its clients are waiting for that slot, and if it forms a quorum with the leader. The
+    end is one past the last such slot.
     """
     ends = {}
     for slot, proposal in leader.in_flight.items():
@@ -101,7 +102,8 @@ class SharedVoteCounter:
         self._acceptor = acceptor
         self._learner = learner
         self._barrier = barrier
-        # Values that are chosen as soon as the write with this node's vote is durable.
+        # The slots in which this node's vote and the leader's are a quorum, each with a log write and the value. The
+        # value counts as chosen once that write, and with it this node's vote, is durable.
         self._chosen_once_durable: dict[Slot, tuple[WriteId, DecidedEntry]] = {}
 
     def count(self, leader: AcceptorId, votes: Accepted) -> None:

@@ -73,8 +73,8 @@ ZERO_BALLOT = Ballot(0, AcceptorId(0))
 class Asker(NamedTuple):
     """A follower that asks the leader for a read index.
 
-    `promised` is the follower's `Paxos.latest_promise`. The follower must take that value after the arrival of the
-    reads for which it asks.
+    `promised` is the follower's `Paxos.latest_promise`. The follower must look up that value after its clients' reads
+    have arrived, because the leader takes it as proof that the follower had promised no higher ballot by then.
     """
 
     acceptor_id: AcceptorId
@@ -193,8 +193,9 @@ class PaxosConfig:
     def lookahead_slots(self) -> int:
         """How many slots beyond its `decided_end` an acceptor is willing to vote in.
 
-        This is at least twice the leader's limit on slots in flight. A follower learns that slots are decided from the
-        Accepts of later slots, so its `decided_end` can trail the leader's by that limit. The leader in turn proposes
-        up to that limit beyond its own `decided_end`.
+        This must be at least twice `inflight_slots_max`, because even a follower that keeps up can receive an Accept
+        that far ahead. With a limit of 16, the leader proposes up to 16 slots beyond its own `decided_end`. The
+        follower's `decided_end` can be another 16 slots lower than the leader's, because the follower learns of
+        decisions only from later Accepts.
         """
         return max(self.cached_slots_max, 2 * self.inflight_slots_max)

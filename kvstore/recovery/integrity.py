@@ -47,7 +47,8 @@ _ROWS_PER_STEP: Final = 5000  # amortizes opening the database and switching thr
 _SCRUB_ROWS_PER_STEP: Final = 500  # small, because a step competes with client requests for the GIL
 _LOG_READ_BYTES: Final = 64 << 10
 _LOG_READ_PAUSE_S: Final = 0.1
-# The fraction of one core for checking the state's rows. Checking its pages and the log costs extra.
+# The fraction of one core that the scrub spends on checking the state's rows. The checks of SQLite's pages and of the
+# log are not included.
 _SCRUB_CPU_SHARE: Final = 0.0125
 _SCRUB_INTERVAL_S: Final = 600.0
 

@@ -151,10 +151,10 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
 
 
 def describe_missing_data(directory: Path) -> str | None:
-    """Check a directory whose state is empty or missing for signs that it once held data, or was meant to.
+    """Check a directory whose state is empty or missing for signs of earlier data or of a restore.
 
-    A node must not found a cluster in such a directory (the invariant *Never empty*). The new cluster would have no
-    keys, and would let in clients without a password.
+    A node must not create a new cluster in such a directory (the invariant *Never empty* of
+    `docs/internals/protocol.md`). The new cluster would have no keys, and would let in clients without a password.
 
     Returns:
         A message that says what was found and what the operator should do, or None if the directory is really new.
@@ -184,9 +184,10 @@ def describe_missing_data(directory: Path) -> str | None:
 
 
 def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
-    """Reset the log of a node that knows of its own removal, so that it can join again as a new acceptor.
+    """Reset the log if it shows that this node was removed, so that the node can join again as a new acceptor.
 
-    The state is kept, and so is the cluster id: the node can neither join another cluster nor bootstrap one.
+    The state and the cluster id are kept. Because of the cluster id, the node can rejoin only the same cluster, and
+    cannot create a new cluster.
     """
     data = DataDirectory(directory)
     meta = try_read_log_metadata(data.path)
@@ -238,12 +239,14 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
             reason = "there is no quorum without it"
             remedy = "run kv-admin force-new-cluster on another node"
             raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
-    # The log's member list is unreadable, and the command line lists no peers. Check the state too, because a cluster
-    # that grew from one node may still be started with that node's original flags.
+    # The log's member list is unreadable, and the command line lists no peers. The node may have peers nevertheless:
+    # the first node of a cluster that has grown is often still started with its original flags. So look at the member
+    # list in the state too.
     elif not has_peers:
         has_peers = _state_has_peers(data.state)
 
-    # An interrupted reset must be finished even without peers.
+    # A node without peers must not reset its log. The exception is a reset that had already begun and was interrupted,
+    # which must be finished.
     if not has_peers and not isinstance(error, UnfinishedReset):
         reason = "there is no peer to recover from"
         remedy = f"keep the rest with `kv-admin force-new-cluster {directory}`, or restore a backup: kv-admin restore"
@@ -380,7 +383,8 @@ def _load_store(
             check = thread.submit(check_pages, state_db) if after_crash else None
             store = Store(connection, timers=timers, on_progress=_progress_logger())
             if check is not None:
-                while wait([check], timeout=_PROGRESS_INTERVAL_S).not_done:  # SQLite reports no progress
+                # SQLite's check reports no progress, so log at intervals that it is still running.
+                while wait([check], timeout=_PROGRESS_INTERVAL_S).not_done:
                     logger.info("checking the pages of state.db, which was not closed cleanly")
                 check.result()
         # Recovery needs these rows later. Read them now, so that any corruption in them is found while `open_store` can
@@ -484,7 +488,8 @@ def _decode_unlogged(slot: Slot, encoded: bytes) -> LearnRecord:
 def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, ...]:
     """Return the records that were committed with the state, but that a crash kept from reaching the log.
 
-    They are returned as learned values and not as votes, because the node never reported a vote for their slots.
+    Each is returned as a `LearnRecord`, even if it was originally a vote. A vote is sent only once it is durable in the
+    log, so no other node has heard of such a vote.
     """
     first_slot, _ = log.slot_range
     missing = []
@@ -549,8 +554,9 @@ def _reconcile(log: AcceptorLog, store: Store) -> RecoveredLog:
         gap = f"state.db has applied index {applied_end}, but the log is truncated up to index {recovered.first_slot}"
         raise SnapshotNeeded(gap, min_applied_end=recovered.first_slot)
 
-    # Drop the slots that a peer's snapshot covered. The values that this node accepted there may differ from the
-    # decided ones, so passing them on to a peer could make two nodes apply different values in one slot.
+    # If a peer's snapshot was installed, drop the slots that it covered from the log. This node skipped those slots, so
+    # the values that it accepted there may differ from the decided values. A lagging peer that fetched them would apply
+    # the wrong values.
     first_slot = max(recovered.first_slot, store.installed_snapshot_end)
     # If some applied slots have no record, truncate the log past them. This happens only after a restore or the loss of
     # the log, and never after a mere crash.
@@ -580,12 +586,13 @@ def _mark_decided(
 ) -> dict[Slot, AcceptedValue]:
     """If the configuration `latest` makes this node the only voter, mark the values in earlier slots as chosen.
 
-    The result is `accepted` with those values marked as `learned`. For any other configuration, `accepted` is returned
-    unchanged.
+    The result is `accepted`, in which each value before the slot of `latest` is marked as `learned`. For any other
+    configuration, `accepted` is returned unchanged.
 
-    A node that rebuilds its state must decide those slots again. It cannot run Paxos for them, because their other
-    voters have left the cluster. But the values in its log are the decided ones: the node proposed `latest` itself, and
-    only after it had durably decided all earlier slots.
+    This is needed if the cluster has shrunk to this one node, and the node is rebuilding its state from its log. The
+    node must decide the earlier slots again, but it cannot run Paxos for them, because their other voters have left the
+    cluster. It is safe to take the values from the log instead. The node proposed `latest` itself, and did so only
+    after it had durably decided all earlier slots.
     """
     if latest.voters != (acceptor_id,) or latest.leaving:  # `leaving`: former voters still being removed
         return accepted

@@ -16,9 +16,10 @@ Content = TypeVar("Content")
 class LeaderRequests(Generic[Content]):
     """The unanswered messages of one kind: forwarded writes, lease renewals or membership changes.
 
-    A message is never resent as it is. A retry forgets the message and passes its content to `requeue`. The owner (see
-    the module's docstring) then builds a new message from the requests that still need an answer, including any new
-    requests. A late answer to the old message still counts, because the owner keeps its own record of each request.
+    A message is never resent unchanged. To retry a message, this class forgets it and passes its content to the
+    callback `requeue`. The object that owns this instance, such as `WriteTracker`, later builds a new message from all
+    requests that still need an answer, including any new requests. A late answer to the old message still counts,
+    because the owner keeps its own record of each request.
 
     Attributes:
         next_message_id: The id that `track` will return next. Ids increase, even across restarts.
@@ -57,7 +58,7 @@ class LeaderRequests(Generic[Content]):
         return [content for _, content in sent.values()]
 
     def forget_oldest_while(self, is_done: Callable[[Content], bool]) -> None:
-        """Forget messages, oldest first, and stop at the first message for whose content `is_done` is false."""
+        """Forget the oldest messages for as long as `is_done` returns True for their content."""
         while self.unanswered:
             oldest_id = next(iter(self.unanswered))
             _sent_at, content = self.unanswered[oldest_id]

@@ -75,9 +75,10 @@ class RenewLeasesReply:
 
 @immutable
 class LeaseAge:
-    """A question to the leader: how long ago did it renew this delegated lease in its memory?
+    """A question to the leader: how long ago was this lease last renewed?
 
-    A node that is not the leader ignores the question.
+    Only the leader knows the answer for a delegated lease, because it renews such a lease in its memory. A node that is
+    not the leader ignores the question.
     """
 
     message_id: int

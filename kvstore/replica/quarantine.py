@@ -99,9 +99,10 @@ class Quarantine:
         """Propose no maintenance."""
 
     def on_leadership_changed(self, change: LeadershipChanged, _now: float) -> None:
-        """Submit the alarm again for a new leader, unless it is decided or still queued.
+        """Submit the CORRUPT alarm again for a new leader, unless the alarm is decided or still queued.
 
-        The alarm has no retry session, so nothing else would resend it.
+        Ordinary writes are resent automatically after a change of leader, but only because they belong to a session.
+        The alarm's entry has no session.
         """
         has_left_queue = self._alarm_write.attempts > 0
         if change.leader is not None and has_left_queue and not self._is_alarm_decided:
@@ -110,5 +111,7 @@ class Quarantine:
     def receive(self, sender: AcceptorId, message: StateDigest | SnapshotOffer) -> None:
         """Ignore a peer's state hash or snapshot offer.
 
-        Even a matching hash must not end the alarm, because a corrupt database page does not change the hash.
+        A healthy replica clears its CORRUPT alarm if its state hash matches the majority's. A quarantined replica must
+        not do that. The hash is computed from the applied changes, so it can match although a page of the database is
+        corrupt.
         """

@@ -115,7 +115,8 @@ class Replica:
     writes: WriteTracker  # the driver submits the clients' writes here
     membership: Membership  # the driver submits membership changes here
     lease_ages: AgeQueries  # the driver asks here when a delegated lease was last renewed
-    log_queue: LogQueue  # The driver queues reads of the log here. It also holds the log's writes during a sync.
+    # Holds the log's reads and writes while a sync is in progress. The driver queues its reads of the log here.
+    log_queue: LogQueue
     health: Health  # the driver reports here the impairments that it finds
     _messages: list[Envelope[Message | ReplicaMessage]]  # for the next `Send` step
     _check_health_at: float  # when `check_health` is next due; -inf forces an immediate iteration
@@ -137,8 +138,8 @@ class Replica:
             self._check_health_at = now + self._paxos.config.heartbeat_s / 2
             self.check_health(now)
         try:
-            # 1. Propose or forward requests. Skip this if the leader has changed, because stage 4 is about to requeue
-            #    everything that has been sent.
+            # 1. Propose or forward requests. Skip this if the leader has changed: stage 4 is about to requeue all
+            #    unanswered requests, so a request that was sent now would be sent twice.
             if not self._paxos.leadership_changed:
                 self._dispatch_requests(now)
             effects = self._collect_effects()
@@ -191,7 +192,8 @@ class Replica:
     def _dispatch_requests(self, now: float) -> None:
         """Propose or forward the queued requests.
 
-        A membership change goes first, then the writes, and last the no-ops that a change still needs to take effect.
+        A membership change goes first, followed by the writes. A decided change takes effect only a fixed number of
+        slots later, so finally the slots that the writes have not used are filled with no-ops.
         """
         if now >= self._maintainer.propose_at:
             self._maintainer.propose_due(now)  # queues maintenance commands along with the clients' writes
@@ -218,8 +220,9 @@ class Replica:
     def _follow_leadership(self, change: LeadershipChanged, now: float) -> Iterator[Step]:
         """Tell the driver and the replica's parts that the leader or this node's role has changed.
 
-        This must run before slots are applied. Leases get a grace period after an outage, and an outage is recognized
-        by the time since the last batch. Applying a new batch first would reset that time.
+        This must run before slots are applied. At a change of leader, `LeaseManager` looks at the time since the last
+        batch. If that time is long, there has been an outage, and lease holders get a grace period in which to renew.
+        Applying a new batch first would reset that time, and so hide the outage.
         """
         yield ReportLeadership(change)
         # Force an immediate next iteration, which sends the requeued requests to the new leader.
@@ -294,7 +297,8 @@ class Replica:
                 self._paxos.receive(sender, message, now)
             case Heartbeat():
                 if -inf < self._check_health_at < now - self._paxos.config.election_timeout_s:
-                    # The last check is old, so this process was paused. The reply must not report stale health.
+                    # The last health check is more than an election timeout old, so this process must have been paused.
+                    # Check again now, because the reply to the heartbeat reports this node's health.
                     self.check_health(now)
                 self._paxos.receive(sender, message, now)
                 self.health.on_heartbeat(message)
@@ -307,9 +311,10 @@ class Replica:
             case LeaseAge() | LeaseAgeReply():
                 self._leases.receive_age(sender, message, now)
             case PreVote() if self.leader is not None and not self.health.is_leader_working:
-                # The leader has reported that it cannot vote. It hands over only if it sees a quorum of working voters,
-                # which it may never do. The sender may be able to reach such a quorum, so treat the leader as lost,
-                # which lets Paxos grant the pre-vote.
+                # The leader has reported that it cannot vote, so it should be replaced. But it hands over only if it
+                # sees a quorum of voters that can vote, and it may be cut off from some of them. The sender of the
+                # PreVote may be able to reach such a quorum. So treat the leader as lost, which lets Paxos grant the
+                # pre-vote.
                 self._paxos.on_link_lost(self.leader, now)
                 self._paxos.receive(sender, message, now)
             case Prepare() if self.log_queue.is_full:
@@ -409,10 +414,11 @@ class Replica:
         self._observe_ballot_of_state()
 
     def _observe_ballot_of_state(self) -> None:
-        """Make Paxos campaign only in ballots above the highest ballot that the state has applied.
+        """Make Paxos campaign only in ballots above the highest ballot of any batch that the state has applied.
 
-        The state would treat a batch of a lower ballot as *fenced*, that is, as coming from a deposed leader. This
-        matters for a restored state, which still has the ballot of its old cluster.
+        If this node led in a lower ballot, the state would treat its batches as *fenced*, that is, as coming from a
+        deposed leader. This matters after a restore: the new cluster's ballots start low, while the restored state
+        still records a ballot of the old cluster.
         """
         clock = self.store.leases.clock
         self._paxos.observe_ballot(Ballot(clock.round, AcceptorId(clock.acceptor_id)))

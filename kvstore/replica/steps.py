@@ -99,8 +99,8 @@ class ReportLeadership:
 class MembershipChanged:
     """Store `configuration` with the log, without a sync, and connect to its members.
 
-    A configuration holds the member list and the cluster version. Exit if this node was removed or replaced, or does
-    not support that version.
+    A configuration holds the member list and the cluster version. The driver must exit if the configuration shows that
+    this node was removed or replaced, or if this node does not support the cluster version.
     """
 
     configuration: ClusterConfiguration

@@ -17,8 +17,8 @@ from typing import Final
 from kvstore.callers import ProcessMemory
 
 _RELEASE_INTERVAL_MIN_S: Final = 30.0
-# The largest share of CPU time that full garbage collections may use. They block the event loop, and take longer with
-# more keys.
+# The largest share of CPU time that full garbage collections may use. A full collection blocks the event loop, and the
+# more keys the store has, the longer it takes.
 _RELEASE_CPU_SHARE_MAX: Final = 0.0005
 # The largest share of time that may be spent on the trims that the scheduler requests. A limit is needed because, near
 # the clients' memory limit, the scheduler requests a trim at every measurement.
@@ -44,8 +44,8 @@ def tune_gc_and_malloc(loop: asyncio.AbstractEventLoop) -> None:
         # which cost more than copying a large value into it.
         _libc.mallopt(_M_MMAP_THRESHOLD, 32 << 20)
         _libc.mallopt(_M_TRIM_THRESHOLD, 64 << 20)
-        # Use one heap for all threads. Otherwise each worker thread has its own heap, which keeps the megabytes that
-        # the thread once needed for a snapshot.
+        # Use one heap for all threads. Otherwise each worker thread gets a separate heap, and megabytes that a thread
+        # once used for a snapshot stay allocated in that heap.
         _libc.mallopt(_M_ARENA_MAX, 1)
     loop.call_later(_RELEASE_INTERVAL_MIN_S, _release_memory, loop)
 

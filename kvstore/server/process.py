@@ -70,18 +70,19 @@ async def serve(config: ServerConfig) -> None:
             if not config.auto_join:
                 logger.warning("no longer a member; exiting", extra={"reason": removal})
                 return
-            # A node that was removed while it ran must idle. A node that had been removed before this start joins again
-            # in the next iteration.
+            # With --auto-join, what happens next depends on when the node was removed. If it was removed while this
+            # server ran, it idles, because joining again would undo the removal. If it was removed before this start,
+            # the next iteration of this loop joins the cluster again.
             if server.has_been_member:
                 logger.warning("no longer a member; idling until stopped")
                 await _idle(config, stop, "this node was removed from the cluster; restart it to join again")
 
 
 def _listen_for_stop(config: ServerConfig) -> asyncio.Event:
-    """Return an event that SIGTERM and SIGINT set.
+    """Return an event that is set when the process receives SIGTERM or SIGINT.
 
-    The *owners* of a node are the processes that hold `owners_dir`, such as the clients of an embedded store. A node
-    that has owners also terminates once they no longer need it.
+    If `config.owners_dir` is set, also make the process send SIGTERM to itself once its *owners* no longer need it. The
+    owners are the processes that hold a lock in that directory, such as the clients of an embedded store.
     """
     loop = asyncio.get_running_loop()
     stop = asyncio.Event()
@@ -122,8 +123,8 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
         for task in (start_task, stop_task):
             task.cancel()
         await asyncio.gather(start_task, stop_task, return_exceptions=True)
-        # Do not close the databases if the volume has changed. On closing, SQLite deletes the WAL by its path, and that
-        # path may now lead to another node's WAL.
+        # If a mount or unmount has put another data directory at this path, exit without closing the databases. When
+        # SQLite closes a database, it deletes the WAL by its path, and that path may now lead to another node's WAL.
         if server.directory is not None and server.directory.is_on_another_volume():
             reason = "a volume was mounted or unmounted there while the node ran; start the node after its volume"
             _abort_process(DirectoryUnusable(server.directory.path, reason=reason))
@@ -131,9 +132,10 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
 
 
 async def _idle(config: ServerConfig, stop: asyncio.Event, reason: str) -> None:
-    """Answer only health probes, with `reason`, until `stop` is set.
+    """Refuse all calls, and answer health probes with `reason`, until `stop` is set.
 
-    If the process exited instead, an orchestrator would keep restarting it, and a removed node would join again.
+    The process stays up because an orchestrator would restart it if it exited. A node that was removed from the cluster
+    would join again at that restart.
     """
     async with serving_probes_only(config, NodeTls(config), reason):
         await stop.wait()

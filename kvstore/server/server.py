@@ -110,8 +110,9 @@ class Server:
         )
         self._was_just_admitted = membership.is_new
 
-        # 3. The replica is recovered: Paxos gets its promise and votes from the log, and goes on from the slot that the
-        # state has reached. A node that has joined, or has lost its state, first fetches a snapshot.
+        # 3. The replica is recovered: Paxos loads its promise and votes from the log, and resumes at the first slot
+        #    that the state has not applied. A node that has just joined, or has lost its state, first fetches a
+        #    snapshot.
         replica = await hold(recover(config, storage, membership, supervisor, rng))
 
         # 4. The node runs: its loop drives the replica, which exchanges messages with its peers, votes and may lead.

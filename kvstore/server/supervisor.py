@@ -66,8 +66,8 @@ class Supervisor:
     def spawn(self, work: Work, *, name: str, is_critical: bool = False) -> asyncio.Task[None]:
         """Start a supervised task. The caller is responsible for stopping it.
 
-        A *critical* task, such as the node loop, must keep running even while the node is quarantined. If such a task
-        raises `StateCorrupt`, the node therefore fails at once instead of entering quarantine.
+        If an ordinary task raises `StateCorrupt`, the node is quarantined. If a *critical* task raises it, the node
+        fails at once instead. A critical task is one that a quarantined node cannot do without, such as the node loop.
         """
         task = asyncio.get_running_loop().create_task(work, name=name)
         self.supervise(task)
@@ -93,7 +93,9 @@ class Supervisor:
         if error is None:
             return
         if task.cancelling() and isinstance(error, ApiError):
-            return  # a write that is cancelled before it was proposed raises ApiError, not CancelledError
+            # The task was cancelled, and did not fail. A write that has not been proposed yet reports its cancellation
+            # as `ApiError` instead of `CancelledError`.
+            return
         if isinstance(error, StateCorrupt) and task not in self._critical_tasks:
             self.report_corruption(error)
         else:

@@ -30,8 +30,9 @@ from kvstore.state.slots.state_hash import StateHash
 _IN_ORDER = "ORDER BY member_id, alarm"
 _DELETE_ALARM = "DELETE FROM alarms WHERE member_id = ? AND alarm = ?"
 
-# The alarm type that is stored when a member runs out of disk space. This alarm is cleared automatically, whereas an
-# operator must clear the alarm for an exceeded quota. Clients see both alarms as NOSPACE.
+# The alarm type that is stored when a member runs out of disk space. Clients see this type as NOSPACE, just like the
+# alarm for an exceeded quota. The two are stored as different types because the disk alarm is cleared automatically,
+# whereas an operator must clear the quota alarm.
 _DISK_NOSPACE = 100
 _BLOCKED_BY_CORRUPT = ("put", "increment", "lease_grant", "delete_range", "txn", "lease_revoke", "compaction")
 
@@ -91,7 +92,10 @@ class AlarmTable(Alarms):
             self._leader_id = batch.quota_room.member_id
 
     def may_put(self, keys: Sequence[bytes], values: Sequence[bytes]) -> bool:
-        """Return whether these puts can skip `admit`: no alarm is active, and together they fit the quota."""
+        """Return whether no alarm is active and all these puts together fit the quota.
+
+        If so, the caller need not call `admit` for each put, and calls `charge_puts` instead.
+        """
         if self.active:
             return False
         return self._room_bytes is None or puts_bytes(keys, values) <= self._room_bytes

@@ -109,7 +109,9 @@ class Executor:
         try:
             cached = self._sessions.lookup(session, sequence, slot, entry.acknowledged_below) if session else None
         except RequestRejected as error:
-            return Rejection.from_error(error)  # this rejection is not cached, because this attempt was not executed
+            # The session check failed, so the command was not executed. Unlike other rejections, this rejection is
+            # therefore not cached as the command's result.
+            return Rejection.from_error(error)
         if cached is not None:
             # Returning a cached response takes time in proportion to its size.
             yield work_units.for_bytes(logical_size(cached))
@@ -174,9 +176,9 @@ class Executor:
     def _may_attach_to_leases(self, principal: int, leases: set[int]) -> Resumable[bool]:
         """Return whether puts that attach keys to `leases` can be applied in bulk.
 
-        Each lease must exist, and the principal must have permission to use it. In addition, no lease may have been
-        granted with `ends_with_keys`. Such a lease is deleted when it loses its last key, so one put could delete a
-        lease that a later put of the batch uses.
+        Each lease must exist, and the principal must have permission to use it. In addition, none of the leases may
+        have the flag `ends_with_keys`, which deletes a lease when it loses its last key. With that flag, one put could
+        take the last key away from a lease, and so delete a lease that a later put of the batch uses.
         """
         if self._auth.is_enabled:
             try:
@@ -278,8 +280,10 @@ class Executor:
     def _update_leases(self, command: UpdateLeases) -> Resumable[LeasesExpired]:
         """Execute the command `UpdateLeases`, in three steps.
 
-        First, give the delegated leases in `inherit` and `recall` a deadline again. Second, renew the leases in
-        `renew`. Third, revoke each lease in `expire` whose deadline has been reached.
+        1. End the delegation of the leases in `command.inherit` and `command.recall`. The leader was renewing these
+           leases in memory, and they now get a deadline again.
+        2. Renew the leases in `command.renew`.
+        3. Revoke each lease in `command.expire` whose deadline has been reached.
         """
         leases = self._keyspace.leases
         yield from leases.end_delegation(command.inherit, is_recall=False)

@@ -241,7 +241,7 @@ class UnknownCommand(Exception):
 
     def __init__(self, problem: str) -> None:
         super().__init__(f"{problem}: upgrade this node")
-        self.problem = problem  # the message without "upgrade this node", for callers that are not a node
+        self.problem = problem  # the message without "upgrade this node", for tools such as a restore
 
 
 class StateUnusable(Exception):

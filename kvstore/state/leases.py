@@ -6,12 +6,13 @@ Leases are stored on disk behind a small cache, so the database size quota bound
 The lease clock advances only when a batch is applied, so an idle leader proposes empty batches just to advance it. A
 *tick* is the pause between two such batches.
 
-A short lease can be *delegated* to the leader, which then renews it in memory. While it is delegated, the lease has no
-deadline here (`kvstore.replica.requests.delegation`). It gets a deadline again when that leader *recalls* it because
-the renewals have stopped, or when a new leader *inherits* it.
+A short lease can be *delegated* to the leader, which means that the leader renews it in memory
+(`kvstore.replica.requests.delegation`). A delegated lease has no deadline in the replicated state. It gets a deadline
+again in two cases. If the renewals stop, the leader *recalls* the lease. If the leader changes, the new leader
+*inherits* the lease.
 
-A key that is put with a TTL has a lease of its own. That lease is granted with `ends_with_keys`, which means that it is
-deleted when it loses its last key. Otherwise each rewrite of the key would leave an unused lease behind.
+A key that is put with a TTL has a lease of its own. That lease is granted with `ends_with_keys`, which means that the
+lease is deleted when it loses its last key. Otherwise each rewrite of the key would leave an unused lease behind.
 """
 
 import heapq
@@ -38,12 +39,13 @@ TICK_MS: Final = 400
 PAGE_LEASES: Final = 512
 """The number of leases that are listed in one step."""
 
-# Only batches from this cluster version on can be fenced (see `LeaseTable.begin_batch`). A log can begin with batches
-# of a lower version, which must be replayed without fencing.
+# The first cluster version in which a deposed leader's batch can be fenced (see `LeaseTable.begin_batch`). A log can
+# begin with batches of a lower version. Those batches are never treated as fenced, even when they are replayed.
 _FENCING_VERSION: Final = 14
 _DELEGATED: Final = 1 << 62  # stored as the deadline of a delegated lease; the clock never reaches it
-# Only leases with a TTL up to this length are delegated. A new leader gives each delegated lease its full TTL again, so
-# this bounds how much an election can prolong the lease of a holder that has died.
+# Only leases with a TTL up to this length are delegated, that is, renewed in the leader's memory. After an election,
+# the new leader gives each delegated lease its full TTL again, even if the lease's holder has died. This limit bounds
+# how much longer such a lease lasts.
 _DELEGATED_TTL_MAX_S: Final = 60
 _TICK_MAX_MS: Final = 20_000
 _DELETE: Final = "DELETE FROM leases WHERE id = ?"
@@ -56,25 +58,25 @@ class LeaseClock:
     """A clock that the log advances, and that never runs faster than the leaders' own clocks.
 
     Each batch carries an interval of time that its proposer measured on its monotonic clock. The interval ends when the
-    batch is proposed. It is added to the lease clock only if it began after all batches in earlier slots were proposed.
-    The added intervals therefore never overlap. Between two batches, the lease clock thus advances by at most the real
-    time between their proposals.
+    batch is proposed. The interval is added to the lease clock only if all batches in earlier slots had been proposed
+    before the interval began. The added intervals therefore never overlap, and no time is counted twice. Between two
+    batches, the lease clock thus advances by at most the real time between their proposals.
 
     Two kinds of earlier batch are known to have been proposed before the interval began:
 
     - The batches in the slots below `Origin.decided_end`. The proposer guarantees this when it sets that field.
-    - The batches that were proposed in the same ballot.
+    - The batches that were proposed in the same ballot as the new batch.
 
     Any other earlier batch may come from a rival leader that was active at the same time. If there is such a batch, the
     interval is not added.
 
     Attributes:
         now_ms: The current time on this clock.
-        round: The round of the highest ballot in which any applied batch was first proposed. That is the ballot of the
-            latest batch that was not fenced (see `LeaseTable.begin_batch`).
-        acceptor_id: The acceptor id of that ballot.
+        round: The round of the clock's ballot, which is the highest ballot in which any applied batch was first
+            proposed. A batch with a lower ballot is fenced (see `LeaseTable.begin_batch`).
+        acceptor_id: The acceptor id of the clock's ballot.
         batches_end: The slot after the latest batch.
-        other_ballots_end: The slot after the latest batch that was proposed in a different ballot.
+        other_ballots_end: The slot after the latest batch that was not proposed in the clock's ballot.
     """
 
     now_ms: int = 0
@@ -93,7 +95,11 @@ class LeaseClock:
         self.batches_end = self.other_ballots_end = slot + 1
 
     def advance(self, slot: int, origin: Origin) -> None:
-        """Record a batch, and add its interval to the clock if that is safe. Call this before applying its commands."""
+        """Record the batch in `slot`, and advance the clock by the time that the batch's proposer has measured.
+
+        The time is not added if another leader's batch may already have counted it. Call this before applying the
+        batch's commands.
+        """
         if origin.round != self.round or origin.acceptor_id != self.acceptor_id:
             self.round = origin.round
             self.acceptor_id = origin.acceptor_id
@@ -130,9 +136,10 @@ def ballot_of(batch: CommandBatch) -> tuple[int, int]:
 def lifetime_ms(ttl_s: int) -> int:
     """Return how long a lease lasts on the lease clock if it is not renewed: its TTL plus a safety margin.
 
-    The margin covers a leader whose clock runs faster than the holder's clock. While NTP gradually corrects (slews) a
-    clock, the rates of two clocks differ by up to 10 %. Slewing moves a clock by at most a second, so the margin is at
-    most a second.
+    Without the margin, the lease could expire before its holder expects, if the leader's clock runs faster than the
+    holder's clock. While NTP gradually corrects (slews) a clock, the rates of two clocks differ by up to 10 %. Slewing
+    moves a clock by at most a second, so the margin is at most a second. For example, a TTL of 2 s gives 2,224 ms, and
+    a TTL of 60 s gives 61,000 ms.
     """
     drift_ms = ttl_s * 1000 // 9  # while the slower clock counts 9 ms, the faster clock gains 1 ms
     margin_ms = min(drift_ms + 2, 1000)  # 2 ms for rounding
@@ -158,7 +165,8 @@ def seconds_left(ttl_s: int, *, age_ms: int) -> int:
 def _tick_ms(left_ms: int) -> int:
     """Return the longest pause between batches while a lease has `left_ms` to live.
 
-    If all nodes crash, the time since the last batch is never added to the lease clock. The pause bounds that loss.
+    If all nodes crash, the time since the last batch is never added to the lease clock, so the lease lasts that much
+    longer. Limiting the pause between batches limits that extra time.
     """
     return min(max(TICK_MS, left_ms // 100), _TICK_MAX_MS)
 
@@ -252,8 +260,9 @@ class Leases:
         The lease clock stands still between batches, so this also subtracts an estimate of the time since the latest
         batch. `since_batch_ms` is the time since this node saw that batch, or infinite if the node does not know.
 
-        For a delegated lease, only the leader knows the time of the last renewal. The result is then a lower bound: the
-        time that the lease would have left if the leader recalled it now, which is about a third of its TTL.
+        A delegated lease is renewed in the leader's memory, so only the leader knows the time of its last renewal. For
+        such a lease, the result is a lower bound of about a third of the TTL. That is the time that a lease has left
+        when the leader stops waiting for a renewal (see `recall_age_ms`).
         """
         with self._database.translated_errors():
             row = self._find(lease_id)
@@ -317,10 +326,12 @@ class LeaseTable(Leases):
     def begin_batch(self, slot: int, batch: CommandBatch) -> None:
         """Advance the lease clock for a batch, unless the batch is fenced.
 
-        A batch is *fenced* if a batch in an earlier slot has a higher ballot. This can happen when phase 1 recovers the
-        batch of a deposed leader, in a slot that the next leader never reached. The deposed leader knew nothing of the
-        renewals that the next leader made in memory. A fenced batch therefore neither advances the clock nor changes
-        which leases are delegated.
+        A batch is *fenced* if a batch in an earlier slot has a higher ballot. For example, leader A proposes a batch in
+        slot 11 and is deposed. The next leader, B, gets a batch chosen in slot 10, but never reaches slot 11. A third
+        leader finds A's batch in phase 1 and gets it chosen in slot 11.
+
+        A's batch is now applied after B's batch, although A knew nothing of the leases that B renewed in memory. A
+        fenced batch therefore neither advances the clock nor changes which leases are delegated.
         """
         self._is_fenced = batch.version >= _FENCING_VERSION and ballot_of(batch) < self.clock.ballot
         if self._is_fenced:
@@ -366,12 +377,12 @@ class LeaseTable(Leases):
     def renew(self, lease_ids: Iterable[int], *, delegates: bool = False) -> Resumable[None]:
         """Give each lease its full TTL again, even if it is overdue. Unknown ids are ignored.
 
-        If `delegates` is set, a lease with a TTL of at most `_DELEGATED_TTL_MAX_S` is delegated to the leader instead
-        of getting a new deadline. A lease that was granted with `ends_with_keys` is never delegated, and a fenced batch
-        delegates no lease.
+        If `delegates` is set, a lease with a TTL of at most `_DELEGATED_TTL_MAX_S` gets no new deadline. Instead it is
+        delegated to the leader, which renews it in memory from now on. There are two exceptions: a lease that was
+        granted with `ends_with_keys` is never delegated, and a fenced batch (see `begin_batch`) delegates no lease.
 
-        A lease that is already delegated stays delegated, because a leader may have renewed it in memory after this
-        renewal was proposed.
+        A lease that is already delegated stays delegated. A leader may have renewed that lease in memory after this
+        command was proposed, so a deadline that is based on this command could be too early.
         """
         for lease_id in lease_ids:
             lease = self._find(lease_id)
@@ -388,9 +399,11 @@ class LeaseTable(Leases):
     def end_delegation(self, lease_ids: Iterable[int], *, is_recall: bool) -> Resumable[None]:
         """Give each delegated lease in `lease_ids` a deadline again. Other ids are ignored.
 
-        With `is_recall`, the leader has received no renewal for two thirds of the lease's `lifetime_ms`, and the lease
-        gets the remaining third. Otherwise a new leader inherits the lease, and the lease gets its whole lifetime. A
-        fenced batch changes nothing.
+        If `is_recall` is true, the leader has received no renewal for two thirds of the lease's `lifetime_ms`, so the
+        lease gets the remaining third. If `is_recall` is false, a new leader is inheriting the lease from the previous
+        leader, and the lease gets its whole lifetime.
+
+        In a fenced batch (see `begin_batch`), this method changes nothing.
         """
         for lease_id in lease_ids:
             ttl_s = self.delegated_ttl_s(lease_id)

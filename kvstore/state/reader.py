@@ -83,7 +83,8 @@ class StoreReader:
             granted_ids = {lease_id for (lease_id,) in self._connection.execute("SELECT id FROM leases")}
             if not granted_ids.issuperset(index.lease_ids()):
                 raise StateCorrupt("a key is attached to a missing lease")
-        # Loading the index replays old changes, which can add leases to this set. Only a new command should add them.
+        # `detached_leases` holds the leases that the current command has taken a key away from. Loading the index
+        # replays old changes, which can also add leases to the set, so empty it.
         index.detached_leases.clear()
         self.key_index = index
 
@@ -194,10 +195,11 @@ class StoreReader:
 
     def index_size_in_use_bytes(self) -> int:
         """Return the memory of the key index that counts toward its quota."""
-        # Keys that were deleted at exactly the compacted revision stay in the index until a later revision is
-        # compacted. A NOSPACE alarm blocks the puts that would create such a later revision. If these keys counted
-        # toward the quota, the alarm could therefore become permanent. They stay exempt until the garbage collection
-        # for the next compaction has finished.
+        # Do not count the keys that were deleted at exactly the compacted revision. They stay in the index until a
+        # later revision is compacted. But a later revision may not exist yet, and a NOSPACE alarm blocks the puts that
+        # would create one. If these keys counted toward the quota, the alarm could therefore become permanent. After
+        # the next compaction, the keys remain exempt until garbage collection has finished, which is why `gc_revision`
+        # is included.
         exempt_bytes = sum(map(self.key_index.deleted_bytes, {self.compacted_revision, self._gc.gc_revision}))
         return self.key_index.memory_bytes - exempt_bytes
 
@@ -320,12 +322,13 @@ class StoreReader:
                 yield from self._read(plan_txn(self._keyspace, parsed, budget, revision))
         except LimitExceeded:
             raise
-        # The request would fail now, but may succeed once the writes ahead of it are applied. Its cost is unknown, so
-        # assume the largest response.
+        # The request would be rejected on the current state. It may still succeed, because other writes may be applied
+        # before it. Its cost is therefore unknown, so assume the largest possible response.
         except RequestRejected:
             return parsed.total, 0, RESPONSE_BYTES_MAX
 
-        # Writes that are applied before the request may make it take other branches, so consider all branches.
+        # Other writes may be applied before this request, and may change the results of its compares. The request may
+        # thus take other branches than in this dry run, so include all branches in the estimate.
         size_bytes = read_bytes_bound(self.key_index, parsed)
         keys = yield from self._read(scanned_keys_bound(self.key_index, parsed))
         return parsed.total, keys, max(budget.measured_bytes, min(size_bytes, RESPONSE_BYTES_MAX))
@@ -347,8 +350,9 @@ class StoreReader:
     def is_unchanged_until_compaction(self, key: bytes, *, since: int) -> bool:
         """Return whether `key` existed, and was not changed, from revision `since` through the compacted revision."""
         with self._database.translated_errors():
-            # A restore skips revisions, and the key may have had changes in them that the backup lacks. So nothing is
-            # known about the revisions before the restore.
+            # A restore from a backup makes the revision jump ahead. The old cluster may have changed the key in the
+            # skipped revisions, after the backup was taken. If `since` is from before the restore, the key is therefore
+            # not known to be unchanged.
             restored_revision = int(read_meta_value(self._connection, BUMPED_TO_ROW) or 0)
             if not restored_revision <= since < self.compacted_revision:
                 return False
@@ -427,6 +431,9 @@ class StoreReader:
             return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
 
     def unlogged_records(self) -> list[tuple[int, bytes]]:
-        """Return the (slot, log record) pairs that were saved with the state because the log had not synced them."""
+        """Return the (slot, log record) pairs that were saved in the state database as a copy of the acceptor log.
+
+        A commit of the state saves the records that the acceptor log has not synced yet (see `slots.unlogged`).
+        """
         with self._database.translated_errors():
             return load_unlogged(self._connection)

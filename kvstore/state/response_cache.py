@@ -68,8 +68,9 @@ def logical_size(result: CommandResult) -> int:
     if type(result) is IncrementResponse:
         return 8 * len(result.values)
     if type(result) is Rejection and result.outcome_unknown:
-        # The write was applied, but this rejection replaced its oversized response. Count the maximum size, so that
-        # the cache evicts the same entries as if it held that response.
+        # A cached rejection with `outcome_unknown` stands in for the response to a write that was applied, but whose
+        # response was too large to keep. Count the maximum size of a response, so that the cache evicts the same
+        # entries as if it held the real response.
         return RESPONSE_BYTES_MAX
     return 0
 
@@ -134,9 +135,10 @@ def decode_result(kind: str, number: int, body: bytes) -> CommandResult:
 
 def _decode_rejection(code: Code, message: str, *, outcome_unknown: bool) -> Rejection:
     """Rebuild a cached rejection, inferring its `reason` from its code and message."""
-    # The reason is not stored: the cache, which is part of the hashed state, has no column for it. The reason can be
-    # inferred because `LimitExceeded` is the only rejection that has a reason. The only other rejection with the same
-    # code is `NoSpace`. Its message is etcd's and never changes, so the message tells the two apart.
+    # The reason is not stored: the cache, which is part of the hashed state, has no column for it. Only `LimitExceeded`
+    # has a reason, so it is enough to recognize that error. `LimitExceeded` shares its status code with just one other
+    # rejection, `NoSpace`. The message of `NoSpace` comes from etcd and never changes, so the message tells the two
+    # apart.
     is_too_expensive = code is LimitExceeded.code and message != NoSpace.message
     reason = LimitExceeded.details.reason if is_too_expensive else ""
     return Rejection(code, message, outcome_unknown=outcome_unknown, reason=reason)

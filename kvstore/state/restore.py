@@ -4,13 +4,13 @@ Keys, leases, users and roles are kept. Members, retry sessions, auth tokens and
 log replicates only the changes after the backup, so all nodes must restore the same backup. To check this, the nodes
 compare a description of the backup (`origin`) at cluster bootstrap, when they first connect.
 
-Clients may have seen revisions that the backup lacks. So that those revision numbers are not used again, by default the
-new cluster *bumps* its revision (skips ahead) and marks its history compacted.
+Clients may have seen revisions that the backup lacks, and the new cluster must not use those revision numbers again. By
+default it therefore *bumps* its revision (skips ahead) and marks its history compacted.
 
 A bump by a fixed amount would repeat revisions if one backup were restored twice. Instead, the first revision is
 derived from the time of cluster bootstrap: it is 100,000 times the seconds since the start of 2026. No cluster sustains
-100,000 revisions per second, so all earlier clusters have lower revisions. Until 2057 the result has at most 14 digits,
-which is the most that the JSON library lua-cjson prints.
+100,000 revisions per second, so all earlier clusters have lower revisions. Until 2057 such a revision has at most 14
+digits, so even the JSON library lua-cjson, which prints no more than 14 digits, prints it exactly.
 
 Nodes are restored separately, and agree on the time of bootstrap only when they first connect. The default bump
 therefore happens at the first start, in `bump_revision_after_restore`.
@@ -34,14 +34,16 @@ _EPOCH_ROW = "revision_epoch_ms"  # holds the time from which revisions are coun
 _EPOCH_MS = 1_767_225_600_000  # 2026-01-01 00:00 UTC
 _REVISIONS_PER_MS = 100
 _UNIX_TIME_MIN_US = 10**15
-"""A revision this high is assumed to be a Unix time in microseconds, imported from another system.
+"""A revision of at least this value is assumed to be a Unix time in microseconds, imported from another system.
 
-A restore then bumps the revision to the time of bootstrap in microseconds, if that is higher.
+For such a backup, the new cluster's first revision is the time of cluster bootstrap in microseconds, provided that this
+is higher than the backup's revision.
 """
 _FALLBACK_BUMP = 1_000_000_000
-"""The smallest bump if the backup's revision is already ahead of the revision that the time would give.
+"""The least amount by which a restore raises the revision if the revision cannot be derived from the time.
 
-The value is from etcd's documentation.
+That is the case if the backup's revision is already higher than the revision that the time would give. The value is
+from etcd's documentation.
 """
 _CLUSTER_TABLES = ("members", "configurations", "retry_sessions", RESPONSES.name, "alarms")
 
@@ -63,8 +65,9 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
         connection.execute("DELETE FROM meta WHERE name GLOB ?", (pattern,))
 
     progress = read_progress(connection)
-    # Never start at slot 0. If the log began there, an empty node could catch up by replaying the log instead of
-    # fetching a snapshot. That node would miss the revision bump, which is not in the log.
+    # Make the new log start at slot 1 or later. If the log began at slot 0, a node with an empty state could catch up
+    # by replaying the log instead of fetching a snapshot. That node would miss the restore's jump to a higher revision,
+    # which is not in the log.
     applied_end = max(progress.applied_end, 1)
     write_progress(connection, progress._replace(applied_end=applied_end))
     # Give all leases their full TTL, because their holders may have renewed them after the backup.

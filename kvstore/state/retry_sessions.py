@@ -13,12 +13,12 @@ When `StateLimits.sessions_max` sessions are open, opening another session evict
 leader also proposes commands that expire unused sessions.
 
 All replicas must evict the same sessions and responses, even if they group slots into SQLite transactions differently.
-Evictions are therefore decided after each command, and only the deletion of the rows waits for `flush`. For the same
-reason, the size limits do not count encoded bytes. They count a response's *logical size*: its keys and values plus a
-fixed amount per item.
+Evictions are therefore decided after each command, and only the deletion of the rows waits for `flush`. The size limits
+must also give the same result on all replicas, so they do not count encoded bytes. They count a response's *logical
+size*: its keys and values plus a fixed amount per item.
 
-A *transient* session belongs to a process that soon exits, such as `kv-client`. A shell loop opens thousands of them,
-so they have a smaller limit of their own and evict only each other.
+A *transient* session belongs to a process that soon exits, such as `kv-client`. A shell loop opens thousands of
+transient sessions, so they have a separate, smaller limit and evict only each other.
 
 The response to a put without `prev_kv` is just a revision. Such responses are packed into one column of the session's
 row, because writing a row for each response would cost more than the put itself.
@@ -78,11 +78,13 @@ _DROP_SESSION = "DELETE FROM retry_sessions WHERE id = ?"
 def result_query(retry: Entry) -> Entry:
     """Return an entry that fetches the cached result of a retried write whose sender now lacks permission.
 
-    The first attempt may have been sent while it was still permitted, and may not have been applied yet. The query must
-    therefore go through the log too. See the invariant *Exactly once* in `docs/internals/protocol.md`.
+    The user may have lost the permission only after the first attempt was sent, so that attempt may succeed. It may
+    also still be on its way through the log, so a lookup in the local cache is not enough: the query must go through
+    the log too. See the invariant *Exactly once* in `docs/internals/protocol.md`.
 
-    The entry carries none of the write's data. Its command is a delete of the empty key, which no role can permit. If
-    no result is cached, the entry is therefore denied.
+    The entry has the write's session and sequence number, but none of the write's data. If the session has a cached
+    result for that number, the entry returns it. Otherwise the entry's placeholder command is denied, because it is a
+    delete of the empty key, which no role can permit.
     """
     return Entry(session=retry.session, sequence=retry.sequence, delete_range={})
 
@@ -134,10 +136,10 @@ class RetrySessions:
         # The changes that the next `flush` writes to SQLite.
         self._changed: dict[int, _Session] = {}
         self._dropped: list[int] = []
-        # Results are encoded as soon as they are recorded, because the API later writes node-specific values into their
-        # headers. This dict maps (session, sequence) to the other columns of the `RESPONSES` table: (kind, number,
-        # size, body). `kind` is the result's type, and `number` is an integer field of the result, usually its
-        # revision.
+        # The results that `flush` has yet to write. Each result is encoded as soon as it is recorded, because the API
+        # later modifies the result object: it writes node-specific values into the header. The dict maps (session,
+        # sequence) to the other columns of the `RESPONSES` table: (kind, number, size, body). `kind` is the result's
+        # type, and `number` is an integer field of the result, usually its revision.
         self._unflushed: dict[tuple[int, int], tuple[str, int, int, bytes]] = {}
 
     def open(self, slot: int, request: OpenRetrySession) -> RetrySessionOpened:
@@ -222,9 +224,9 @@ class RetrySessions:
 
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
-            # The budget limits the response bytes of one slot. Only new commands are measured in advance, so a cached
-            # response must be counted here. The call raises `ResponseDropped` if the slot's retries fetch too many
-            # bytes.
+            # The budget limits the total size of one slot's responses. New commands are measured before they run, but
+            # retries are not, so count the cached response here. The call raises `ResponseDropped` if the retries in
+            # this slot have together returned too many bytes.
             self._budget.count_cached_response(session.sizes[index][1])
 
         columns = self._unflushed.get((session.id, sequence))
@@ -244,7 +246,8 @@ class RetrySessions:
         """Cache the result of a request that `lookup` found to be new."""
         session = self._sessions.get(session_id)
         if session is None:
-            return  # the request opened another session, which evicted this one
+            # The request was an `OpenRetrySession`, and opening the new session evicted the request's own session.
+            return
 
         size = 0
         if type(result) is PutResponse and not result.HasField("prev_kv"):
@@ -277,9 +280,9 @@ class RetrySessions:
         large_sessions = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
         total_bytes = 0
         for session in sorted(large_sessions, key=lambda session: (session.last_slot, session.id), reverse=True):
-            # Count at most `RESPONSE_BYTES_MAX` per session. That is also the logical size of an error that has
-            # replaced a larger response, so the evictions are the same whether a session caches the response or the
-            # error.
+            # Count at most `RESPONSE_BYTES_MAX` per session. If a response was too large to keep and an error is cached
+            # in its place, `logical_size` counts the error as `RESPONSE_BYTES_MAX`. With this cap, the same responses
+            # are evicted whether a session holds the large response or the error.
             total_bytes += min(session.cached_bytes, RESPONSE_BYTES_MAX)
             if total_bytes > RESPONSE_CACHE_BYTES_MAX:
                 session.evicted_through = max(session.evicted_through, session.sizes[-1][0])
@@ -303,8 +306,8 @@ class RetrySessions:
         # `evicted_through` only ever rises, because an eviction cannot be undone.
         if acknowledged_below > session.evicted_through + 1:
             session.evicted_through = max(session.evicted_through, min(acknowledged_below, sequence) - 1)
-        # Subtract evicted responses at once, so that `cached_bytes` is the same as on a replica that has restarted and
-        # recomputed the sum from the remaining rows.
+        # Subtract the evicted responses now, instead of at the next `flush`. A replica that restarts recomputes
+        # `cached_bytes` from the responses that are not evicted, and all replicas must have the same value.
         while session.sizes and session.sizes[0][0] <= session.evicted_through:
             _, size = session.sizes.pop(0)
             session.cached_bytes -= size
@@ -334,9 +337,10 @@ class RetrySessions:
             session.evicted_through = max(session.evicted_through, sequence)
 
     def _least_recently_used(self, *, is_transient: bool) -> _Session:
-        """Return the least recently used session of one kind.
+        """Return the least recently used transient session, or the least recently used ordinary session.
 
-        Ties within a slot are broken by id, because the order of use within a slot does not survive a restart.
+        If several sessions were last used in the same slot, the lowest id wins. The order of use within the slot cannot
+        decide, because that order is not stored, so a replica that has restarted would not know it.
         """
         of_kind = (session for id_, session in self._sessions.items() if (id_ in self._transient) == is_transient)
         _, candidates = next(groupby(of_kind, key=lambda session: session.last_slot))

@@ -17,8 +17,9 @@ OPERATION: Final = 1  # the overhead of a log entry, or of an operation in a tra
 LOOKUP: Final = 1  # finding a key, the bounds of a range, or a lease
 LEASE_WRITE: Final = 1  # granting or renewing a lease
 LEASE_EXPIRY: Final = 2  # removing a lease, apart from deleting its keys
-# Listing `PAGE_LEASES` leases. This cost reflects memory rather than time, because a read's work units also bound its
-# memory. Each lease takes about 64 bytes, including its part of the response.
+# The cost of listing `PAGE_LEASES` leases. The API also uses a read's work units to estimate its memory, at
+# `BYTES_PER_WORK_UNIT` bytes per unit, so this cost is based on memory rather than time. Each lease takes about 64
+# bytes, including its part of the response.
 LEASE_PAGE: Final = 16
 HEADER_READ: Final = 2  # following one link to an earlier row of a key
 STAMP_READ: Final = 4  # reading the time and the author of a change
@@ -82,7 +83,7 @@ def response_part(pairs: int, size_bytes: int) -> int:
 
 
 def count_from_journal(entries: int) -> int:
-    """Return the cost of counting a range with the key index's journal of creations and deletions."""
+    """Return the cost of counting a range at an older revision, from a list of key creations and deletions."""
     return 1 + entries // 128
 
 

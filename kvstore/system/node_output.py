@@ -11,7 +11,7 @@ READY_MESSAGE: Final = "accepting client requests on "
 """Logged, followed by the client address, once a node has started, even if it has no quorum."""
 
 JOINED_MESSAGE: Final = "ready to serve client requests"
-"""Logged once the cluster has accepted the node. This is etcd's wording, which the tools that launch it wait for."""
+"""Logged once the cluster has accepted the node. The text is etcd's, because tools that launch etcd wait for it."""
 
 JSON_START_ERROR_VARIABLE: Final = "KV_START_ERROR_AS_JSON"
 """If this environment variable is set, a node that cannot start prints the reason with `encode_start_error`."""

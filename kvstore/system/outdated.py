@@ -38,8 +38,9 @@ def is_outdated_directory(directory: Path) -> bool:
         return True
     if _inspect(log, partial(_is_outdated_log, at_founding=True)) is False:
         return False
-    # The cluster was founded with an older version, or the log does not say. The version may have been raised since,
-    # but only the state shows whether that change has taken effect.
+    # The cluster was founded with an outdated version, or the acceptor log does not show its version. An upgrade may
+    # have raised the version since. Ask the state database first, because only the state shows whether such an upgrade
+    # has taken effect.
     verdict = _inspect(state, is_outdated_state)
     if verdict is None:
         verdict = _inspect(log, partial(_is_outdated_log, at_founding=False))
@@ -62,9 +63,10 @@ def is_outdated_state(state: sqlite3.Connection) -> bool | None:
             "SELECT * FROM configurations WHERE from_slot <= (SELECT applied_end FROM progress) ORDER BY from_slot DESC"
         ).fetchall()
         if not in_effect:
-            # No node has started on this state yet, so it records no version. If it was restored with a pending
-            # revision bump, its first start also needs the row `revision_epoch_ms`. A state that lacks that row is
-            # outdated.
+            # No node has started on this state yet, so it records no version. One outdated case can still be
+            # recognized. A restore from a backup may write the row `revision_bump_pending`, which tells the node to
+            # raise the revision at its first start. This release always writes `revision_epoch_ms` along with that row,
+            # and needs it to compute the new revision. A state that has only the first row is outdated.
             names = {name for (name,) in state.execute("SELECT name FROM meta WHERE name GLOB 'revision_*'")}
             return True if "revision_bump_pending" in names and "revision_epoch_ms" not in names else None
         from_slot, encoded, checksum = in_effect[0]
@@ -98,8 +100,9 @@ def _inspect(database: Path, judge: Callable[[sqlite3.Connection], bool | None])
     with suppress(*_UNREADABLE), _connect(database, "immutable=1") as connection:  # takes no lock, but ignores the WAL
         verdict = judge(connection)
     if verdict is not False and os.path.exists(f"{database}-wal"):
-        # After a crash, the latest rows are only in the WAL, so look again with the WAL. Use `readonly_shm`, because an
-        # ordinary reader would rewrite the WAL's index (the -shm file).
+        # The first attempt ignored the write-ahead log (WAL), but after a crash, the latest rows are only there. So
+        # open the database again, this time with the WAL. Use `readonly_shm`, because an ordinary reader would rewrite
+        # the WAL's index (the -shm file).
         has_index = os.path.exists(f"{database}-shm")
         with suppress(*_UNREADABLE), _connect(database, f"readonly_shm={has_index:d}") as connection:
             verdict = judge(connection)

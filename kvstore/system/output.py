@@ -111,8 +111,8 @@ def flush_logs() -> None:
 def write_all(fd: int, data: bytes) -> None:
     """Write all of `data` to `fd`, blocking if necessary.
 
-    This avoids Python's buffered files, because the interpreter cannot exit while a blocked thread holds such a file's
-    lock.
+    Python's buffered files are not used, because a thread that blocks while writing to such a file holds the file's
+    lock. The interpreter could not exit until the thread released that lock.
     """
     while data:
         try:
@@ -135,7 +135,8 @@ class _TextStream(io.TextIOBase):
         self._fd = fd
 
     def write(self, text: str) -> int:
-        # Call `str.encode` unbound, so that bytes raise `TypeError`, as libraries expect of a text stream.
+        # Libraries expect a text stream to raise `TypeError` if they write bytes to it. `str.encode(text)` does that,
+        # whereas `text.encode()` would raise `AttributeError`.
         self._writer.write(str.encode(text, self.encoding, self.errors))
         return len(text)
 

@@ -22,7 +22,8 @@ _MACOS_PERSIST_TIMEOUT: Final = 0x40
 _MACOS_TCP_RXT_CONNDROPTIME: Final = 0x80
 _MACOS_OPEN_MAX: Final = 10_240
 _MACOS_PEERCRED: Final = (0, 1, 76)  # SOL_LOCAL, LOCAL_PEERCRED and the size of `struct xucred`
-_TCP_NOTSENT_LOWAT: Final = 0x201 if sys.platform == "darwin" else 25  # conda-forge's Python has no name for it
+# The value is given here because the Python from conda-forge lacks `socket.TCP_NOTSENT_LOWAT`.
+_TCP_NOTSENT_LOWAT: Final = 0x201 if sys.platform == "darwin" else 25
 
 # The clock that keeps counting while the machine is suspended is CLOCK_BOOTTIME on Linux and CLOCK_MONOTONIC on macOS.
 _CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)

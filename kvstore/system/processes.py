@@ -79,7 +79,9 @@ def spawn(command: Sequence[str], *, log: Path, environment: Mapping[str, str], 
     )
     try:
         pid = start(setsid=True)
-    except NotImplementedError:  # conda's Python lacks `setsid` here; a new process group also escapes Ctrl-C
+    # In conda's Python, `posix_spawnp` does not support `setsid`. Use a new process group instead, which also keeps
+    # Ctrl-C from reaching the child.
+    except NotImplementedError:
         pid = start(setpgroup=0)
 
     process = find_process(pid)
@@ -95,7 +97,8 @@ def import_environment() -> dict[str, str]:
         cwd = os.getcwd()
     paths = [os.path.normpath(os.path.join(cwd, entry)) for entry in sys.path if isinstance(entry, str)]
 
-    # The application's directories come last, so that its modules cannot hide a module that only the node imports.
+    # Put the application's own directories last in the node's module path. Otherwise a module of the application could
+    # shadow a module of the same name that only the node imports.
     script = getattr(sys.modules.get("__main__"), "__file__", None) or ""
     application_paths = {os.path.dirname(os.path.join(cwd, script)), cwd} - {package_root}
     distinct_paths = dict.fromkeys([*paths, package_root])
@@ -179,7 +182,10 @@ def find_process(pid: int) -> Process | None:
 
 
 def is_alive(process: Process) -> bool:
-    """Return whether the process is running or paused. A zombie counts as dead, since reaping it may take long."""
+    """Return whether the process is running or paused.
+
+    A zombie counts as dead, because its parent may take a long time to reap it.
+    """
     return _status(process) not in {psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD}
 
 
@@ -244,7 +250,8 @@ def _inheritable_descriptors() -> list[int]:
 
 
 def _identity(handle: psutil.Process) -> Process:
-    # psutil hashes the pid and a start time that, unlike create_time(), does not move when the system clock is set.
+    # The hash of a `psutil.Process` covers the pid and the start time. It is used instead of `create_time()`, whose
+    # result changes when the system clock is set.
     return Process(pid=handle.pid, start_hash=str(hash(handle)))
 
 

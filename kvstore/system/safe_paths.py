@@ -56,12 +56,15 @@ class _Directory:
 def resolve_directory(path: Path, *, exclusive: bool = False, created: list[Path] | None = None) -> Path:
     """Return the absolute path of a directory, without symbolic links. The directory need not exist.
 
+    By default, group permissions are ignored, and the path may lead through another user's directory unless everyone
+    can write to that directory's parent. This lets root work in the directory of a service account.
+
     Args:
-        exclusive: Also refuse a path that leads through a directory of another user, such as that user's home, or
-            through a directory that a group with other users can write to. Without `exclusive`, group permissions are
-            ignored, and another user's directory is accepted unless everyone can write to its parent. That lets root
-            work in the directory of a service account.
-        created: If given, create missing directories, the last with mode 0700, and append them to this list.
+        exclusive: Apply two stricter rules. Refuse a path that leads through another user's directory, such as that
+            user's home. Also refuse a path that leads through a group-writable directory, if the group includes other
+            users.
+        created: If given, create the missing directories, and append them to this list. The last directory of the path
+            gets mode 0700.
 
     Raises:
         UnsafePath: If an untrusted user owns a part of the path, can replace a part, or can write to the directory.
@@ -89,7 +92,8 @@ def open_unplanted(path: str | Path, flags: int) -> int:
 def open_own(path: str | Path, flags: int) -> int:
     """Open a file like `os.open`, creating it with mode 0600. Raise `OSError` for a link or another user's file."""
     with ExitStack() as on_failure:
-        # O_NONBLOCK, because opening a named pipe that another user has put at this path would block.
+        # Open with O_NONBLOCK. Another user may have put a named pipe at this path, and an ordinary open of a pipe
+        # would block.
         fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
         on_failure.callback(os.close, fd)
         check_own(path, os.fstat(fd))
@@ -185,7 +189,8 @@ def _check_link(link: Path, status: os.stat_result, parent: _Directory, *, exclu
     is_public = bool(parent.status.st_mode & stat.S_IWOTH)
     if status.st_uid not in parent.users and (exclusive or is_public):
         raise _foreign(link, status)
-    # Another user can make a hard link to a trusted user's symbolic link, and the new link has the same trusted owner.
+    # A trusted owner is not enough in a directory that everyone can write to. Any user can create a hard link there to
+    # a symbolic link that a trusted user owns, and the hard link shows the same trusted owner.
     if is_public and status.st_nlink > 1:
         raise UnsafePath(f"{link} is a hard link, which any user may have made; remove it, or choose another directory")
 
@@ -193,15 +198,16 @@ def _check_link(link: Path, status: os.stat_result, parent: _Directory, *, exclu
 def _enter(path: Path, status: os.stat_result, parent: _Directory, *, is_shared: bool, exclusive: bool) -> _Directory:
     """Check a subdirectory of `parent` and return it, with its owner added to the trusted users.
 
-    `is_shared` says whether strangers can write to `parent`. If they cannot, a trusted user must have created the
-    subdirectory. So if an untrusted user owns the subdirectory, it counts as *assigned* to that owner by a trusted
-    user, and is accepted. With `exclusive`, only the top directory of a volume can count as assigned.
+    `is_shared` says whether untrusted users can write to `parent`. If they cannot, a trusted user must have created the
+    subdirectory. If the subdirectory belongs to someone else, a trusted user must therefore have *assigned* it to that
+    owner, as root does for a service account. An assigned subdirectory is accepted. With `exclusive`, it is accepted
+    only if it is the top directory of a mounted file system (a volume).
     """
     if not stat.S_ISDIR(status.st_mode):
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
     directory = replace(parent, path=path, status=status, users=parent.users | {status.st_uid})
-    # A volume in a shared directory does not count as assigned, because any user can make what looks like a volume
-    # there, with FUSE or btrfs.
+    # If untrusted users can write to the parent, even a mount point does not prove that a trusted user set it up. Any
+    # user can create something there that looks like a mounted file system, by using FUSE or btrfs.
     is_volume = status.st_dev != parent.status.st_dev
     is_assigned = not is_shared and (is_volume or not exclusive)
     if status.st_uid not in parent.users and not is_assigned:
@@ -226,7 +232,7 @@ def _is_writable_by_strangers(directory: _Directory, *, exclusive: bool) -> bool
 
 
 def _is_private_group(group: int, users: frozenset[int]) -> bool:
-    """Return whether this process is in `group`, and no known user outside `users` is.
+    """Return whether this process is in `group`, and all known members of the group are among `users`.
 
     That is true of the `fsGroup` of a Kubernetes pod, for example.
     """
@@ -249,7 +255,8 @@ def _foreign(path: str | Path, status: os.stat_result) -> UnsafePath:
 
 
 def _writable_by_strangers(directory: _Directory) -> UnsafePath:
-    # Advise keeping a directory that has data, because in a new directory the node could found a second cluster.
+    # If the directory already holds data, the message advises fixing its permissions rather than choosing another
+    # directory. In a new, empty directory, the node could create a second cluster.
     other = "a directory inside it" if directory.is_sticky else "another directory"
     remedy = f"if it already holds your data, run chmod go-w on it, and otherwise choose {other}"
     mode = stat.S_IMODE(directory.status.st_mode)

@@ -15,8 +15,9 @@ SNAPSHOT_MAGIC: Final = b"kvstore snapshot"
 def describe_unsuitable_sqlite() -> str | None:
     """Return an error message if this Python's SQLite lacks an optional part that kvstore needs, and otherwise None.
 
-    This is checked at the start because a node could serve without `serialize`, and would fail only at its first backup
-    or join. See the invariant *Last copy* in docs/internals/protocol.md.
+    This is checked when a node starts. Without the check, a node whose SQLite lacks `serialize` would serve normally,
+    and would fail only when it first has to make a backup or send its data to a new node. The invariant *Last copy* in
+    docs/internals/protocol.md requires that such a problem is found before an emergency.
     """
     try:
         with closing(sqlite3.connect(":memory:")) as connection:
@@ -47,14 +48,14 @@ def describe_additions(connection: sqlite3.Connection, own: sqlite3.Connection, 
 
     The message includes the SQL that removes them. Return None if nothing was added.
 
-    Also return None if any part of the original schema is missing. A table whose name has been corrupted would look
-    like an addition, and dropping that table would destroy its rows.
+    Also return None if any part of the original schema is missing. The missing part could be a table whose name has
+    been corrupted. That table would look like an addition, and the suggested SQL would drop it and destroy its rows.
 
     Args:
         own: A new database with the original schema.
     """
-    # This order puts virtual tables first, because they have no root page. They must be dropped before the tables that
-    # hold their data.
+    # A virtual table must be dropped before the ordinary tables that hold its data. Ordering by `rootpage` puts the
+    # virtual tables first, because they have no root page.
     query = "SELECT type, name FROM sqlite_master ORDER BY rootpage, rowid"
     objects, own_objects = (database.execute(query).fetchall() for database in (connection, own))
     if not set(own_objects) <= set(objects):
@@ -89,15 +90,17 @@ def _quote(name: object) -> str:
 
 
 def restart_wal(connection: sqlite3.Connection) -> None:
-    """Commit a write that changes nothing, so that the next commit need not wait for the disk.
+    """Commit a write that changes nothing, so that the next real commit need not wait for the disk.
 
-    Even with `synchronous=NORMAL`, the first commit after a complete checkpoint restarts the WAL and syncs its new
-    header. This function makes that first commit, so its caller waits for the sync instead.
+    After a complete checkpoint, SQLite's next commit *restarts* the write-ahead log (WAL): it begins again at the start
+    of the file, and syncs a new header. That sync happens even with `synchronous=NORMAL`. Calling this function right
+    after a checkpoint makes the caller wait for the sync, instead of whoever commits next.
 
-    If a reader prevents the restart, there is no sync. The following commits do not sync either, because none of them
-    restarts the WAL before the next checkpoint.
+    If another connection is still reading the WAL, SQLite cannot restart it, and nothing is synced. The following
+    commits do not sync either, because SQLite does not restart the WAL again before the next checkpoint.
 
-    A full disk or another program's write lock is ignored. The next commit then performs the sync.
+    If the write fails because the disk is full or another program holds the write lock, the error is ignored. In that
+    case, the next real commit performs the sync.
 
     Raises:
         sqlite3.Error: If writing fails for another reason.
@@ -132,9 +135,9 @@ def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = Fals
     Raises:
         sqlite3.Error: If the file is unreadable.
     """
-    # Check `sqlite_master` separately, because that check always includes the list of free pages. In a check of the
-    # whole file, SQLite 3.40 skips that list if the first object is a view, as it can be here. The list matters because
-    # a wrong entry in it lets a later write overwrite a page in use.
+    # The second check, of `sqlite_master` alone, is there to verify the list of free pages. A wrong entry in that list
+    # would let a later write overwrite a page that is in use. The check of the whole file does not always cover the
+    # list: SQLite 3.40 skips it if the first object that it checks is a view, which can happen in kvstore's databases.
     whole_file_check = "integrity_check(1)" if with_indexes else "quick_check(1)"
     for pragma in (whole_file_check, "quick_check(sqlite_master)"):
         result = str(connection.execute(f"PRAGMA {pragma}").fetchone()[0])

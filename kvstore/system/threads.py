@@ -16,7 +16,8 @@ T = TypeVar("T")
 def start_in_own_thread(function: Callable[..., T], *arguments: Any) -> Future[T]:
     """Call `function` on a new daemon thread. The caller must bound the number of such calls."""
     future: Future[T] = Future()
-    # Mark the future as running so that it cannot be cancelled. The thread can then always set the result.
+    # Mark the future as running, so that it cannot be cancelled. Setting the result of a cancelled future would raise
+    # an error in the thread.
     future.set_running_or_notify_cancel()
 
     def run() -> None:

@@ -7,8 +7,9 @@ bytes follow. For example, 300 is encoded as the bytes AC 02.
 from collections.abc import Sequence
 from typing import Final
 
-# Varints are looked up 14 bits at a time, which is several times faster than a loop. `_FINAL_BYTES` encodes the bits
-# that end a varint, and `_CONTINUATION_BYTES` encodes 14 bits that are followed by more.
+# Varints are encoded by table lookup, 14 bits at a time, which is several times faster than a loop. `_FINAL_BYTES[n]`
+# is the encoding of `n` as the last 14 bits of a varint. `_CONTINUATION_BYTES[n]` is its encoding when more bits
+# follow.
 _FINAL_BYTES: Final = [b"%c" % n if n < 128 else b"%c%c" % (n & 127 | 128, n >> 7) for n in range(1 << 14)]
 _CONTINUATION_BYTES: Final = [b"%c%c" % (n & 127 | 128, n >> 7 | 128) for n in range(1 << 14)]
 

@@ -126,7 +126,8 @@ class ProcessCluster(TestCluster, LocalCluster):  # type: ignore[misc]  # `stop`
     """
 
     def _launch(self, cleanup: ExitStack) -> None:
-        # Hold a lock on this directory. The nodes stop once no process holds that lock (see `owners_dir` below).
+        # Tie the nodes' lifetime to this process, by holding a lock on the directory. `_settings` passes the directory
+        # to the nodes as `owners_dir`, which makes them stop once no process holds that lock.
         cleanup.callback(os.close, hold_directory(self.data_dir))
         cleanup.callback(LocalCluster.stop, self, timeout_s=0)
         LocalCluster.start(self)

@@ -36,11 +36,11 @@ class BackgroundLog:
         process.objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> None:
-        """Start with an empty queue. After a fork, the parent process logs the warnings that were waiting."""
+        """Start with an empty queue. A forked child drops the queued warnings, because its parent will log them."""
         self._waiting: deque[Callable[[], None]] = deque(maxlen=_WAITING_MAX)
         self._running = process.unpatched_by_gevent("_thread", "allocate_lock")()
-        # Makes a fork wait while a handler runs. The handler may hold a stream's lock, which would stay locked in the
-        # child.
+        # This lock is held while a log handler runs, and a fork waits for it. Without that wait, the child could
+        # inherit the lock of an output stream in a locked state, and nobody would release it.
         self._fork_lock = process.unpatched_by_gevent("_thread", "RLock")()
 
     def warn(self, logger: logging.Logger, message: str, *arguments: str | int | None) -> None:
@@ -76,8 +76,8 @@ class BackgroundLog:
             while self._waiting:
                 self._handle_next()
             self._running.release()
-            # If a warning was queued just before the release, `warn` found `_running` held and started no thread. So
-            # check the queue again.
+            # A warning may have been queued just before the release above. `warn` has not started a thread for that
+            # warning, because `_running` was still held. So check the queue again.
             if not self._waiting or not self._running.acquire(blocking=False):
                 return
 

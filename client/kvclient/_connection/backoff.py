@@ -17,7 +17,7 @@ BACKOFF_INITIAL_S: Final = 0.02
 CALLER_PATIENCE_S: Final = 0.25  # low enough to try five endpoints, two of them unreachable, within 2 s
 BACKGROUND_PATIENCE_S: Final = 2.0
 
-_DOUBLINGS_MAX: Final = 10  # enough to exceed any patience
+_DOUBLINGS_MAX: Final = 10  # After this many doublings, the delay exceeds any `patience_s`, which caps it anyway.
 
 
 def backoff_delay_s(rng: Random, retries: int, patience_s: float = CALLER_PATIENCE_S) -> float:
@@ -33,7 +33,10 @@ def restart_delay_s(rng: Random) -> float:
 
 
 class DialBackoff:
-    """Spaces out the dials of an endpoint that is failing. The interval doubles until the endpoint serves a request."""
+    """Spaces out the dials (new connections) to an endpoint that is failing.
+
+    The interval between dials keeps doubling until the endpoint serves a request.
+    """
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -60,10 +63,10 @@ class DialBackoff:
     def is_over(self, now: float, *, patience_s: float, endpoint_count: int, is_connected: bool) -> bool:
         """Return whether the current interval is over, so that a request may dial.
 
-        `patience_s` is the longest pause that the request can afford. A request whose backoff has reached that maximum
-        pauses for at least `patience_s / 2` at each endpoint. The longest interval is that pause times the number of
-        endpoints, which is how long one request takes to come back to this endpoint. So any number of requests together
-        dial about as often as a single request would.
+        The interval is capped so that all requests together dial this endpoint about as often as a single request
+        would. At its maximum backoff, a single request pauses for at least `patience_s / 2` at each endpoint, where
+        `patience_s` is the longest pause that the request can afford. It therefore comes back to this endpoint after
+        about `endpoint_count * patience_s / 2`, and that time is the cap.
         """
         # A sole endpoint may be a load balancer that still routes some connections to a dead node. Only another dial
         # can reach a healthy node, so the first interval is short.

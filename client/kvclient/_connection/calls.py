@@ -399,7 +399,7 @@ def parse_key_value(message: rpc.KeyValue) -> KeyValue:
 
 
 class Scan:
-    """Paginates a range at the revision of its first page, aiming at `PAGE_BYTES` per page.
+    """Reads a range in pages of about `PAGE_BYTES` each, all at the same revision as the first page.
 
     Attributes:
         next_page_call: The request for the next page, or None after the last page.

@@ -12,10 +12,11 @@ _CONTENTION_MEMORY_S: Final = 1.0  # how long an unused `Contention` is kept
 class Contention:
     """Coordinates a client's updates of one key, from their first conflict until the key has been idle for a second.
 
-    The updates take turns in arrival order, so that they do not conflict with each other. To avoid conflicts with other
-    clients, an update waits a random time of up to `window_s` before each read, and conflicts widen that window. The
-    wait applies even if this client's last update succeeded. Otherwise this client would keep winning against the
-    clients that are backing off.
+    The client's own updates take turns in arrival order, so that they do not conflict with each other.
+
+    To avoid conflicts with other clients, an update waits a random time of up to `window_s` before each read, and each
+    conflict increases `window_s`. The update waits even if this client's previous update succeeded. Otherwise a client
+    that had won once would keep winning, because only the losers would be waiting.
     """
 
     def __init__(self) -> None:

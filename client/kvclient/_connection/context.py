@@ -151,14 +151,15 @@ class ClientContext:
 
         self.has_default_timeout = timeout_s is None
         self.timeout_s = validate_timeout(DEFAULT_TIMEOUT_S if timeout_s is None else timeout_s)
-        # Leave time to try every endpoint, and one of them again.
+        # Divide the timeout so that a call can try every endpoint once, and still has time for one more attempt.
         per_attempt_s = self.timeout_s / (len(self.endpoints) + 1)
         self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, per_attempt_s))
-        # Failing over during a slow login gains little: the call would wait for the same login at the next endpoint,
-        # which may not know the new token yet.
+        # How long a call waits for a login before it tries the next endpoint. This is long because failing over gains
+        # little. All calls share one login, so the call would go on waiting for that same login. The next endpoint also
+        # may not know the new token yet.
         self.login_wait_s = max(self.connect_timeout_s, self.timeout_s / 2)
         self._failover_timeout_s = min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, per_attempt_s))
-        # The shortest time that lets a call give up on one unresponsive server and succeed on another, even if the
+        # The time that a call needs to give up on one unresponsive server and to succeed on another server, even if the
         # unresponsive server was the leader.
         self.one_failover_s = max(STALL_TIMEOUT_MAX_S, self._failover_timeout_s + self.connect_timeout_s)
         is_single = len(self.endpoints) == 1 and refresh_interval_s is None
@@ -217,13 +218,14 @@ class ClientContext:
         return addresses
 
     def stall_timeout_after(self, stalls: int, endpoint: str) -> float:
-        """Return the stall timeout after `stalls` consecutive stalls.
+        """Return how long `endpoint` may stay silent, given that the last `stalls` attempts timed out in a row.
 
-        The timeout doubles after each full pass through the endpoints. Without that, if every server were slower than
-        the timeout, the client would abandon each attempt before its answer arrived.
+        The timeout doubles after each full pass through the endpoints. Without the doubling, if every server were
+        slower than the timeout, the client would abandon each attempt before its answer arrived.
 
-        An `endpoint` that is not in `endpoints` is a leader's advertised address. It gets the short failover timeout
-        even if the client has only one configured endpoint, because the client can fall back to that endpoint.
+        A client with a single endpoint normally waits much longer, because it has no other server to try. But if
+        `endpoint` is not in `endpoints`, it is an address that the leader advertises, and the client can fall back to
+        its configured endpoint. Such an address therefore always gets the short timeout.
         """
         rounds = min(stalls // len(self.endpoints), 10)
         timeout_s = self.stall_timeout_s if endpoint in self.endpoints else self._failover_timeout_s
@@ -236,7 +238,8 @@ class ClientContext:
     def on_moved(self, *, old: str, new: str) -> None:
         """Note that a watch has moved from endpoint `old` to `new`.
 
-        If new requests were starting at `old`, they follow the watch, so that one new connection serves them all.
+        If `old` was the preferred endpoint, new requests now start at `new` too. That way the watch and these requests
+        share one new connection.
         """
         if self.preferred_endpoint == old:
             self.preferred_endpoint = new

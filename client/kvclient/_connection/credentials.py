@@ -140,8 +140,9 @@ class Credentials:
 
         If the new files are invalid, the previous certificates stay in use.
 
-        Call this method on the event loop's thread, because a fork waits until that thread is idle. Any other thread
-        could be holding a lock inside OpenSSL when the process forks.
+        Call this method on the event loop's thread, because a fork waits until that thread is idle. If another thread
+        loaded the certificates, the process could fork while that thread held a lock inside OpenSSL, and the lock would
+        never be released in the child.
         """
         previous = self._contents
         self._contents = contents
@@ -154,8 +155,8 @@ class Credentials:
     def _load(self) -> ssl.SSLContext:
         """Build a TLS context from the files. Raise ValueError if a file cannot be used."""
         context = self._create_context()
-        # A certificate's common name identifies a user. Do not accept it as a host name, or a user's certificate could
-        # pass for a server's.
+        # In a client certificate, the common name is the name of a user. If the common name were accepted as a host
+        # name, a user's certificate could pass for a server's certificate.
         context.hostname_checks_common_name = False
         context.set_alpn_protocols(["h2"])
 
@@ -184,8 +185,9 @@ class Credentials:
             return context
         # The context must trust `ca_cert` and nothing else. But the packages pip-system-certs and truststore replace
         # `ssl.SSLContext` with a subclass that also trusts the machine's CAs, so find the standard class and use that.
-        # After such a replacement, the standard class's property setters recurse infinitely, so set `verify_flags`
-        # through the setter of its base class.
+        #
+        # Once one of these packages has replaced the class, assigning to `context.verify_flags` recurses infinitely in
+        # the standard class's property setter. So call the setter of the standard class's base class instead.
         standard: Any = next(base for base in ssl.SSLContext.__mro__ if base.__module__ == "ssl")
         context = cast("ssl.SSLContext", standard(ssl.PROTOCOL_TLS_CLIENT))
         standard.__base__.verify_flags.__set__(context, context.verify_flags | ssl.VERIFY_X509_PARTIAL_CHAIN)

@@ -67,8 +67,8 @@ def next_step(failure: Failure, request: Request, *, has_tried_all: bool, left_s
         return Step.FAIL
     if request.is_write and leaves_write_in_doubt(failure):
         return retry_or_time_out if request is Request.IDEMPOTENT_WRITE else Step.FAIL
-    # Once every endpoint has been tried, keep retrying only after a connection failure. Waiting does not fix a server
-    # error.
+    # Once every endpoint has been tried, keep retrying only if the server was unavailable or timed out. Waiting does
+    # not fix other errors, such as an internal error of the server.
     if has_tried_all and failure.code not in CONNECTION_FAILURES:
         return Step.FAIL
     return retry_or_time_out
@@ -101,7 +101,7 @@ class Failover:
         self.move_to(endpoint)
 
     def move_to(self, endpoint: str) -> None:
-        """Make `endpoint` the next to try, if it is in the list. A leader's advertised address may not be."""
+        """Make `endpoint` the next to try. Do nothing if it is not in the list, as with some leader addresses."""
         if endpoint in self._endpoints:
             self._index = self._endpoints.index(endpoint)
 
@@ -126,12 +126,16 @@ class Failover:
 
         rounds = self._failure_count // len(self._endpoints)  # complete passes through the endpoints
         step = next_step(failure, request, has_tried_all=rounds > 0, left_s=left_s)
-        if step is Step.FAIL and is_rejection(failure):  # the endpoint works, so the next request starts there too
+        # A rejection shows that the endpoint works. So raise without moving on to the next endpoint, and the client's
+        # next request will start at this endpoint too.
+        if step is Step.FAIL and is_rejection(failure):
             if self._in_doubt_failure and failure.new_cluster_id:
                 raise failure.as_error(ClusterChangedUnknownOutcome)
             raise to_error(failure)
 
-        if failure.endpoint in self._endpoints:  # a leader's advertised address may not be in the list
+        # Move on to the next endpoint, unless the failure came from a leader's advertised address that is not in the
+        # list.
+        if failure.endpoint in self._endpoints:
             self._index = (self._index + 1) % len(self._endpoints)
         if step is Step.RETRY:
             if not rounds:

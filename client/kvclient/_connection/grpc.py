@@ -53,7 +53,9 @@ Metadata: TypeAlias = Sequence[tuple[str, str]]
 
 STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
 CONNECTION_WINDOW_BYTES: Final = 1 << 30
-UPLOAD_PIECE_BYTES: Final = 128 << 10  # the distance between marks, and the limit on unsent data in the kernel
+# A mark (an empty SETTINGS frame, whose acknowledgement shows progress) is inserted into an upload after this many
+# bytes. This is also the limit on the unsent data that the kernel holds.
+UPLOAD_PIECE_BYTES: Final = 128 << 10
 # A message up to this size is written even while the socket is full, so it overtakes the large uploads that are
 # waiting.
 SMALL_MESSAGE_BYTES: Final = 16 << 10
@@ -61,24 +63,27 @@ SMALL_MESSAGE_BYTES: Final = 16 << 10
 # stream.
 STREAMS_MAX: Final = 128
 
-# A silent server is probed with a frame that it must acknowledge: after `PROBE_AFTER_S` if a call is waiting for data,
-# and otherwise after `IDLE_PROBE_AFTER_S`.
+# The client tests a silent server with a *probe*, a frame that the server must acknowledge. The probe is sent after
+# `PROBE_AFTER_S` of silence if a call is waiting for data, and otherwise after `IDLE_PROBE_AFTER_S`.
 LIVENESS_TICK_S: Final = 0.25
 PROBE_AFTER_S: Final = 0.75
 IDLE_PROBE_AFTER_S: Final = 10.0  # a connection without any stream is closed instead of probed
 # If a probe goes unanswered for this long, the calls that are safe to retry fail, so that they can move to another
 # server.
 PROBE_TIMEOUT_S: Final = 1.0
-# Calls that are not safe to retry fail this long after the probe timed out. This is also the time limit for connecting.
+# Calls that are not safe to retry keep waiting for this much longer after a probe has timed out, and then fail too.
+# This is also the time limit for connecting.
 DEAD_AFTER_S: Final = 10.0
-# A probe's timeout is extended by the time needed to upload the data ahead of it at this rate.
+# A probe must wait behind the data that was sent before it. Its timeout is therefore extended by the time that this
+# data would take to upload at this rate.
 SLOW_LINK_BYTES_PER_S: Final = 100_000
 
 # The option's number is spelled out, because conda-forge's Python lacks `socket.TCP_NOTSENT_LOWAT`.
 _TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform)
 _MESSAGE_HEADER_BYTES: Final = 5  # compression flag, length (4 bytes)
 _GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last stream id and the error code
-_PREFACE_MARKS: Final = 2  # the two SETTINGS frames of the connection preface are counted as marks
+# The connection preface has two SETTINGS frames. The server acknowledges them just like marks, so they count as marks.
+_PREFACE_MARKS: Final = 2
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 # The error code for a response that has an HTTP status but no gRPC status.
@@ -213,8 +218,11 @@ class Stream:
     async def read_or_probe(self, probe: bytes, silence_s: float) -> bytes | Failure | None:
         """Read the next message as `read` does, and check that the stream is alive while waiting.
 
-        After `silence_s` without data, send the message `probe`. After another `silence_s` without data, fail the RPC.
-        The connection's own probes do not show that a stream is alive, because an HTTP/2 proxy answers them itself.
+        After `silence_s` without data, send the message `probe`, which the server must answer. After another
+        `silence_s` without data, fail the RPC.
+
+        The connection's own probes are not enough, because they are HTTP/2 frames. A proxy answers such frames itself,
+        even if the node behind it has vanished.
         """
         if self._messages:
             return self._messages.popleft()
@@ -225,7 +233,10 @@ class Stream:
             self._silence_timer.cancel()
 
     def _on_silence(self, probe: bytes | None, silence_s: float) -> None:
-        """Send `probe` after a silence. If `probe` is None, it was already sent in vain, so fail the RPC."""
+        """Handle `silence_s` without data by sending `probe`.
+
+        If `probe` is None, the probe has already been sent and has gone unanswered, so fail the RPC.
+        """
         if self._messages:  # a message did arrive, but the event loop ran late
             return
         loop = self.connection.loop
@@ -278,8 +289,8 @@ class Stream:
                 self._wake_reader()
 
         self.advanced_at = self.connection.loop.time() if self._message_header else -math.inf
-        # While messages are unread, leave it to `read` to replenish the window, so that a slow reader slows the server
-        # down.
+        # If messages are waiting to be read, do not let the server send more yet. `read` replenishes the flow control
+        # window once it has consumed them, so that a slow reader slows the server down.
         if not self._messages:
             self._replenish_window()
 
@@ -353,7 +364,8 @@ class Connection(asyncio.BufferedProtocol):
         self._tls = tls
         self._transport: asyncio.Transport | None = None
         self._closed: asyncio.Future[None] = self.loop.create_future()
-        # These two fields are set only once connected. Creating them here would be most of the cost of a refused dial.
+        # These two fields are set only after the socket has connected. Creating them here would be wasted on a refused
+        # connection attempt, and would be most of that attempt's cost.
         self._h2: H2Connection
         self._frame_reader: FrameReader
 
@@ -365,7 +377,8 @@ class Connection(asyncio.BufferedProtocol):
         self._handshake_duration_s = 0.0
         self._tick: asyncio.TimerHandle | None = None  # the timer for the next `_check_liveness`
 
-        # The progress of uploads.
+        # The progress of uploads. A *mark* is an empty SETTINGS frame. When the server acknowledges a mark, the client
+        # knows that all data before the mark has arrived.
         self._is_socket_full = False
         self._marks_sent = _PREFACE_MARKS
         self._marks_acknowledged = 0
@@ -516,21 +529,26 @@ class Connection(asyncio.BufferedProtocol):
                     stream.fail(Code.UNAVAILABLE, "the server is not responding")
 
     def _send_probe(self) -> None:
-        """Send a mark as a probe. Its timeout allows for the link's latency and for data that is still uploading."""
+        """Test a silent server by sending a mark, an empty SETTINGS frame that the server must acknowledge.
+
+        The probe's timeout allows for the link's latency, and for data that is still uploading.
+        """
         latency_s = min(self._handshake_duration_s, PROBE_TIMEOUT_S)
         piece_bytes = UPLOAD_PIECE_BYTES if self._marks_acknowledged < self._marks_sent else 0
         upload_s = max(self._bytes_sent_since_receive, piece_bytes) / SLOW_LINK_BYTES_PER_S
         extra_ticks = (latency_s + upload_s) // LIVENESS_TICK_S
         self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + extra_ticks * LIVENESS_TICK_S
         self._send_mark()
-        # A probe is a mark, so sending it has reset `_bytes_since_mark`. During an upload, the probe therefore takes
-        # the place of the upload's next mark, and its acknowledgement must count as progress.
+        # During an upload, marks are sent at regular distances, and their acknowledgements show that the upload is
+        # making progress. Sending the probe has reset that distance (`_bytes_since_mark`), so the probe replaces the
+        # upload's next mark. If an upload is under way, count the probe as one of its marks.
         if self._marks_acknowledged < self._last_upload_mark or any(stream.unsent for stream in self._streams.values()):
             self._last_upload_mark = self._marks_sent
 
     def _send_mark(self) -> None:
-        # A mark is an empty SETTINGS frame instead of a PING, because etcd would disconnect a client that sent PINGs so
-        # often. Marks and their acknowledgements bypass h2 for speed, as they are most of the traffic of an idle watch.
+        # A mark is a frame that the server must acknowledge. It is an empty SETTINGS frame instead of a PING, because
+        # etcd would disconnect a client that sent PINGs so often. Marks and their acknowledgements bypass h2 for speed,
+        # as they are most of the traffic of an idle watch.
         self._write(self._h2.data_to_send() + frames.encode(frames.SETTINGS, 0, b""))
         self._marks_sent += 1
         self._bytes_since_mark = 0
@@ -582,8 +600,9 @@ class Connection(asyncio.BufferedProtocol):
             if self._is_socket_full and len(unsent[0]) > SMALL_MESSAGE_BYTES:
                 break
             if self._bytes_since_mark >= UPLOAD_PIECE_BYTES:
-                # If no mark is unacknowledged, an upload is just starting. Count the start as progress, because no
-                # acknowledgement can have arrived yet.
+                # Insert a mark, a frame whose acknowledgement will show that the upload has progressed this far. If all
+                # earlier marks have been acknowledged, this is the first mark of an upload, which has had no chance to
+                # show progress yet. So count the start of the upload as progress.
                 if self._marks_acknowledged == self._marks_sent:
                     stream.advanced_at = self.loop.time()
                 self._send_mark()
@@ -707,7 +726,11 @@ class Connection(asyncio.BufferedProtocol):
                 stream.fail(Code.UNKNOWN, "the response has no gRPC status")
 
     def _on_goaway(self, payload: bytes) -> None:
-        """Drain the connection. The server ignores the streams above `last_stream_id` (RFC 9113, section 8.7)."""
+        """Handle a GOAWAY frame: start no more RPCs, and close the connection once the running RPCs have ended.
+
+        The server has not processed the streams above `last_stream_id` (RFC 9113, section 8.7), so those RPCs fail at
+        once and are safe to retry.
+        """
         last_stream_id = int.from_bytes(payload[:4]) & STREAM_ID_MAX
         detail = payload[_GOAWAY_DEBUG_DATA].decode(errors="replace")
         reason = "the server is closing the connection"
@@ -739,10 +762,15 @@ class Connection(asyncio.BufferedProtocol):
                 self._on_mark_acknowledged()
 
     def _on_mark_acknowledged(self) -> None:
-        """Record progress for every request that is queued behind the mark that the server has just acknowledged."""
+        """Handle the acknowledgement of a mark, an empty SETTINGS frame that the client has sent.
+
+        All data before the mark has now arrived. That counts as progress for each request that still has data after the
+        mark.
+        """
         self._marks_acknowledged += 1
-        # Only marks within an upload count as progress, not liveness probes. A proxy answers probes even if the node
-        # behind it has vanished, so counting them would keep a busy stream waiting on that node forever.
+        # Liveness probes are marks too, but only the marks within an upload count as progress. A proxy acknowledges
+        # probes even if the node behind it has vanished. If probes counted, a busy stream would seem to make progress,
+        # and would wait for that node forever.
         is_uploading = self._marks_acknowledged <= self._last_upload_mark
         for stream in self._streams.values():
             is_behind_mark = stream.marks_ahead >= self._marks_acknowledged
@@ -805,7 +833,8 @@ def _new_http2() -> H2Connection:
             SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
         }
     )
-    # Accept large frames right away, because one may arrive together with the acknowledgement of these settings.
+    # Accept large frames right away. h2 would otherwise wait until the server has acknowledged these settings, but a
+    # large frame may arrive together with that acknowledgement.
     h2.max_inbound_frame_size = FRAME_BYTES_MAX
     h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
     return h2
@@ -826,7 +855,7 @@ def _to_one_line(text: str) -> str:
 
 def _explain_bad_preface(reply: bytes, *, uses_tls: bool) -> tuple[str, Cause]:
     """Return the likely reason that a server's first bytes are not a SETTINGS frame."""
-    # kvstore's GOAWAY frame says why it refuses the client certificate.
+    # If kvstore refuses the client certificate, its first frame is a GOAWAY that gives the reason.
     if uses_tls and reply[frames.TYPE_OFFSET] == frames.GOAWAY:
         payload = reply[frames.HEADER_BYTES :]
         return payload[_GOAWAY_DEBUG_DATA].decode(errors="replace"), Cause.TLS_HANDSHAKE

@@ -80,7 +80,7 @@ class ConnectionManager:
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
-        """Forget the connections, the session driver and the tasks without I/O.
+        """Forget the connections, the session driver and the tasks, without closing them or doing any other I/O.
 
         Returns:
             The forgotten objects. A forked child keeps a reference to them, so that their finalizers do not run.
@@ -159,7 +159,8 @@ class ConnectionManager:
             return False
         if call.unary_call is None or call.unary_call.needs_leader:
             return True
-        # Opening a stream needs a leader, so a serializable read uses the stream only if it is already open.
+        # This call, such as a serializable read, must work without a leader. Opening a session stream needs a leader,
+        # so the call uses the stream only if the stream is already open.
         return driver is not None and driver.is_open
 
     async def run(self, call: Call[T], timeout_s: Duration | None, *, is_idempotent: bool = False) -> T:
@@ -192,8 +193,8 @@ class ConnectionManager:
     def current_caller(self) -> object:
         """Return the current task.
 
-        This also binds the client to the task's loop, so that `contended_keys`, which holds asyncio locks, belongs to
-        that loop.
+        This also binds the client to the task's loop. `Client.update` goes on to use the asyncio locks in
+        `contended_keys`, and binding discards any locks that belong to an earlier loop.
         """
         self.pool()
         return asyncio.current_task()
@@ -277,7 +278,9 @@ class ConnectionManager:
             unused_lease_ids = set(leases)
             raise
         finally:
-            if not is_idempotent:  # with retries, an earlier attempt may have used these leases
+            # An idempotent call may have been sent more than once. An earlier attempt may have attached keys to these
+            # leases, so they must not be revoked.
+            if not is_idempotent:
                 for lease_id in unused_lease_ids:
                     with suppress(KvError):
                         await self.run_unary(calls.revoke_call(lease_id), remaining_s(deadline, monotonic()))
@@ -298,7 +301,9 @@ class ConnectionManager:
 
     async def _refresh_endpoints(self, interval_s: float) -> None:
         """Refresh the endpoints until `close`. The read is linearizable, so it never returns a stale member list."""
-        with suppress(asyncio.CancelledError):  # otherwise the cancelled task's traceback would keep connections alive
+        # Swallow the cancellation. Otherwise the task would store its traceback, which would keep the connections from
+        # being garbage-collected.
+        with suppress(asyncio.CancelledError):
             while not self._closed:
                 with suppress(KvError):
                     call = calls.members(with_details=False)
@@ -342,7 +347,8 @@ class ConnectionManager:
         ended = self.pool().loop.create_future()
 
         def interrupt() -> None:
-            if task is not None and not task.cancelling():  # a second cancellation would interrupt the cleanup
+            # If the task is already being cancelled, leave it alone. A second cancellation would interrupt its cleanup.
+            if task is not None and not task.cancelling():
                 scope.reschedule(0)  # expire the timeout below now, which cancels the block
 
         try:

@@ -99,9 +99,10 @@ class Channel:
         return has_no_leader and self._usable() is not None
 
     async def connect(self, timeout_s: float, *, deadline: float, patience_s: float) -> Connection | Failure:
-        """Return a usable connection, or a failure. After a timeout the dial continues, so a later call may use it.
+        """Return a usable connection, or a failure.
 
-        Time by which a busy event loop runs late does not count against `timeout_s`. `deadline` is a hard limit.
+        If the event loop is busy and runs late, the delay does not count against `timeout_s`. `deadline` is a hard
+        limit. After a timeout, the connection attempt continues, so that a later call may use the connection.
         """
         timeout_at = min(deadline, monotonic() + timeout_s)
         while (connection := self._usable()) is None:
@@ -121,9 +122,10 @@ class Channel:
         return connection
 
     def leave_suspect(self, patience_s: float) -> None:
-        """Drain the connection on which an RPC has failed with UNAVAILABLE, once the backoff allows a new dial.
+        """Retire the connection on which an RPC has failed with UNAVAILABLE, if the backoff allows a new connection.
 
-        If the endpoint is a load balancer or has several addresses, a new connection may reach a healthier node.
+        The old connection takes no new calls, and closes once its current calls have ended. If the endpoint is a load
+        balancer or has several addresses, the new connection may reach a healthier node.
         """
         if self._suspect is not None and self._may_dial(patience_s):
             self._suspect.drain()
@@ -135,8 +137,8 @@ class Channel:
         if connection.is_draining:
             return
         self._suspect = connection
-        # If there are other endpoints to try, start the backoff now, so that even the first new dial waits. A short
-        # election is then over before the client opens any new connection.
+        # If there are other endpoints to try, start the backoff now, so that this connection is not replaced at once.
+        # The failure may be due to a short election, which will be over before the backoff allows a new connection.
         if len(self._context.endpoints) > 1 and not self._backoff.is_active:
             self._backoff.start_interval(monotonic())
 
@@ -179,7 +181,11 @@ class Channel:
         )
 
     async def _dial_and_record(self) -> Failure | None:
-        """Dial, and set `_last_failure`, which calls receive during the backoff. Return the result of `_dial`."""
+        """Try to connect, and return the result of `_dial`.
+
+        Also record the outcome in `_last_failure`. Until the backoff allows another attempt, `connect` returns that
+        failure to calls that find no usable connection.
+        """
         self._backoff.start_interval(monotonic())
         failure = await self._dial()
         if failure is not None and self._is_default and failure.cause is not Cause.TLS_HANDSHAKE:
@@ -306,7 +312,8 @@ class ConnectionPool:
         self._outdated_password: Failure | None = None
         self._outdated_password_at = 0.0
         self._password_file = Refresher(context.credentials.read_password_again)
-        # Resolves to the next endpoint that serves a request after a dial or a failure. `pause` waits for it.
+        # The next time that an endpoint serves its first request after a dial or a failure, this future receives that
+        # endpoint. `pause` waits for the future, so that requests can retry early.
         self._recovery: asyncio.Future[str] = self.loop.create_future()
         self._outage = Outage("use the cluster")
         self._retrying: set[Failover] = set()  # the background requests between `on_retry` and `on_retries_ended`
@@ -348,7 +355,9 @@ class ConnectionPool:
             connect_timeout_s = self.context.connect_timeout_s
             login_deadline = min(deadline, monotonic() + self.context.login_wait_s)
         else:
-            patience_s = 0.0  # a call to one specific endpoint dials again instead of reporting an earlier failure
+            # This call has no other endpoint to try, so ignore the backoff. The call should connect again instead of
+            # reporting an earlier call's failure.
+            patience_s = 0.0
 
         while True:
             connection = await self._connect(endpoint, connect_timeout_s, deadline=deadline, patience_s=patience_s)
@@ -356,9 +365,10 @@ class ConnectionPool:
                 return connection
             credentials = self.context.credentials
             if self._token == "" and credentials.user and credentials.cert and connection not in self._asked:
-                # Authentication was off at the last login, but may be on by now, so log in again on each new
-                # connection. No error would tell the client to do so: a server runs a request without a token as the
-                # user in the client certificate, instead of as `credentials.user`.
+                # Authentication was off at the last login, but may be on by now. A client normally learns of that when
+                # a request without a token is refused. This client also has a certificate, so the server would not
+                # refuse the request, but would run it as the certificate's user instead of as `credentials.user`. So
+                # log in again on each new connection.
                 self._token = None
             if self._token is not None:
                 if self._token:
@@ -414,8 +424,9 @@ class ConnectionPool:
         endpoint.
         """
         recovery = self._recovery
-        # This first part of the pause is never cut short. Otherwise two requests that each succeed and then fail would
-        # keep waking each other.
+        # This first part of the pause is never cut short. Suppose that two requests keep succeeding and then failing,
+        # like watches that a server accepts and at once cancels. Each success would end the other request's pause, so
+        # without a minimum both would retry in a tight loop.
         await asyncio.sleep(min(duration_s, CALLER_PATIENCE_S))
         if duration_s > CALLER_PATIENCE_S:
             await asyncio.wait([recovery], timeout=duration_s - CALLER_PATIENCE_S)
@@ -439,7 +450,7 @@ class ConnectionPool:
         channel.leave_suspect(BACKGROUND_PATIENCE_S if patience_s is None else patience_s)
         if patience_s is None:
             # If a connected node has reported that it has no leader, that node will serve again once a leader is
-            # elected. Dialing the other endpoints is then not urgent.
+            # elected. Connecting to the other endpoints is therefore not urgent, so allow a longer backoff.
             awaits_leader = any(other.awaits_leader for other in self.channels.values())
             patience_s = BACKGROUND_PATIENCE_S if awaits_leader else CALLER_PATIENCE_S
         return await channel.connect(timeout_s, deadline=deadline, patience_s=patience_s)
@@ -452,7 +463,10 @@ class ConnectionPool:
         return self.channels[endpoint]
 
     def _shared_login(self, connection: Connection) -> "asyncio.Task[Failure | None]":
-        """Return the login task that all calls share, whatever their deadlines. Start a new login if one is due."""
+        """Return the task that logs in, which all calls share, whatever their deadlines.
+
+        Start a new login unless a login is still running, or the client is pausing after a wrong password.
+        """
         if self._login is not None:
             is_pausing = monotonic() < self._next_login_at  # after a wrong password
             if is_pausing or not self._login.done():
@@ -487,7 +501,8 @@ class ConnectionPool:
         elif response.message.startswith(AUTH_FAILED):
             if credentials.password_file and credentials.has_logged_in:
                 # The password worked before, so it is probably being rotated. The server and the password file cannot
-                # be updated at the same instant, so treat the time in between as an outage, which is retried.
+                # be updated at the same instant, so they disagree for a while. Report that as UNAVAILABLE, so that
+                # calls are retried as in an outage.
                 advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
                 message = f"{response.message}; unless the user was deleted, {advice}"
                 response = Failure(Code.UNAVAILABLE, message, endpoint, cause=Cause.PASSWORD_OUTDATED)
@@ -522,11 +537,11 @@ async def wait_in_ticks(
 ) -> None:
     """Wait for the first of `futures`, without counting the time by which the event loop runs late.
 
-    The wait is split into ticks of `tick_s`. Each tick counts only its nominal length against `timeout_s`, however late
-    it ends. `deadline` is a hard limit.
+    A handshake takes many iterations of the loop, so it is slow in a busy process. If the client mistook that delay for
+    a slow server, it would connect to other servers too, and become busier still.
 
-    A handshake takes many iterations of the loop, so it is slow in a busy process. If the client took that delay for a
-    slow server, it would dial other servers, and become busier still.
+    The wait is therefore split into ticks of `tick_s`. Each tick counts as only `tick_s` against `timeout_s`, however
+    late the tick really ends. `deadline` is a hard limit.
     """
     while timeout_s > 0 and monotonic() < deadline:
         wait_s = min(tick_s, timeout_s, deadline - monotonic())

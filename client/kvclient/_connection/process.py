@@ -4,8 +4,8 @@ A forked child inherits the parent's sockets and the state of its clients, but n
 sockets without sending anything on them, and each client starts afresh.
 
 gevent turns threads into greenlets. The client's background work nevertheless stays on operating system threads, for
-two reasons. A busy greenlet then cannot delay a lease renewal, and the application's asyncio code does not mistake the
-client's event loop for its own running loop.
+two reasons. First, if the work ran in a greenlet, another busy greenlet could delay a lease renewal. Second, the
+application's asyncio code would mistake the client's event loop for its own running loop.
 """
 
 import asyncio
@@ -55,8 +55,9 @@ def start_thread(function: Callable[[], None]) -> None:
     def run() -> None:
         _background_threads.add(_get_thread_id())
         try:
-            # Block signals on this thread, so that they go to the main thread. Python runs signal handlers only there,
-            # and the main thread would not wake if this thread received the signal.
+            # Block signals on this thread, so that the operating system delivers them to the main thread. Python runs
+            # signal handlers only on the main thread. If this thread received a signal, a blocked main thread would not
+            # wake up to run the handler.
             if hasattr(signal, "pthread_sigmask"):
                 faults = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
                 signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
@@ -196,10 +197,11 @@ def reset_clients_if_forked() -> None:
 def is_another_greenlet_forking() -> bool:
     """Return whether a fork is under way in a greenlet other than the caller's.
 
-    During a fork, the forking thread holds `fork_locks`, so all greenlets of that thread appear to hold them. Other
-    greenlets can run during the fork if a later fork hook yields, as the hook of the loguru library does. Those
-    greenlets may block on a client call, because the fork will finish and release the locks. The forking greenlet
-    itself would deadlock.
+    During a fork, the forking thread holds `fork_locks`, which stops the clients' event loops. A client call from the
+    forking greenlet would therefore deadlock. Other greenlets of that thread can run during the fork too, if a later
+    fork hook yields, as the hook of the loguru library does. They appear to hold the locks as well, because the locks
+    belong to the thread. But they can safely wait for a client call, because the forking greenlet will go on and
+    release the locks.
     """
     return bool(_forking_greenlets) and _current_greenlet() not in _forking_greenlets
 
@@ -221,7 +223,8 @@ def _resume_threads() -> None:
         with suppress(RuntimeError):  # `_pause_threads` did not get this lock
             lock.release()
     if _forking_greenlets:
-        with suppress(ValueError):  # in a child that another greenlet forked, this greenlet is not in the list
+        # If another greenlet has forked meanwhile, this code may run in that child, where the list has been cleared.
+        with suppress(ValueError):
             _forking_greenlets.remove(_current_greenlet())
 
 

@@ -28,8 +28,8 @@ PERMISSION_DENIED = "etcdserver: permission denied"
 INVALID_TOKEN = "etcdserver: invalid auth token"  # noqa: S105  # an error message
 STALE_TOKEN_MESSAGES = (INVALID_TOKEN, "etcdserver: user name is empty", "etcdserver: revision of auth store is old")
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
-# etcd's answer to a transaction operation that it does not know. etcd also uses this message for a put with
-# `ignore_value`, but this client never sends that option.
+# etcd returns this message if a transaction has an operation that etcd does not know. Its only other use is for a put
+# with `ignore_value`, an option that this client never sends.
 UNKNOWN_OPERATION = "etcdserver: key not found"
 NO_LEADER = "etcdserver: no leader"
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
@@ -185,7 +185,8 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
 
 def leaves_write_in_doubt(failure: Failure) -> bool:
     """Return whether a write may have been applied: it was sent, and the server has not reported refusing it."""
-    # The code alone does not prove a refusal: "request timed out" and "leader changed" are also UNAVAILABLE.
+    # The code UNAVAILABLE alone does not prove that the write was refused. "request timed out" and "leader changed"
+    # have that code too, and such a write may have been applied.
     says_unproposed = failure.reason == Reason.NOT_PROPOSED or failure.message.startswith(NO_LEADER)
     is_unproposed = failure.code is Code.UNAVAILABLE and says_unproposed
     return failure.maybe_processed and not is_unproposed and not is_rejection(failure)

@@ -104,15 +104,16 @@ class UnaryCall(Generic[T]):
         if self._call.needs_leader:
             self._pool.on_retries_ended(self._failover)
             self._pool.on_served(endpoint)
-            # etcd ignores the cluster id in the metadata, so check it here. A write has already been applied by now, so
-            # only a read can still be refused.
+            # etcd ignores the cluster id in the request's metadata, so check the id in the response. If the wrong
+            # cluster has answered a read, raise an error. For a write, it is too late to raise, because that cluster
+            # has already applied the write.
             expected = self._cluster_id if self._call.is_read else 0
             self._context.cluster.record_and_check_id(answer.cluster_id, endpoint=endpoint, expected=expected)
 
     def _left_s(self) -> float:
         return remaining_s(self._deadline, monotonic())
 
-    # Hedging
+    # Hedging: a slow attempt keeps running while the next endpoint is tried
 
     async def _next_outcome(self) -> Answer[T] | Failure:
         """Start an attempt at the next endpoint. Return the outcome of whichever running attempt ends first."""
@@ -170,7 +171,7 @@ class UnaryCall(Generic[T]):
             return self._pool.on_failure(stream, response)
         try:
             return Answer(self._call.decode(response), _parse_cluster_id(self._call, response), stream)
-        except ValueError as error:  # with the code INTERNAL, a write raises `UnknownOutcome`
+        except ValueError as error:  # Use the code INTERNAL, which makes a write raise `UnknownOutcome`.
             return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
 
     async def _open(self, endpoint: str, *, can_fail_over: bool) -> Stream | Failure:

@@ -5,8 +5,8 @@ A *guard* is a condition that rejects the transaction if data has changed since 
 
 A comparison over a range detects new keys but not deleted keys, so each permanent key also has a guard of its own.
 
-Leased keys, such as locks, are created and deleted all the time, and that must not stop a plan. If a range holds only
-leased keys, its guard therefore requires only that no permanent key has appeared in it.
+Leased keys, such as locks, are created and deleted all the time, and these changes must not make a plan fail. So if a
+range holds only leased keys, its guard requires only that no permanent key has appeared in the range.
 """
 
 from collections.abc import Iterator, Sequence
@@ -21,9 +21,9 @@ from kvclient.model.results import KeyValue
 PARTS_MAX: Final = 40_000
 """The most comparisons and operations that kvstore accepts in one transaction, however it is configured."""
 
-# `build_txn` builds a tree of nested transactions. This is the maximum length of each list of comparisons or operations
-# in that tree. The server adds up the list lengths along each path from the root to a leaf, and compares the sum with
-# its limit on operations. Three levels of this length stay within that limit.
+# The maximum length of each list of comparisons or operations in the tree of nested transactions that `build_txn`
+# builds. For nested transactions, the server's limit of `TXN_OPERATIONS_MAX` applies to the sum of the list lengths
+# along each path from the root to a leaf. With a quarter of the limit per list, a tree of three levels is accepted.
 _FAN_OUT: Final = TXN_OPERATIONS_MAX // 4
 _REVISION_MAX: Final = 2**63 - 1
 
@@ -74,9 +74,11 @@ class Guards:
 
         A flat transaction holds only 128 comparisons and operations, so they are spread over the leaves of a tree of
         nested transactions. A failed comparison would normally skip only the operations of its own leaf, and the other
-        leaves would still write. To prevent that, the failure branch of each leaf reads at a future revision, which is
-        an error. kvstore and etcd choose and validate all branches before they write, so this error rejects the whole
-        request.
+        leaves would still write.
+
+        To prevent that, the failure branch of each leaf reads at a revision in the future, which causes the error
+        `FutureRevision`. kvstore and etcd evaluate all comparisons and validate all chosen branches before they write
+        anything. So this error in one leaf rejects the whole request.
         """
         assert len(operations) <= len(self._compares) <= self.count <= PARTS_MAX
         nodes = []
@@ -85,8 +87,9 @@ class Guards:
             nodes.append(_leaf(self._compares[start:end], operations[start:end]))
         nodes += map(_reject_permanent_keys, self._leased_ranges)
 
-        # Even a single leaf is wrapped in an outer transaction. In etcd, only the member that received a request runs
-        # the reads of the outermost transaction, so the other members would skip the read that rejects the request.
+        # Wrap even a single leaf in an outer transaction. A leaf rejects the request by means of a read that fails. If
+        # that read were in the outermost transaction, etcd would run it only on the member that received the request,
+        # and the other members would not reject the request.
         while True:
             children = [rpc.RequestOp(request_txn=node) for node in nodes]
             starts = range(0, len(children), _FAN_OUT)
@@ -109,8 +112,8 @@ class NewKeyGuard:
 
     Args:
         leased_gaps: The start key of each gap in which leased keys have been seen. `add_key` adds to this set. All
-            attempts to commit a plan share the set, because a lock that is free at `revision` may well be taken again
-            before the commit.
+            attempts to commit a plan share the set, so that a gap keeps allowing leased keys even if it is empty at
+            `revision`. For example, a lock that has just been released may be taken again before the commit.
     """
 
     def __init__(self, guards: Guards, keys: KeyRange, revision: int, leased_gaps: set[bytes]) -> None:
@@ -138,7 +141,11 @@ class NewKeyGuard:
             self._guards.require_no_put_after(KeyRange(self._unguarded_start, self._end), self._revision)
 
     def _guard_up_to(self, gap_end: bytes) -> None:
-        """Guard the current gap, which has leased keys, and the unguarded keys before it."""
+        """Add the conditions for the range up to `gap_end`.
+
+        The current gap, which runs from just after the latest permanent key to `gap_end`, may receive leased keys. In
+        the part before the gap that has no condition yet, any put is forbidden.
+        """
         if self._unguarded_start < self._gap_start:
             self._guards.require_no_put_after(KeyRange(self._unguarded_start, self._gap_start), self._revision)
         if self._gap_start != gap_end:
@@ -167,8 +174,9 @@ def _leaf(compares: Sequence[rpc.Compare], operations: Sequence[rpc.RequestOp]) 
 
 def _reject_permanent_keys(keys: KeyRange) -> rpc.TxnRequest:
     """Build a transaction that rejects the whole request if the range has a permanent key."""
-    # The server compares an empty range as if it were one absent key, which has no lease. `all_leased` is therefore
-    # false for an empty range, and a second comparison is needed to let that case pass.
+    # The server evaluates a comparison on an empty range as if the range were one absent key, which has no lease.
+    # `all_leased` is therefore false for an empty range. An empty range must be accepted, so the failure branch rejects
+    # the request only if `is_empty` is false too.
     all_leased = rpc.Compare(key=keys.key, range_end=keys.range_end, target="LEASE", result="NOT_EQUAL", lease=0)
     is_empty = rpc.Compare(key=keys.key, range_end=keys.range_end, target="VERSION", result="EQUAL", version=0)
     reject_unless_empty = rpc.RequestOp(request_txn=_leaf([is_empty], []))

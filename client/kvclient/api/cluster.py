@@ -39,8 +39,8 @@ def describe_pending_upgrade(members: Sequence[Member]) -> tuple[str, str] | Non
         return None
     state = f"an upgrade from cluster version {current} to {newest} is pending, and can still be rolled back"
 
-    # A member without a name has never started. The operator need not be told to upgrade it, because it cannot join the
-    # cluster with an older release anyway.
+    # A member without a name has never started. Leave it out of the advice on which nodes to upgrade, because the
+    # member cannot join the cluster with an older release anyway.
     started_members = [member for member in members if member.name]
     outdated_members = [member for member in started_members if 0 < member.supported_version < newest]
     silent_members = [member for member in started_members if not member.supported_version]

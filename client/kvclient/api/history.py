@@ -1,14 +1,16 @@
 """Implements `Client.history`, `Client.diff`, `Client.rollback` and `Client.revision_at`.
 
-These calls are built on etcd's reads, watches and transactions, and need only the permissions for those requests. Past
-changes are *replayed* by a watch that starts at an old revision. Only the times and authors of the changes come from a
-service that etcd lacks. To replay even one key, the server reads the changes of all keys, so the code here stops each
-replay at the earliest revision that it can.
+These calls are built on etcd's reads, watches and transactions, and need only the permissions for those requests. Only
+the times and authors of the changes come from a service that etcd lacks.
 
-Compaction keeps the last put of each key that still exists, called a *kept put* here. Suppose that a key was last
-written in revision 5, and the store is compacted at revision 9. The server refuses to read at revision 7. But a read at
-revision 9 shows `mod_revision` 5, which proves that the key had the same value at revision 7. This reasoning does not
-work for a prefix, because keys that were deleted before the compaction have left no trace.
+Past changes are *replayed* by a watch that starts at an old revision. To replay even one key, the server reads the
+changes of all keys, so the code here stops each replay as early as possible.
+
+Compaction keeps the last put of each key that still exists, called a *kept put* here. A kept put can reveal a key's
+value at a compacted revision. Suppose that a key was last written in revision 5, and the store is compacted at revision
+9. The server refuses to read at revision 7. But a read at revision 9 shows `mod_revision` 5, which proves that the key
+had the same value at revision 7. This reasoning does not work for a prefix, because keys that were deleted before the
+compaction have left no trace.
 """
 
 import logging
@@ -69,7 +71,8 @@ Moment: TypeAlias = int | datetime | timedelta | str
 _PROGRESS_POLL_S: Final = 0.02
 _NOTICE_INTERVAL_S: Final = 3.0  # the time between log lines that report on a long replay
 _STAMPS_PER_REQUEST: Final = 1000
-_STAMP_KEY_BYTES: Final = 256 << 10  # the limit on the total size of the keys in one request for stamps
+# The limit on the total size of the keys in one request for stamps (the times and authors of changes).
+_STAMP_KEY_BYTES: Final = 256 << 10
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _MILLISECOND: Final = timedelta(milliseconds=1)
 _UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
@@ -266,7 +269,7 @@ class History(Generic[V]):
     async def _split_kept_puts(
         self, moment: Moment, compact_revision: int
     ) -> tuple[list[Event[bytes]], list[Event[bytes]]]:
-        """Split the puts that compaction kept into two lists, and return both.
+        """Return the puts that compaction kept (the last put of each key that still existed), split at `moment`.
 
         The first list has the puts that are known to have been made at or before `moment`. The second has the rest.
         """
@@ -287,15 +290,19 @@ class History(Generic[V]):
         return earlier_puts, later_puts
 
     async def _kept_puts(self, compact_revision: int) -> list[Event[bytes]]:
-        """Return the puts that compaction kept, oldest first. A watch does not replay them."""
+        """Return the last put of each key that existed at the compaction, oldest first.
+
+        Compaction keeps these puts, but a watch does not deliver them, so they are read with a scan.
+        """
         puts = [Event(kv.key, kv.mod_revision, kv) async for kv in self._reader.scan(self._keys, compact_revision)]
         return sorted(puts, key=lambda put: put.revision)
 
     async def _next_events(self, since: Moment | None) -> list[Event[bytes]] | None:
         """Return the next page of events, or None after the last page.
 
-        The first call determines the range of revisions to read. If `since` has been compacted, the first page holds
-        the puts after `since` that compaction kept.
+        The first call determines the range of revisions to read. If `since` has been compacted, some puts between
+        `since` and the compaction may have survived, because compaction keeps each key's last put. The first page
+        consists of those puts.
         """
         if not self._last_revision:
             self._last_revision = await self._end_of_history()
@@ -328,8 +335,9 @@ class History(Generic[V]):
         cursor = WatchCursor(self._keys, start_revision=first_revision, prev_kv=False, namespace=self._namespace)
         events: list[Event[bytes]] = []
         size_bytes = 0
-        # The server sends nothing while it skips the changes of other keys, so a replay of many revisions may be silent
-        # for a long time. A single revision has too few changes to explain a long silence.
+        # The server sends nothing while it skips the changes of other keys, so a watch that replays many revisions may
+        # rightly be silent for a long time. If the watch replays only one revision, there is too little to skip, so a
+        # long silence means a failure.
         may_be_silent = first_revision < last_revision
         deadline = monotonic() + self._timeout_s
 
@@ -349,8 +357,9 @@ class History(Generic[V]):
                     if is_full and watch.revision >= event.revision:
                         return events, watch.revision + 1
                 elif watch.revision < last_revision:
-                    # After a reconnection, the server searches the history again from the last revision that it
-                    # reported. That could repeat forever, so from now on a silence counts as a timeout.
+                    # After a reconnection, the server starts its search again from the last revision that it reported.
+                    # If every search were cut short in this way, the replay would never end. So once the watch has had
+                    # to reconnect, treat a long silence as a timeout.
                     if watch._is_reconnecting:  # noqa: SLF001
                         may_be_silent = False
                     if monotonic() > deadline:
@@ -361,11 +370,12 @@ class History(Generic[V]):
         return events, last_revision + 1
 
     async def _check_silent_replay(self, revision: int, *, may_be_silent: bool) -> None:
-        """Raise `KvError` unless it is worth waiting longer for a replay that has been silent since `revision`.
+        """Handle a replay that has delivered nothing after `revision` for a whole timeout.
 
-        Waiting is worthwhile if `may_be_silent` is true and a test replay of only the current revision succeeds. The
-        test needs a quorum, and a server that answers progress requests. Old releases of etcd and etcd's gRPC proxy do
-        not answer them.
+        Return if it is worth waiting longer, and otherwise raise `KvError`. If `may_be_silent` is false, always raise.
+        If it is true, the server may just be skipping the changes of other keys, so test the server by replaying only
+        the current revision. The test fails if there is no quorum, or if the server does not answer progress requests.
+        Old releases of etcd and etcd's gRPC proxy do not answer them.
         """
         if not may_be_silent:
             message = f"timed out reading the history after revision {revision}; check the node, or raise the timeout"
@@ -396,7 +406,8 @@ class History(Generic[V]):
             to = await self._before_last_change(base)
         moment = _parse_if_text(to)
         target = await self._state_at(moment)
-        # A time before the first write is more likely a typo than a wish to delete everything.
+        # Revision 1 is the empty store. If the user gave a time that falls before the first write, that is more likely
+        # a typo than a wish to delete everything.
         if target.revision == 1 and not isinstance(moment, int):
             message = (
                 f"{_describe(moment)} is before the cluster's first write, so a rollback would delete "
@@ -500,18 +511,21 @@ class History(Generic[V]):
         current = {kv.key: kv async for kv in self._reader.scan(self._keys, base)}
         last_put = max((kv.mod_revision for kv in current.values() if not kv.lease), default=0)
 
-        # The last change is usually the last put or a later delete, so first try a short replay that starts at the last
-        # put. If that put only wrote the same value again, the history before it must be searched too.
+        # The last change is usually the newest put (`last_put`) or a later delete, so first search only the history
+        # from that put on. The put may have written the value that the key already had, which is no change. If the
+        # first search finds nothing, search the older history too.
         #
-        # For a single key that exists, the replay can stop at the last put. For a prefix, it must go on up to `base`,
-        # because a read does not show keys that were deleted after the last put.
+        # For a single key that exists, nothing has changed after the newest put, so the search can stop there. For a
+        # prefix, the search must go on up to `base`, because the read above does not show keys that were deleted after
+        # the newest put.
         end = last_put if last_put and not self._keys.range_end else base
         before_last_put = max(last_put - 1, oldest)
         for start in sorted({before_last_put, oldest}, reverse=True):
             last_change = await self._find_last_change(current, start=start, end=end, base=base)
             if last_change:
                 return last_change - 1
-            # The later revisions have been searched, so the next replay can stop at the last put.
+            # The revisions after the newest put have now been searched, so the search of the older history can stop at
+            # that put.
             end = min(end, start + 1)
 
         if oldest == 1:
@@ -526,7 +540,8 @@ class History(Generic[V]):
             current: The keys at `base`.
         """
         pairs = self._compare(base, _State(start, start))
-        # The keys that a rollback would write if it went back to the point that the replay has reached.
+        # The keys that a rollback from `base` to revision `start` would write. The loop below keeps this set up to date
+        # as it moves forward through the history. An event on a key in the set is a change that can be undone.
         to_restore = {item.key async for item in pairs if _is_restored(item)}
 
         last_change = 0
@@ -547,7 +562,9 @@ class History(Generic[V]):
         try:
             revision = await self.revision_at(moment)
         except Compacted as error:
-            if self._keys.range_end:  # a put that compaction kept proves the past state of a single key only
+            # Compaction keeps the last put of each key, which can prove what value a single key had at `moment`. It
+            # proves nothing for a range, because the keys that were deleted have left no trace.
+            if self._keys.range_end:
                 raise
             earlier_puts, _ = await self._split_kept_puts(moment, error.compact_revision)
             if not earlier_puts:
@@ -584,7 +601,7 @@ class History(Generic[V]):
             return RevisionAtResponse(header={"revision": current}, oldest_revision=oldest)
 
     async def _oldest_revision(self, current: int) -> int:
-        """Find the oldest readable revision by bisection. etcd reports it only to a watch that fails, not to a read."""
+        """Find the oldest readable revision by bisection, because etcd's error for a compacted read omits it."""
         low = 1
         high = current
         guess = 1

@@ -3,16 +3,18 @@
 Leases, locks and group members (see `lease.AsyncLeaseHolder`) create a `KeepAlive` each time they are acquired.
 
 A lease expires by the server's clock, which the client cannot read. The client therefore counts the TTL from just
-before it sent the grant or the latest successful renewal. As long as this machine's clock keeps running, the client
-considers the lease lost no later than the server can expire it.
+before it sent the grant or the latest successful renewal. The server starts counting later, once that request has
+arrived. So as long as this machine's clock keeps running, the client considers the lease lost before the server can
+expire it.
 
 A holder can still act after its lease has expired, in two cases. Its process can be paused right after it has checked
 the lease. Or all of the machine's clocks can stop, as in a paused virtual machine, so that the client does not see that
 time has passed. Resources outside the store must therefore be protected with a fencing token.
 
 A lock, a leadership or a membership is a key on a lease, and someone may delete that key while the lease lives on. The
-key is therefore read with each renewal. Watching the key would not be enough: a node that has stopped applying writes
-still forwards renewals to the leader, but its watches report nothing.
+key is therefore read with each renewal. Watching the key would not be enough. If the client's node has stopped applying
+writes, renewals still succeed, because the node forwards them to the leader. But a watch on that node would never
+report the deletion.
 """
 
 import asyncio
@@ -126,8 +128,9 @@ class KeepAlive:
         self.cluster_id = 0  # the cluster that granted the lease
         self.ttl_s = ttl_s
         self.stopped = asyncio.Event()  # set once the lease is released or lost
-        # What the lease holds, such as "the lock jobs", for the warning that is logged if the lease is lost. If it is
-        # empty, no warning is logged, because the owner reports the loss itself.
+        # What the application holds through this lease, such as "the lock jobs". The text is used in the warning that
+        # is logged if the lease is lost. If the text is empty, no warning is logged, because the owner of this object
+        # reports the loss itself.
         self.subject = ""
 
         self.key: bytes | None = None  # the key that must stay attached to the lease; set by `follow`
@@ -206,7 +209,9 @@ class KeepAlive:
         while True:
             result = await self._grant(grant, deadline)
             has_half_ttl_left = clock() < self._deadline.expires_at - self.ttl_s / 2
-            if has_half_ttl_left:  # enough time for a renewal that is as slow as the grant was
+            # The lease has enough time left for a first renewal, even if the renewal is as slow as the grant was.
+            # Otherwise, renew the lease before anyone relies on it.
+            if has_half_ttl_left:
                 break
             await self._confirm(deadline)
             if self.is_held:
@@ -218,10 +223,10 @@ class KeepAlive:
         return result
 
     async def recover(self) -> "KeepAlive | None":
-        """Wait until the cluster answers, and return a new `KeepAlive` for this lost lease if it still exists.
+        """Wait until the cluster answers, and find out whether this lease, which counts as lost, still exists.
 
-        The client counts time without a leader against the TTL, but the cluster does not. So a lease that the client
-        considered lost during an outage usually still exists.
+        Return a new `KeepAlive` for the lease if it exists, and otherwise None. After an outage, the lease usually does
+        still exist: the client counts time without a leader against the TTL, but the cluster does not.
 
         Raises:
             KvError: If the cluster rejects a renewal, was replaced, or becomes unavailable again.
@@ -348,7 +353,8 @@ class KeepAlive:
     async def _revoke(self, timeout_s: float) -> None:
         """Revoke the lease, retrying for up to one TTL.
 
-        The retries keep an abandoned lock from blocking its waiters once an outage is over.
+        If a lock is released during an outage, the retries free it as soon as the outage is over. Otherwise the lock's
+        waiters would have to wait until the lease expired.
         """
         deadline = clock() + self.ttl_s
         # No exception may escape. The task would store it, and its traceback would keep the connections from being
@@ -363,7 +369,7 @@ class KeepAlive:
     # Interrupting the holder
 
     def enter_scope(self) -> CancelScope:
-        """Cancel the current task if the lease is lost before the task exits the scope."""
+        """Return a new scope, which cancels the current task if the lease is lost before the scope's `exit`."""
         scope = CancelScope()
         if self.is_lost:
             scope.cancel()
@@ -392,8 +398,9 @@ class KeepAlive:
     def _patience_s(self) -> float:
         """The longest pause between attempts to renew, chosen so that trying every endpoint takes at most half the TTL.
 
-        After an outage, a renewal therefore still arrives in time. The cluster does not count time without a leader, so
-        the lease still has the two thirds of its TTL that were left when the outage began.
+        Half the TTL is short enough to save the lease after an outage. A lease is renewed after each third of its TTL,
+        so it has about two thirds left when an outage begins. The cluster does not count time without a leader, so the
+        lease has just as much time left when the outage ends.
         """
         pauses = max(len(self._connections.context.endpoints), RENEWALS_PER_TTL)
         return min(BACKGROUND_PATIENCE_S, self.ttl_s / 2 / pauses)
@@ -424,7 +431,9 @@ class KeepAlive:
             left_s = self._deadline.expires_at - clock()
             await asyncio.sleep(min(CALLER_PATIENCE_S, left_s))
         else:
-            if self.is_held:  # a late answer must not undo a loss that a caller may have seen
+            # If the answer came too late, a caller may already have seen the lease as lost. Do not make it count as
+            # held again.
+            if self.is_held:
                 self._deadline.reset(ttl_s, requested_at=requested_at)
                 self._failure = self._unrenewed
             if not ttl_s:
@@ -441,7 +450,8 @@ class KeepAlive:
 
     def _on_cluster_changed(self, failure: Failure) -> None:
         """Give up the lease: the cluster was replaced or restored, so the data that the lease guarded may be lost."""
-        self._deadline.reset(0, requested_at=clock())  # there is nothing to revoke
+        # The new cluster did not grant this lease, so keep `stop` from trying to revoke it.
+        self._deadline.reset(0, requested_at=clock())
         self._give_up(failure)
 
     def _give_up(self, failure: Failure) -> None:

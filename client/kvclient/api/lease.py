@@ -60,7 +60,8 @@ def list_call() -> Call[tuple[int, ...]]:
 class Mutex(asyncio.Lock):
     """An `asyncio.Lock` that keeps working when its client moves to another event loop.
 
-    Call the connection manager's `check_loop` before acquiring it, to rule out use by two loops at once.
+    This lock does not notice if two loops use it at once. So before acquiring it, call `ConnectionManager.check_loop`,
+    which raises an error in that case.
     """
 
     async def acquire(self) -> Literal[True]:
@@ -72,12 +73,15 @@ class Mutex(asyncio.Lock):
 
 @dataclass(eq=False, slots=True)
 class Use:
-    """One call of `acquire`, or one `with` block. Several threads or tasks may use the same holder.
+    """One call of `acquire`, or one `with` block, on a holder (a lease, lock or group member).
+
+    Several threads or tasks may use the same holder at once.
 
     Attributes:
         caller: The thread or task.
         scope: For an `async with` block, the scope that cancels the block if the lease is lost.
-        is_released: Whether the holder was released during the block. Another use may have acquired the holder since.
+        is_released: Whether the holder was released while this block was open. This stays true even if another thread
+            or task has acquired the holder again since.
         loss: The error that the block must raise on exit. It is set if the lease was lost before the holder was
             released or the block ended.
     """
@@ -101,7 +105,7 @@ class AsyncLeaseHolder:
         self._timeout_s = timeout_s
         self._keep_alive: KeepAlive | None = None
         self._is_acquired = False  # stays true after a loss, until the release
-        self._owner: Use | None = None  # the use that started `_keep_alive`
+        self._owner: Use | None = None  # The `acquire` call or `with` block that started `_keep_alive`.
         self._blocks: list[Use] = []  # the open `with` blocks, oldest first
         self._mutex = Mutex()  # so that the object has one lease at a time
         self._pid = os.getpid()
@@ -200,9 +204,10 @@ class AsyncLeaseHolder:
             await self._release()
 
     async def _abandon(self, use: Use) -> None:
-        """Clean up after `use` was interrupted.
+        """Clean up after `use`, an `acquire` call or the start of a `with` block, was interrupted, as by Ctrl-C.
 
-        Close its `with` block, and release its lease unless another block still needs the lease.
+        If `use` has already opened its block, close the block. If it has started or shared a lease, release that lease,
+        unless another open block still needs it.
         """
         was_open = use in self._blocks
         if was_open:
@@ -239,9 +244,9 @@ class AsyncLeaseHolder:
 
             losses = [block.loss for block in self._blocks.copy() if block.loss is not None]
             if losses:
-                # Some blocks that lost the previous lease are still open. A new lease would make `is_held` true again,
-                # and hide the loss from them. The sleep gives those blocks a chance to exit, even if the caller retries
-                # in a tight loop.
+                # Some `with` blocks are still open although their lease was lost. A new lease would make `is_held` true
+                # again, and so hide the loss from those blocks. Raise the loss instead. Sleep first, so that the blocks
+                # get a chance to exit even if the caller retries in a tight loop.
                 await asyncio.sleep(BACKOFF_INITIAL_S)
                 raise copy(losses[0])
 
@@ -271,8 +276,9 @@ class AsyncLeaseHolder:
     async def _release_after_failure(self, error: BaseException, *, deadline: float = 0.0) -> None:
         """Revoke the lease of an acquisition that failed with `error`.
 
-        If `error` is an interrupt, such as `KeyboardInterrupt`, wait only briefly for the revocation. If the
-        acquisition ran out of time, wait only until `deadline`. The default deadline means not waiting at all.
+        How long this method waits for the revocation depends on `error`. After an interrupt, such as
+        `KeyboardInterrupt`, it waits only briefly. If the acquisition ran out of time, it waits only until `deadline`.
+        The default `deadline` of 0 is in the past, which means no wait at all.
         """
         has_timed_out = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome | NotAcquired)
         wait_until = deadline if has_timed_out else math.inf
@@ -344,8 +350,8 @@ class AsyncLease(AsyncLeaseHolder):
         return self._keep_alive
 
     def _misuse_message(self, problem: str) -> str:
-        # In python-etcd3 and aetcd, `lease(ttl)` grants a lease that nothing renews. The message helps users who expect
-        # the same here.
+        # In the libraries python-etcd3 and aetcd, `lease(ttl)` immediately grants a lease, which is not renewed
+        # automatically. This message is for users who expect `lease(ttl)` to do the same here.
         ttl_s = self._ttl_s
         return (
             f"lease({ttl_s}) {problem}; for a key that expires, write put(key, value, ttl={ttl_s}) or use "

@@ -108,8 +108,8 @@ async def _download_from(
     size = 0
     digest = _TrailingDigest()
     pool = connections.pool()
-    # Retrying would be safe, but `is_safe_to_retry` is deliberately False. With True, the pool would give up sooner on
-    # a silent server, and the download would then have to start over.
+    # Retrying would be safe, but `is_safe_to_retry` is deliberately False. With True, the connection would give up
+    # sooner on a server that falls silent, and a short pause could force the whole download to start over.
     stream = await pool.open(endpoint, PATHS["Maintenance/Snapshot"], REQUIRE_LEADER, is_safe_to_retry=False)
     if isinstance(stream, Failure):
         return stream
@@ -243,8 +243,9 @@ class AsyncMaintenance:
 
         async def fetch_hash(endpoint: str) -> EndpointHash:
             answer = await fetch_hash_at(endpoint, last_revision)
-            # The latest revision may also be the compacted revision, as after a restore. A node then refuses to hash
-            # that revision by its number, but does hash it when asked for revision 0.
+            # The latest revision may be the very revision at which the store was compacted, for example after a
+            # restore. A node refuses to hash that revision if the request gives its number. But the node does hash it
+            # if the request gives revision 0, which means the latest.
             if revision == 0 and isinstance(answer.error, Compacted):
                 latest = await fetch_hash_at(endpoint, 0)
                 if latest.error is not None or latest.revision == last_revision:
@@ -304,7 +305,8 @@ class AsyncMaintenance:
 
         context = self._connections.context
         for _ in range(len(context.endpoints)):
-            # This read finds an endpoint that is serving. The next request starts at that endpoint.
+            # `_scan` does not fail over, so first make a cheap read that does. The endpoint that answers the read
+            # becomes the first endpoint of the next failover.
             await self._current_revision(None)
             result = await self._scan(call, context.new_failover().endpoint)
             if not isinstance(result, Failure):

@@ -40,7 +40,7 @@ __all__ = ["Difference", "Plan"]
 
 T = TypeVar("T")
 
-# The size limits of one step.
+# The size limits of one step, which is one of the transactions into which a plan is split with `atomic=False`.
 _STEP_KEYS: Final = 4096
 _STEP_BYTES: Final = 1 << 20
 
@@ -210,8 +210,10 @@ class _Attempt:
     """A plan, and the parts of the transaction that commits it.
 
     Attributes:
-        writes: The keys to write. A blind attempt may also write keys that are not in `plan.differences`.
-        is_blind: Whether keys are overwritten whatever their values. The old values then come from the response.
+        writes: The keys to write. With `is_blind`, this may include keys that are not in `plan.differences`, because
+            they already had the wanted value when they were read.
+        is_blind: Whether keys are overwritten whatever their values. If so, the values that were really replaced are
+            taken from the transaction's response.
     """
 
     plan: Plan
@@ -223,13 +225,15 @@ class _Attempt:
 class Planner:
     """Plans and commits one change of many keys, with the same result as if no other client were writing.
 
-    The transaction has guards for all the data that the planner has read. If a guard fails, the planner reads the keys
-    again. It retries only if the new plan has the same writes as the first plan.
+    The transaction has guards, which are comparisons that reject it if any data that the planner has read has changed.
+    If a guard fails, the planner reads the keys again. It retries only if the new plan has the same writes as the first
+    plan.
 
     Args:
         compare: Given a revision, yields each key with its stored entry as `old` and its wanted entry as `new`.
-        scope: The range in which a new key would change the plan, including the namespace. If there is no such range,
-            pass any one key of the plan.
+        scope: The range in which a newly created key would change the plan, such as the prefix that is rolled back. The
+            range includes the namespace. If the plan concerns only a fixed list of keys, pass the range of any one of
+            those keys.
         overwrites: Whether to retry even if the new plan has different writes. Such a plan must have only puts.
     """
 
@@ -258,9 +262,10 @@ class Planner:
     async def _plan(self, revision: int, *, overwrite_since: int | None = None) -> _Attempt:
         """Read the keys at `revision`, and return the writes with their guards.
 
-        If `overwrite_since` is given, the writes are blind: they overwrite their keys whatever the values. They then
-        include each key that was modified after `overwrite_since`, even if it has the wanted value right now.
-        Otherwise, a key that keeps changing could make every attempt fail.
+        If `overwrite_since` is given, the writes are *blind*: they overwrite their keys whatever the values. In that
+        case, a key that was modified after `overwrite_since` is written even if it has the wanted value right now. If
+        the key were not written, it would get a guard that requires it to stay unchanged, and a key that keeps changing
+        could make every attempt fail.
         """
         is_blind = overwrite_since is not None
         writes = []
@@ -296,9 +301,10 @@ class Planner:
         elif not is_leased(item):
             guards.require_revision(key, _mod_revision(item))
         elif item.new or not self._scope.range_end:
-            # The plan skips this key because it has a lease, so the key must still have a lease at the commit. No such
-            # guard is needed for a leased key that lies in the range and has no wanted value. That key is free to
-            # expire, and `NewKeyGuard` notices if it becomes permanent.
+            # The plan skips this key because it has a lease, so require that the key still has a lease at the commit.
+            # The exception, which the condition above leaves out, is a leased key that lies in the `scope` range and
+            # has no wanted value. Such a key may expire without affecting the plan. If it loses its lease instead, the
+            # conditions of `NewKeyGuard` fail.
             guards.require_lease(key)
 
     async def _plan_again(self, plan: Plan) -> _Attempt:
@@ -316,11 +322,13 @@ class Planner:
     async def _commit(self, attempt: _Attempt, *, atomic: bool) -> Plan:
         """Commit in one transaction. Whenever a guard fails, plan again and retry, until the timeout.
 
-        If `atomic` is false, switch to steps, which guard only the keys that they write, in two cases:
+        If `atomic` is false, this method can switch to *steps*: several transactions, each of which guards only the
+        keys that it writes. It switches in two cases:
 
         - The transaction is too large.
-        - Writes to other keys of the range made a guard fail. Retrying might never succeed, because leased keys can
-          keep appearing in parts of the range that had none before (see `NewKeyGuard`).
+        - Writes to other keys of the range made a guard fail. Retrying the single transaction might never succeed,
+          because a guard fails whenever a key with a lease appears in a part of the range that had no such keys before
+          (see `NewKeyGuard`).
         """
         first_plan = attempt.plan
         deadline = monotonic() + self._reader.timeout_s
@@ -334,8 +342,8 @@ class Planner:
             if response is not None:
                 return self._committed_plan(attempt, response)
 
-            # Check the deadline before planning again, because reading a large plan can take longer than the whole
-            # timeout.
+            # Check the deadline before planning again, not afterwards. Reading a large plan can take longer than the
+            # whole timeout, so a later check would leave such a plan without any retry.
             is_late = monotonic() > deadline
             attempt = await self._plan_again(first_plan)
             if self._scope.range_end and not atomic:
@@ -381,7 +389,10 @@ class Planner:
         return replace(plan, revisions=tuple(revisions))
 
     async def _commit_step(self, plan: Plan, writes: list[Difference[bytes]]) -> int:
-        """Commit one step and return its revision. Raise `PlanConflict` if a guard fails."""
+        """Commit some of a plan's writes in one transaction, and return its revision.
+
+        Raise `PlanConflict` if one of these keys has changed in a way that fails its guard.
+        """
         step = self._attempt_for_step(plan, writes)
         response = await self._send(step, self._build_txn(step))
         if response is None:
@@ -414,7 +425,10 @@ class Planner:
         return [writes]
 
     async def _check_size(self, attempt: _Attempt) -> None:
-        """Raise `PlanTooLarge` if the server refuses a read-only transaction of the same shape and size."""
+        """Raise `PlanTooLarge` if the server would refuse the attempt's transaction for its size. Write nothing.
+
+        The test sends a read-only transaction with the same shape, padded to the same size.
+        """
         size_bytes = self._build_txn(attempt).ByteSize()
         keys = (self._reader.namespace + item.key for item in attempt.writes)
         reads = [rpc.RequestOp(request_range=rpc.RangeRequest(key=key)) for key in keys]

@@ -20,9 +20,11 @@ from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import Failure, more_informative_failure
 from kvclient._connection.unary import Answer, UnaryCall
 
-_STREAMS_TO_TRY: Final = 3  # a renewal divides its time among at least this many streams, even with one endpoint
-# Renewal streams are kept open only on this many connections to an endpoint, which is enough for about 4,000 leases.
-# Keeping more streams open could use up the client's connections.
+# A renewal divides its time among at least this many attempts, each on its own stream, even if the client has only one
+# endpoint.
+_STREAMS_TO_TRY: Final = 3
+# A lease's stream stays open between renewals only if it is on one of the first this many connections to its endpoint.
+# That is enough for about 4,000 leases. Keeping more streams open could use up the client's connections.
 _KEPT_CONNECTIONS_MAX: Final = 32
 
 
@@ -35,7 +37,10 @@ async def renew_once(connections: ConnectionManager, lease_id: int, timeout_s: f
 
 
 def _keep_alive_call(lease_id: int) -> Call[int]:
-    """Build one request and response on a LeaseKeepAlive stream. It is marked as a read, as it is safe to repeat."""
+    """Build the call for one renewal: one request and its response on a LeaseKeepAlive stream.
+
+    The call is marked as a read, because it is safe to repeat.
+    """
     request = rpc.LeaseKeepAliveRequest(ID=lease_id)
     method = PATHS["Lease/LeaseKeepAlive"]
     return Call(method, request, rpc.LeaseKeepAliveResponse, lambda response: response.TTL, is_read=True)
@@ -71,8 +76,9 @@ class Renewer:
         self.failure = None
         elapsed_s = pool.loop.time() - started_at
 
-        # etcd's gRPC proxy answers only the first request of a stream at once, and later requests at its own slower
-        # pace. So a reused stream that has become slow is closed.
+        # etcd's gRPC proxy answers the first request of a stream at once, but later requests only at its own slower
+        # pace. So if a renewal on a reused stream was slow, close the stream. The next renewal will be the first
+        # request of a new stream.
         is_falling_behind = self._stream is not None and elapsed_s > timeout_s / 2
         self._stream = answer.stream
         connection = answer.stream.connection
@@ -123,14 +129,14 @@ class _Renewal(UnaryCall[int]):
                 stream.cancel()
 
     def _count_attempts_left(self) -> int:
-        # Allow several attempts even with a single endpoint, which may be a load balancer. A balancer can keep an old
-        # stream open although its node has vanished, while it routes a new stream to another node.
+        # Allow several attempts even with a single endpoint, which may be a load balancer. The balancer can keep an old
+        # stream open although the node behind that stream has vanished. A new stream may be routed to another node.
         return max(super()._count_attempts_left(), _STREAMS_TO_TRY - len(self._hedged_attempts))
 
     async def _prepare_retry(self, failure: Failure) -> None:
         self._on_failure(failure)
-        # Shorten the pauses as time runs out. Then every endpoint is tried again before the lease expires, even if the
-        # cluster recovers late.
+        # Shorten the pauses as time runs out, so that there is still time to try every endpoint again before the lease
+        # expires, even if the cluster recovers late.
         self._patience_s = min(self._longest_pause_s, self._left_s() / len(self._context.endpoints))
         await super()._prepare_retry(failure)
 

@@ -51,8 +51,9 @@ from kvclient.model.values import Codec, check_codec, decode_event
 
 _WATCH_METHOD: Final = PATHS["Watch/Watch"]
 _STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
-# With up to this many connections (about 500 streams), silent watches are probed promptly. With more connections, the
-# probes are spread over a longer time, which limits a client to about 100 probes a second.
+# A watch whose stream is silent sends a probe, to test whether the server is alive. With up to this many connections
+# (about 500 streams), each watch sends its probe without extra delay. With more connections, the probes are spread over
+# a longer time, which limits a client to about 100 probes a second.
 _PROMPTLY_PROBED_CONNECTIONS: Final = 4
 
 
@@ -68,9 +69,9 @@ class WatchCursor:
         look_up_start: For a watch that starts at a given time, a function that returns the revision at that time.
         past_revision: For a watch that starts now, the cluster's revision when the watch began. Events start after this
             revision, even if the server that accepts the watch lags behind.
-        is_created: Whether any server has accepted the watch. From then on, the client tries another server if a server
-            refuses to resume the watch. The watch fails instead if access is denied, or if its next events have been
-            compacted or are too large.
+        is_created: Whether any server has accepted the watch. Once this is true, a server's refusal to resume the watch
+            normally just makes the client try another server. The watch fails only if access is denied, or if its next
+            events have been compacted or are too large.
         stream_count: How many times a server has accepted the watch.
         cluster_id: The cluster that the revisions refer to; 0 while unknown.
     """
@@ -169,7 +170,7 @@ class EventBuffer:
         self._complete_revision = revision
 
     def add(self, events: Iterable[Event], *, complete_revision: int) -> None:
-        """Append `events`. With them, every event up to `complete_revision` has been received."""
+        """Append `events`. `complete_revision` says that no more events will arrive up to that revision."""
         self._events.extend(events)
         self._complete_revision = complete_revision
         if not self._events:
@@ -208,10 +209,11 @@ def _probe_request(keys: KeyRange) -> bytes:
     progress request would not work as a probe, because it gets no answer while the watch replays history or waits for
     its start revision.
     """
-    # The empty range starts and ends at the watch's own key, so that the probe needs no further permission.
+    # The empty range starts and ends at the watch's own key, so that the probe needs no further permission. If that key
+    # is a zero byte, a longer key is used, because a zero byte as the end of a range means "no upper bound".
     key = keys.key + b"\0" if keys.key == NO_END else keys.key
-    # The probe must not use id 0, which belongs to the real watch. Once the stream's token has expired, etcd 3.4.16
-    # stops sending the events of the watch whose id the probe specifies.
+    # The probe must not use watch id 0, which belongs to the real watch. If the stream's auth token has expired, etcd
+    # 3.4.16 refuses the probe and also stops sending the events of the watch with the probe's id.
     request = rpc.WatchCreateRequest(key=key, range_end=key, watch_id=1)
     return rpc.WatchRequest(create_request=request).SerializeToString()
 
@@ -250,7 +252,8 @@ class _WatchTask:
         # The state that the task shares with the watch's consumer.
         self._batch: _EventBatch | None = None  # the response that has been read ahead
         self._error: KvError | None = None
-        # The result of `wait_created`. It is stored because the cursor may move on before that method wakes up.
+        # The revision after which events are delivered, which `wait_created` returns. It is stored here because the
+        # cursor may already have advanced by the time `wait_created` wakes up.
         self._created_revision = max(0, cursor.next_revision - 1)
         self._is_stopped = False
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
@@ -305,7 +308,11 @@ class _WatchTask:
         return True
 
     async def request_progress(self) -> None:
-        """Ask for a progress notification, unless the server's answer could make the watch skip events."""
+        """Ask for a progress notification.
+
+        Do nothing if the server is an old release of etcd. Such a server can report a revision whose events it has not
+        sent yet, and the watch would skip those events.
+        """
         current = self._stream
         if current is None:
             return
@@ -321,7 +328,11 @@ class _WatchTask:
             stream.send(request.SerializeToString())
 
     def copy_read_ahead(self, buffer: EventBuffer) -> None:
-        """Add to `buffer` the response, if any, that had been read ahead when the process forked or the loop closed."""
+        """Add to `buffer` the response, if any, that this task has received but not yet handed over.
+
+        This keeps the response's events from being lost when the task is replaced after a fork, or after its loop has
+        closed.
+        """
         if self._batch is not None:
             buffer.add(self._batch.events, complete_revision=self._batch.complete_revision)
 
@@ -478,8 +489,9 @@ class _WatchTask:
         """Offer `events` to `fill`, and wait until they have been taken."""
         self._batch = _EventBatch(events, complete_revision=self._cursor.next_revision - 1)
         self._state_changed.set()
-        # Do not wait if the batch has no events. The next batch may overwrite it, and so the cursor keeps up with
-        # progress notifications even if the application is not reading.
+        # If the batch has no events, it is only a progress notification, and the next batch may overwrite it. Do not
+        # wait for such a batch to be taken. That way the cursor keeps advancing even while the application is not
+        # reading.
         while events and self._batch is not None:
             self._batch_consumed.clear()
             await self._batch_consumed.wait()
@@ -516,7 +528,9 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         self._buffer = EventBuffer(max(0, cursor.next_revision - 1))
         self._task: _WatchTask | None = None
         self._is_closed = False
-        self._is_start_overdue = False  # see `_require_prompt_start`
+        # Whether the event loop has run since `watch()` was called. If so, `next` refuses to start the watch (see
+        # `_require_prompt_start`).
+        self._is_start_overdue = False
 
     @property
     def revision(self) -> int:

@@ -210,7 +210,7 @@ class Semaphore:
 
     @property
     def fencing_token(self) -> int:
-        """The fencing token of the caller's newest permit. Tokens increase in the order of the requests."""
+        """The fencing token of the caller's newest permit. A permit that was requested later has a higher token."""
         return self._held.find().fencing_token
 
 
@@ -309,8 +309,9 @@ class Group(Blocking[AsyncGroup[V]]):
         """Wait until the group has at least `count` members, and return them.
 
         This can serve as a barrier. After a thread or task has joined through this object, its first `wait_for` checks
-        every revision since the join, not just the current state. So if `count` members were ever present together, the
-        call returns for each of them, even if some of them have left before the others call it.
+        every revision since the join, not just the current state. For example, suppose that three workers join and call
+        `wait_for(3)`. The call returns for the slowest worker even if the other two have already passed the barrier and
+        left the group.
 
         Args:
             timeout: How long to wait for more members. 0 does not wait, and None waits without limit. The cluster

@@ -20,7 +20,7 @@ def main() -> None:
     gc.freeze()
     gc.enable()
     logging.lastResort = common.WarningPrinter(logging.WARNING)
-    # Log without a background thread. `WarningPrinter` does not block, and a warning from another thread could appear
-    # after the command's final error message.
+    # Turn off the client library's logging thread. It is not needed, because `WarningPrinter` does not block. With the
+    # thread, a warning could also be printed late, after the command's final error message.
     background_log.uses_thread = False
     program.main(prog_name="kv-client")

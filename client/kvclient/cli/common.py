@@ -79,8 +79,9 @@ class Interrupted(KeyboardInterrupt):
 class Settings:
     """The global options. An `output` of None selects the command's default format."""
 
-    # The endpoints from --endpoints, KV_ENDPOINTS or the default. A context may replace them and `given_credentials`,
-    # so commands use the properties `endpoints` and `credentials`.
+    # The endpoints from --endpoints, KV_ENDPOINTS or the default. If a saved context applies, its settings replace both
+    # this field and `given_credentials`. Commands must therefore read the properties `endpoints` and `credentials`,
+    # which take the context into account.
     given_endpoints: str
     timeout_s: float
     output: str | None
@@ -117,8 +118,9 @@ class Settings:
         With `spreads`, the endpoints are tried in random order. That spreads the load of commands that run on many
         machines, such as `watch`.
 
-        Otherwise the endpoints are tried in the given order, so consecutive commands reach the same node. When a
-        command opens its session there, the node deletes the finished session of the previous command.
+        Otherwise the endpoints are tried in the given order, so that consecutive commands reach the same node. That
+        keeps finished sessions from piling up: a node remembers which commands' sessions have finished on it, and
+        deletes one of those sessions whenever it opens a new session.
         """
         timeout_s = None if self.has_default_timeout else self.timeout_s
         client = self.credentials.connect(Client, self.endpoints, timeout=timeout_s, shuffle_endpoints=spreads)
@@ -136,11 +138,13 @@ class Settings:
         return shlex.join([*cluster, *self.credentials.public_arguments()])
 
     def child_variables(self) -> dict[str, str]:
-        """Return the changes to a child process's environment that make it agree with this command about the context.
+        """Return the environment variables to change, so that a child process follows this command's choice of context.
 
-        If this command uses a context, the child gets its name in `KV_CONTEXT`. If `--endpoints` or `--context default`
-        has bypassed the selected context, the child gets `KV_CONTEXT=default`, so that it bypasses that context too.
-        But if `KV_CONTEXT` is already set in that case, the child inherits it unchanged.
+        If this command uses a saved context, the child gets the context's name in `KV_CONTEXT`.
+
+        If this command bypasses the selected context with `--endpoints` or `--context default`, the child gets
+        `KV_CONTEXT=default`, so that it bypasses that context too. The exception is a `KV_CONTEXT` that is already set
+        in this process's environment, which the child inherits unchanged.
 
         An empty value in the result means that the caller must unset the variable.
         """
@@ -149,7 +153,9 @@ class Settings:
         names_cluster = "endpoints" in self.credentials.on_command_line or self.credentials.context_option is not None
         if not names_cluster or "KV_CONTEXT" in os.environ:
             return {}
-        with suppress(ValueError):  # also bypass a broken selected context, which would make the child fail
+        # `choose_context` raises ValueError if the selected context is broken. The child must bypass such a context
+        # too, or it would fail.
+        with suppress(ValueError):
             if choose_context() is None:
                 return {}
         return {"KV_CONTEXT": DEFAULT_CONTEXT}
@@ -189,7 +195,8 @@ class Settings:
         try:
             with self.credentials.connect(Client, url, timeout=timeout_s, exactly_once=False) as client:
                 return diagnosis.describe_missing_quorum(client.members(serializable=True))
-        # A node that has not caught up refuses to list the members, but its refusal may explain the original error.
+        # A node that has not caught up with the cluster refuses to list the members. The text of that refusal may say
+        # more than the original "no leader" error, and in that case it is returned as the explanation.
         except Unavailable as refusal:
             says_more = isinstance(error, NoLeader) and not isinstance(refusal, NoLeader)
             return str(refusal).removeprefix(f"{endpoint}: ") if says_more else None
@@ -270,7 +277,8 @@ def _may_have_written() -> bool:
 def _explain_unknown_option(error: click.NoSuchOption) -> str:
     """Return the error's text, with a hint if the option was probably meant as `--endpoints` or as an argument."""
     text = error.format_message()
-    # For these names, click's suggestion would mislead. It compares spellings, and so suggests --user for --server.
+    # For options such as --server, suggest --endpoints. Click's own suggestion would mislead, because click compares
+    # only spellings, and so suggests --user for --server.
     if error.option_name in _OTHER_NAMES_FOR_ENDPOINTS:
         text = f"No such option {error.option_name!r}. Did you mean '--endpoints'?"
     if error.ctx is not None and any(param.name == "command" for param in error.ctx.command.params):
@@ -296,10 +304,10 @@ def print_error(text: str) -> None:
 
 
 def print_warning(text: str) -> None:
-    """Print like `print_error`, except that on Linux the line is dropped if stderr is full or broken.
+    """Print like `print_error`, except that on Linux the line is dropped if stderr is a full or broken pipe.
 
-    A write to a full stderr would block the threads that keep a lock. A write to a broken stderr would cause a SIGPIPE,
-    which would be forwarded to the command that runs under the lock.
+    Writing to a full pipe would block the threads that keep a distributed lock alive. Writing to a broken pipe would
+    cause a SIGPIPE, which `kv-client lock` would forward to the user's command.
     """
     if sys.platform == "linux":
         stderr = select.poll()
@@ -333,9 +341,10 @@ def refuse_other_user(ctx: click.Context, _parameter: click.Parameter, command: 
 
 
 def checked_by(check: Callable[[Any], object]) -> Callable[[click.Context, click.Parameter, Any], Any]:
-    """Return a click callback that reports a ValueError from `check` as a usage error.
+    """Return a click callback that calls `check` on an option's value, and reports a ValueError as a usage error.
 
-    If `check` were the option's type instead, click 8.1 would print the rejected value in place of the error's message.
+    Passing `check` as the option's `type=` would be simpler, but click 8.1 would print the rejected value instead of
+    the error's message.
     """
 
     def callback(_ctx: click.Context, _param: click.Parameter, value: Any) -> Any:
@@ -390,9 +399,10 @@ def signal_of(interrupt: KeyboardInterrupt) -> int:
 
 
 def exit_by_signal(interrupt: KeyboardInterrupt) -> NoReturn:
-    """End the process with the signal that interrupted it.
+    """Terminate this process with the same signal that caused `interrupt`.
 
-    If the process merely exited with a code, a shell script that runs it would continue with its next line.
+    A shell script that runs `kv-client` stops on Ctrl-C only if `kv-client` dies of the signal. After an ordinary exit
+    with an error code, the script would continue with its next line.
     """
     number = signal_of(interrupt)
     if sys.platform != "win32":
@@ -446,7 +456,8 @@ COMMAND_ARGUMENT: Final = click.argument(
 
 
 def _single_folder(_ctx: click.Context, _param: click.Parameter, folders: tuple[bytes, ...]) -> bytes | None:
-    # Click would silently use only the last folder, but a user may expect them to be merged, as `exec` does.
+    # Refuse a repeated --prefix. A user may expect the folders to be merged, as they are in `kv-client exec`, but click
+    # would silently use only the last folder.
     if len(folders) > 1:
         raise click.UsageError("--prefix can be given only once")
     return folders[0] if folders else None
@@ -473,7 +484,10 @@ def choose_folder(argument: bytes, option: bytes | None) -> bytes:
 
 
 def check_prefix(prefix: bytes, *, allows_all: bool) -> None:
-    """Raise a usage error for an empty prefix without `--all`. An unset shell variable could otherwise hit all keys."""
+    """Raise a usage error if `prefix` is empty and `--all` was not given.
+
+    An empty prefix matches every key, and may be an accident, such as an unset shell variable in `--prefix "$DIR"`.
+    """
     if not prefix and not allows_all:
         raise click.UsageError("the prefix is empty, so it matches every key; if you mean that, add --all")
 
@@ -497,7 +511,10 @@ def check_key(key: bytes, *, prefix: bool) -> None:
 
 
 def check_command(command: Sequence[bytes]) -> None:
-    """Raise a usage error if COMMAND's program cannot be found. A typo thus shows at once, not at the first run."""
+    """Raise a usage error if COMMAND's program cannot be found.
+
+    A typo is thus reported at once. Otherwise `watch`, for example, would report it only when the first event arrives.
+    """
     if not command:
         return
     program = os.fsdecode(command[0])

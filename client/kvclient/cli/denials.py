@@ -1,7 +1,8 @@
 """Adds the user and the keys to the message of a permission error.
 
-The server cannot add them, because etcd's clients recognize the error by its exact text. Instead, a running command
-records what it does with `note_command` and `note_keys`. If it is denied, the error handler calls `describe`.
+The server cannot add these details, because etcd's clients recognize the error by its exact text. Instead, a running
+command records its name with `note_command` and its keys with `note_keys`. If the server denies the request, the error
+handler calls `describe` to build the message.
 """
 
 from collections.abc import Iterable
@@ -20,7 +21,7 @@ _NAMED_KEYS_MAX: Final = 10
 
 
 def note_command() -> None:
-    """Remember the running command's click context, which is no longer current when an error is reported."""
+    """Save the running command's click context for the error handler, which runs after click has left that context."""
     ctx = click.get_current_context()
     ctx.meta[_COMMAND] = ctx
 

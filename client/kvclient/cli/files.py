@@ -69,13 +69,15 @@ def open_output(path: str) -> Iterator[IO[bytes]]:
         return
     try:
         refuse_node_file(path)
-        # A path such as /dev/fd/3 refers to a file that the parent process has already opened, perhaps as another user.
-        # So the file's owner is not checked.
+        # `_resolve_unplanted` refuses a file that another user may have put at the path. Skip that check for a path
+        # such as /dev/fd/3. It refers to a file that the parent process has already opened, perhaps as a different
+        # user.
         is_descriptor = path.startswith("/dev/fd/")
         target, status = (Path(path), None) if is_descriptor else _resolve_unplanted(path)
         is_descriptor = is_descriptor or target.is_relative_to("/proc")
-        # Write directly only to a descriptor, or to a stream that existed when `_resolve_unplanted` checked it. If the
-        # path did not exist then, another user could have created a pipe there since.
+        # Write directly only to a file descriptor, or to a stream (such as a named pipe) that `_resolve_unplanted` has
+        # checked. If `status` is None, the path did not exist at the time of that check. Another user could have
+        # created a pipe there since, in order to read the export.
         if _is_stream(path) and (status is not None or is_descriptor):
             with open(path, "wb") as stream:
                 yield stream
@@ -124,8 +126,11 @@ if sys.platform == "linux":
     def _copy_permissions(path: Path, status: os.stat_result, descriptor: int) -> bool:
         """Try to give the open file `descriptor` the owner, group, ACL and mode of `path`. Return whether it worked.
 
-        There is one case in which the owner and group need not be copied: the current user can read `path` but not
-        write to it, and changing its owner and group would not affect anyone else's access.
+        If the owner and group cannot be copied, the result is normally False. That failure is ignored if both of these
+        conditions hold:
+
+        - The current user can read `path`, but cannot write to it.
+        - A change of the owner and group would not affect anyone else's access.
         """
         try:
             os.fchown(descriptor, status.st_uid, status.st_gid)
@@ -142,8 +147,8 @@ if sys.platform == "linux":
                     os.removexattr(descriptor, name)  # the new file inherited this attribute from its directory
                 else:
                     os.setxattr(descriptor, name, value)
-            # Set the mode only if it still differs. Copying the ACL has also set the mode, and `fchmod` can alter the
-            # ACL.
+            # Copying the ACL has usually set the mode already. Call `fchmod` only if the mode still differs, because
+            # `fchmod` can alter the ACL.
             if os.fstat(descriptor).st_mode != status.st_mode:
                 os.fchmod(descriptor, status.st_mode)
         except OSError:
@@ -178,16 +183,17 @@ else:
 def _resolve_unplanted(path: str | Path) -> tuple[Path, os.stat_result | None]:
     """Follow the symbolic links in `path`, and check that no other user can have *planted* the file.
 
-    In a shared directory with the sticky bit, such as /tmp, anyone can create a file or a link in advance, in order to
-    read the export or to redirect it. Only root, the current user and the owner of the shared directory are trusted.
+    A *shared* directory is a directory with the sticky bit that other users can write to, such as /tmp. Another user
+    can plant a file or a link there, that is, create it in advance in order to read the export or to redirect it. Only
+    root, the current user and the owner of the shared directory are trusted.
 
     Returns:
         The resolved path and the file's status. The status is None if the file does not exist.
 
     Raises:
-        PermissionError: If the file or a link on the way may have been planted. That means that it belongs to an
-            untrusted user, and is either in a shared directory or below an untrusted user's directory there. In these
-            places, a hard link that others can read is refused too.
+        PermissionError: If the file, or a link on the way to it, is in a shared directory and belongs to an untrusted
+            user. A hard link in a shared directory is refused too if other users can read it. If an untrusted user owns
+            a subdirectory of a shared directory, the same checks apply to everything below that subdirectory.
     """
     if sys.platform == "win32":
         return Path(os.path.realpath(path)), os.stat(path) if os.path.exists(path) else None

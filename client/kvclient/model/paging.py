@@ -17,19 +17,20 @@ from kvclient.model.keys import NO_END, KeyRange
 from kvclient.model.results import RangeResult
 
 _GROWTH: Final = 8
-"""If a range holds more than this many pages of keys, the pager opens a narrower window.
+"""If the requested range holds more than this many pages of keys, the pager next requests a narrower range.
 
-The same number sets the width of that window, as a multiple of the distance that has already been read.
+The narrower range is this many times as wide as the part of the key space that has already been read.
 """
 _POSITION_BYTES: Final = 1024  # how many leading bytes of a key count when distances are measured
 
 
 @dataclass(slots=True)
 class _Window:
-    """A part of the range, which runs from the pager's current position to `end`.
+    """A part of the scanned range, which runs from the pager's current position to `end`.
 
     Attributes:
-        first_key: The key from which the distance already read is measured; None until that distance is first needed.
+        first_key: The width of the next narrower window is a multiple of the distance from this key to the last key
+            read. None until the pager first narrows this window.
     """
 
     end: bytes
@@ -66,8 +67,8 @@ class Pager:
         if self._start < end and is_narrower:
             self._windows.append(_Window(end))
         else:
-            # Extrapolating gave no narrower window, so the remaining keys are closer together than the keys read so
-            # far. Measure the distance from here next time.
+            # The estimate gave no narrower window, so the remaining keys are closer together than the keys read so far.
+            # Base the next estimate only on the keys that are read from here on.
             window.first_key = last_key
 
 

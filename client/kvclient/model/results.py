@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Generic
 
 from kvclient.errors import KvError
 
-# V is the type of values. `typing.TypeVar` accepts `default` only from Python 3.13, but only type checkers need the
-# default.
+# V is the type of values. `typing.TypeVar` accepts `default` only from Python 3.13. Only type checkers need the
+# default, so only they import `typing_extensions`.
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 

@@ -114,9 +114,10 @@ def encode_value(codec: Codec[V], value: V | str) -> bytes:
 def decode_value(codec: Codec[V], key: bytes, raw: bytes, lease: int = 0) -> V:
     """Decode the value of `key`, which is attached to `lease`, or raise `UndecodableValue`.
 
-    The keys of locks and elections, `NAME/<lease id in hex>`, never raise. etcd's clients write such keys too, so their
-    values need not be in the codec's format. If the codec rejects such a value, it is returned as text. Leaving the key
-    out of the results instead would make counts, limits and watches wrong.
+    There is an exception for the keys of locks and elections, `NAME/<lease id in hex>`. etcd's clients write such keys
+    too, so their values need not be in the codec's format. If the codec rejects such a value, the value is returned as
+    text and no error is raised. These keys cannot simply be left out of the results, because that would make counts,
+    limits and watches wrong.
     """
     try:
         return codec.decode(raw)
@@ -190,6 +191,6 @@ def decode_txn(codec: Codec[V], txn: TxnResult) -> TxnResult[V]:
     return cast("TxnResult[V]", txn)
 
 
-# An untyped alias of `replace`, because the calls above change the type of the values, which type checkers would
-# reject.
+# An untyped alias of `dataclasses.replace`. The calls above replace bytes with decoded values of another type, and type
+# checkers would reject such calls of `replace` itself.
 _replace: Callable[..., Any] = replace

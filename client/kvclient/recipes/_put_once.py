@@ -1,8 +1,9 @@
 """Writes the key of a leader or of a group member exactly once, without a session, on kvstore and on etcd.
 
-A unary request is sent again if its node is slow. The first copy may then arrive after the caller's next write, and
-would overwrite it. Each put here is therefore conditional on the key's mod revision. Once any write has changed the
-key, a late copy fails its comparison and has no effect.
+If a node is slow to answer a unary request, the client sends a second copy of the request. The first copy may still
+arrive much later, after the caller's next write, and would overwrite that newer value. Each put here is therefore
+conditional on the key's mod revision. Once any write has changed the key, a late copy fails its comparison and has no
+effect.
 """
 
 from collections.abc import Callable

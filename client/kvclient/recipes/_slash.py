@@ -41,7 +41,8 @@ def explain_empty_group(
 ) -> None:
     """Log a hint if the group `name` is empty, but the same name with a trailing slash has members.
 
-    `listing` holds the keys under the empty group's `prefix`, which include the members of that other group.
+    `listing` holds the keys under the empty group's `prefix`, which include the members of that other group. For
+    example, the group `web` has the prefix `web/`, and the members of the group `web/` are the keys `web//<id>`.
     """
     if ("group", prefix) in hinted:
         return

@@ -37,12 +37,13 @@ AsyncUpdater = Callable[[V | None], V | str | Deletion | Awaitable[V | str | Del
 T = TypeVar("T")
 _Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
 
-# A failed transaction returns the current value. The client that lost the race can therefore retry in one round trip,
-# whereas the winner's next update takes two (a read and a write). So a client that updates in a loop cannot starve the
-# others. If the retry fails too, the client waits for its turn, and reads the key again.
+# How many times an update tries to write after each read of the key. A transaction that fails because of a conflict
+# returns the current value, so the client that lost the race can retry in one round trip. The winner's next update
+# takes two round trips (a read and a write), so a client that updates in a loop cannot starve other clients. If the
+# retry fails too, the update backs off (see `wait_for_turn`) and reads the key again.
 ATTEMPTS_PER_READ: Final = 2
 
-# The backoff window.
+# The backoff window is the longest random sleep before an update reads a key that has had conflicts.
 _WINDOW_MAX_S: Final = 1.0
 _WINDOW_GROWTH: Final = 1.5  # the factor applied after each conflict
 _WINDOW_DECAY: Final = 0.9  # the factor applied after each success
@@ -88,7 +89,8 @@ class UpdateState(Generic[V]):
         self._contended = contended
         self._stored_key = prefix + self._key
         self._caller = caller
-        self._contention: Contention | None = None  # set while this update has the turn
+        # Set while this update has the turn, that is, while the client's other updates of the key wait for it.
+        self._contention: Contention | None = None
 
     @property
     def value(self) -> V | None:
@@ -150,14 +152,17 @@ class UpdateState(Generic[V]):
         if succeeded:
             window_s = contention.window_s * _WINDOW_DECAY
         else:
-            # Attempts take longer when contention is high, so the duration of this attempt is a good first guess at the
-            # window that is needed.
+            # The window, which is the longest random sleep before a read, must grow. Attempts take longer when
+            # contention is high, so the duration of this attempt is a good first guess at the window that is needed.
             window_s = max(contention.window_s, attempt_s) * _WINDOW_GROWTH
         contention.window_s = min(max(window_s, WINDOW_MIN_S), _WINDOW_MAX_S)
 
     @property
     def is_contended(self) -> bool:
-        """Whether the update must call `wait_for_turn` and later `end_turn`. Can be read on any thread."""
+        """Whether this update, or another recent update of the key by this client, has had a conflict.
+
+        If so, the update must call `wait_for_turn`, and later `end_turn`. This property can be read on any thread.
+        """
         return self._conflicts > 0 or self._stored_key in self._contended
 
     async def wait_for_turn(self) -> None:
@@ -170,7 +175,9 @@ class UpdateState(Generic[V]):
                     return
             contention = self._contended.setdefault(self._stored_key, Contention())
             if contention.owner == self._caller:
-                return  # a nested update of the same key: the outer update already has the turn
+                # The function of an update has itself called `update` on the same key. The outer update cannot finish
+                # first, so waiting for it would deadlock.
+                return
             await self.await_before_deadline(contention.turn.acquire())
             self._contention = contention
             contention.owner = self._caller

@@ -82,9 +82,9 @@ class AsyncGroup(Generic[V]):
         self._parse = partial(_parse_member, self._range.key, values)
         # Kept between calls, so that `members` warns about each bad entry only once.
         self._listed = Entries(self._range.key, self._parse)
-        # Maps each member that joined through this object to the thread or task that joined. `wait_for` uses it to
-        # start from the revision of its caller's join. The entry is removed when that caller's first `wait_for`
-        # succeeds, or when the member leaves.
+        # Maps each member that joined through this object to the thread or task that joined it. When that thread or
+        # task calls `wait_for`, the call examines every revision since the join. The entry is removed once such a call
+        # has succeeded, or when the member leaves.
         self._arrivals: dict[AsyncGroupMember, object] = {}
 
     def join(self, data: V | str = "", *, member_id: str | None = None) -> "AsyncGroupMember":
@@ -124,8 +124,9 @@ class AsyncGroup(Generic[V]):
         """Wait until the group has at least `count` members, and return them.
 
         This can serve as a barrier. After a thread or task has joined through this object, its first `wait_for` checks
-        every revision since the join, not just the current state. So if `count` members were ever present together, the
-        call returns for each of them, even if some of them have left before the others call it.
+        every revision since the join, not just the current state. For example, suppose that three workers join and call
+        `wait_for(3)`. The call returns for the slowest worker even if the other two have already passed the barrier and
+        left the group.
 
         Args:
             timeout: How long to wait for more members. 0 does not wait, and None waits without limit. The cluster
@@ -178,7 +179,9 @@ async def _follow_until(informer: Informer[Any], count: int, *, since: int, time
             while len(informer.entries.by_arrival()) < count:
                 await informer.advance(coalesce=False)
     except TimeoutError:
-        if since:  # the watch may not have reached the present yet, so list the current members
+        # The watch started at an old revision, and may not have caught up before the timeout. List the current members,
+        # so that the caller does not judge by an old state.
+        if since:
             await informer.watch.close()
             await informer.load()
 
@@ -230,7 +233,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return super().loss_error()
 
     def _held_until(self) -> float:
-        # Unlike a lock, a membership is not exclusive, so the member's work may continue while it rejoins.
+        # Report no time limit unless the membership is lost for good. Unlike a lock, a membership is not exclusive, so
+        # the member's work may continue while the member rejoins.
         return math.inf if self.loss_error() is None else 0.0
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
@@ -267,8 +271,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
                 may_replace=lambda _older_member: True,
                 deadline=clock() + self._timeout_s,
             )
-        # A user with only write permission may not run the comparison in `put_once`. Use a plain put instead, and rely
-        # on the session to apply it only once.
+        # A user who has only write permission is denied the comparison in `put_once`, which reads the key. Use a plain
+        # put instead, and rely on the session to apply the put only once.
         except PermissionDenied:
             call = calls.put(self._key, self._data, keep_alive.lease_id)
             result = await self._connections.run(call, self._timeout_s, is_idempotent=True)
@@ -320,7 +324,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
         """Resume renewing a lease that counts as lost, if it still exists on the server."""
         keep_alive = self._require_keep_alive()
         if keep_alive.is_lost:
-            with suppress(RequestRejected, ClusterChanged):  # `_rejoin` then tries a new lease
+            # If the lease cannot be recovered, `_rejoin` grants a new lease.
+            with suppress(RequestRejected, ClusterChanged):
                 recovered = await keep_alive.recover()
                 self._keep_alive = recovered or keep_alive
 
@@ -348,7 +353,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
             if kv is None:
                 return None
             was_edited_by_hand = not kv.lease
-            # The key can be older than this member's last put, for example after a restore from a backup.
+            # If the stored key is no newer than this member's last put, no newer member has taken the id. The key can
+            # be older than that put after a restore from a backup, for example.
             is_older = kv.mod_revision <= self._written_revision
             if kv.lease in own_leases or was_edited_by_hand or is_older:
                 return kv

@@ -62,7 +62,7 @@ class Entries(Generic[V]):
         self.errors: dict[str, ValueError] = {}
 
     def by_arrival(self) -> list[KeyValue[V]]:
-        """Return the entries whose present version is good, in the order of their creation."""
+        """Return the entries in the order of their creation, except those whose latest version `parse` has rejected."""
         present = (kv for name, kv in self.good.items() if name not in self.errors)
         return sorted(present, key=lambda kv: kv.create_revision)
 
@@ -123,10 +123,11 @@ class Informer(Generic[V]):
     async def load(self, revision: int = 0, *, page_timeout_s: float = math.inf, serializable: bool = False) -> None:
         """List the keys at `revision`, or at the latest revision if it is 0, and replace `entries` with them.
 
-        The informer's first listing must finish within `timeout_s` as a whole. In later listings, each page gets that
-        timeout.
+        For the informer's first listing, `timeout_s` limits all pages together. For later listings, it applies to each
+        page separately.
 
-        A `serializable` listing needs no leader. It leaves `cluster_id`, `confirmed_at` and `error` as they are.
+        A `serializable` listing needs no leader, and may be stale. It therefore leaves `cluster_id`, `confirmed_at` and
+        `error` as they are.
         """
         started_at = clock()
         previous_watch = self.watch
@@ -207,7 +208,8 @@ class Informer(Generic[V]):
 
     async def back_off(self, error: KvError) -> None:
         """Record a failure, and wait before the next attempt."""
-        # Unavailability and timeouts are not logged here, because they are reported once for the whole client.
+        # Unavailability and timeouts are not logged here, because the connection pool reports them once for the whole
+        # client.
         if not isinstance(error, Unavailable | DeadlineExceeded):
             self._outage.on_failure(error)
         self.error = copy(error)  # without the traceback

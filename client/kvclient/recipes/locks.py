@@ -7,16 +7,17 @@ queue when its lease expires.
 The first contender holds the lock, and its create revision is the fencing token. A waiter watches only the key just
 ahead of its own key, so a release wakes one waiter. An election is a lock whose key carries a value.
 
-Unrelated keys can lie under NAME/ too, such as the keys of the lock NAME/part. etcd's clients wait for such keys, but
-this client skips them.
+Unrelated keys can lie under NAME/ too, such as the keys of the lock NAME/part. etcd's clients treat such keys as part
+of the queue and wait for them, but this client skips them.
 
 A contender stores a *description* of itself, such as its host and process id, as the value of its key. Two kinds of
-contender cannot do that: the *reader* of a read-write lock, and the *permit* of a semaphore. Their values must be
-`READER` and `PERMIT`, by which other clients recognize them. They store the description in a second key on the same
-lease: `<key>/reader/<lease id>` or `<key>/one-of-<limit>/<lease id>`.
+contender need that value for another purpose: the *reader* of a read-write lock, and the *permit* of a semaphore. Their
+keys hold the constant `READER` or `PERMIT`, by which other clients recognize them. They store the description in a
+second key on the same lease: `<key>/reader/<lease id>` or `<key>/one-of-<limit>/<lease id>`.
 
-These second keys end in the lease id too, because `decode_value` recognizes a lock's keys by that ending, and then
-accepts a value that is not in the client's format. The web console's `leases.js` also reads these keys.
+These second keys end in the lease id, like the first keys. `decode_value` recognizes a lock's keys by that ending, and
+does not raise an error for their values, which need not be in the client's format. The web console's `leases.js` also
+reads these keys.
 """
 
 import asyncio
@@ -67,8 +68,8 @@ PERMIT: Final = b"permit"  # the value of a permit's key
 
 _HOLDERS_NAMED_MAX: Final = 5
 _DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))/[0-9a-f]+", re.DOTALL)
-# Matches a lease id in hex. Ids have up to 63 random bits, so a key that ends in fewer than 8 digits is probably
-# ordinary data.
+# Matches a lease id in hex. Ids have up to 63 random bits, so they almost always have at least 8 digits. A key that
+# ends in fewer digits is probably ordinary data.
 _LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")
 _LENIENT_TEXT = Codec[Any](encode=str.encode, decode=lambda raw: raw.decode(errors="backslashreplace"))
 
@@ -81,15 +82,18 @@ def reserved_range(name: Text, namespace: bytes) -> KeyRange:
 
 
 def _is_intact(queue: KeyRange, kv: KeyValue) -> bool:
-    """Return whether a key is attached to the lease that it is named after, and so is deleted with that lease."""
+    """Return whether a key `NAME/<lease id>` is still attached to that lease, and so will be deleted with the lease."""
     return kv.lease != 0 and kv.key == queue.key + b"%x" % kv.lease
 
 
 async def _is_contender(connections: ConnectionManager, queue: KeyRange, kv: KeyValue) -> bool:
-    """Decide whether a key is in the queue. Waiters and observers share this rule, and so agree on the holder.
+    """Return whether a key stands for a holder or waiter of the lock.
 
-    Someone may overwrite a contender's key, and so detach it from its lease. The contender may not have noticed yet, so
-    it keeps its place until the lease whose id is in the key's name expires or is revoked.
+    Both waiters and the observers of an election use this function, so they agree on who holds the lock.
+
+    A contender's key is `NAME/<lease id>`, attached to that lease. Someone may overwrite the key, and so detach it from
+    the lease. The contender may not have noticed yet, and may still believe that it holds the lock. An overwritten key
+    therefore keeps its place until the lease in its name expires or is revoked.
     """
     if _is_intact(queue, kv):
         return True
@@ -120,7 +124,8 @@ def _enqueue_call(queue: KeyRange, puts: Sequence[rpc.PutRequest], ttl_s: int) -
         first = response.responses[0]
         if not response.succeeded:  # an earlier attempt has created the key
             return first.response_range.kvs[0].create_revision, False
-        # The response includes the count of the queue's keys only if the call went over the session stream.
+        # Counting the queue's keys is a kvstore extension, which is sent only on the session stream. After a unary
+        # call, the response has no count, and it is unknown whether the queue was empty.
         is_alone = first.HasField("response_count") and first.response_count.count == 0
         return response.header.revision, is_alone
 
@@ -147,7 +152,8 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
 class Contender(NamedTuple):
     """A key in a lock's queue, its description, and whether it holds the lock.
 
-    For a semaphore's permit whose limit is unknown, `holds` is False unless the permit is first in the queue.
+    The holders of a semaphore depend on its limit, which each contender records in the name of a second key. If that
+    key is missing, `holds` is True only if the contender is first in the queue.
     """
 
     kv: KeyValue
@@ -156,9 +162,10 @@ class Contender(NamedTuple):
 
 
 def find_queue(kv: KeyValue) -> KeyRange | None:
-    """Return the queue to which a key may belong, as a contender or as a description, or None if there is none.
+    """Return the key range of the lock to which a key may belong, or None if the key cannot belong to any lock.
 
-    The key's value is not used, so the caller need not have read it.
+    A key belongs to a lock if it is the key of a holder or waiter, or the second key that stores its description. The
+    key's value is not used, so the caller need not have read it.
     """
     match = _DESCRIPTION_KEY.fullmatch(kv.key)
     is_description = match and match["contender"].endswith(b"/%x" % kv.lease)
@@ -185,8 +192,9 @@ async def list_contenders(connections: ConnectionManager, queue: KeyRange, kvs: 
         is_shared = kv.value in (READER, PERMIT)
         if contenders and not (is_shared and kv.value == contenders[0].kv.value):
             is_blocked = True
-        # A permit holds if fewer contenders than its limit are ahead of it. Each permit records its own limit in the
-        # name of its description key. If that key is missing, assume a limit of 1.
+        # A semaphore's contender holds a permit if the number of contenders ahead of it is below its limit. Each
+        # contender records its own limit in the name of its description key, `<key>/one-of-<limit>/<lease id>`. If that
+        # key is missing, assume a limit of 1.
         holds = not is_blocked and (kv.value != PERMIT or len(contenders) < limits.get(kv.key, 1))
         contenders.append(Contender(kv, descriptions.get(kv.key, b"") if is_shared else kv.value, holds))
     return contenders
@@ -261,7 +269,9 @@ class AsyncLock(AsyncLeaseHolder):
         self._name = name
         self._value = to_bytes(value)
         self._holder = holder if isinstance(holder, EllipsisType) else to_bytes(b"" if holder is None else holder)
-        # For a reader or a permit, the middle segment of its description key: `reader` or `one-of-<limit>`.
+        # The reader of a read-write lock and the permit of a semaphore store their description under a second key,
+        # `<key>/<role>/<lease id>`. The role is `reader` or `one-of-<limit>`. It is empty for a plain lock, which has
+        # no second key.
         self._role = b""
         self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many preceding contenders to pass to `_blockers`; 0 for all
@@ -387,9 +397,11 @@ class AsyncLock(AsyncLeaseHolder):
         def answer_by(at_least_s: float) -> float:
             """Return the deadline for the next request.
 
-            That is the end of the caller's wait, but at least `at_least_s` from now, and never later than `deadline`.
-            If `wait_s` is 0 or None, it is simply `deadline`: a wait of 0 means not waiting for other holders, and does
-            not shorten the requests.
+            This is normally the end of the caller's wait for the lock. But the request gets at least `at_least_s` from
+            now, and the result is never later than `deadline`.
+
+            If `wait_s` is 0 or None, the result is simply `deadline`. A `wait_s` of 0 means only that the caller does
+            not wait for other holders, so it must not shorten the requests.
             """
             return min(deadline, max(requests_until, clock() + at_least_s)) if wait_s else deadline
 
@@ -406,8 +418,8 @@ class AsyncLock(AsyncLeaseHolder):
                     await keep_alive.run_while_held(waiting)
         except BaseException as error:
             leave_s = INTERRUPTED_WAIT_S
-            # After `NotAcquired`, the key is certainly in the queue, so allow enough time to remove it even if a node
-            # fails.
+            # After `NotAcquired`, this contender's key is certainly in the queue. Allow enough time to remove the key
+            # even if the request has to fail over to another node.
             if isinstance(error, NotAcquired):
                 deadline = clock() + self._timeout_s
                 leave_s = failover_s
@@ -466,16 +478,16 @@ class AsyncLock(AsyncLeaseHolder):
         keep_alive = self._require_keep_alive()
         await self._release_after_failure(error, deadline=wait_until)
         if isinstance(error, NotAcquired | UnknownOutcome | Unavailable | DeadlineExceeded):
-            # A script is likely to close its client next. If that cancelled the revocation, the key would stay in the
-            # queue and block the lock for a whole TTL.
+            # A script that has failed to get the lock is likely to close its client next. If `close` cancelled the
+            # revocation, the key would stay in the queue, and could block the lock for a whole TTL.
             keep_alive.revoke_before_close(min(revoke_by, clock() + DEFAULT_TIMEOUT_S))
 
     async def _name_holders_while(self, leaving: Awaitable[None], create_revision: int, *, deadline: float) -> KvError:
-        """Await `leaving`, look up the holders meanwhile, and return a `NotAcquired` that lists them.
+        """Look up who holds the lock while awaiting `leaving`, and return a `NotAcquired` that lists the holders.
 
-        The lookup is needed because a waiter watches only the contenders just ahead of it, and so does not know who
-        holds the lock. If the lookup is still running when `leaving` finishes, it gets at most `CALLER_PATIENCE_S`
-        more, and no time beyond `deadline`.
+        `leaving` removes this contender from the queue. The lookup is needed because a waiter watches only the
+        contenders just ahead of it, and so does not know who holds the lock. If the lookup is still running when
+        `leaving` finishes, wait at most `CALLER_PATIENCE_S` longer for it, and never beyond `deadline`.
         """
         lookup = start_task(_explain_refusal(self._connections, self._queue, create_revision))
         try:
@@ -495,7 +507,8 @@ class AsyncLock(AsyncLeaseHolder):
         try:
             await super()._release()
         finally:
-            if owner is not None and self._owner is owner:  # of two concurrent calls, only one may free the mutex
+            # If two calls of `_release` overlap, only the first to get here may release the mutex.
+            if owner is not None and self._owner is owner:
                 self._owner = None
                 self._mutex.release()
 
@@ -506,7 +519,7 @@ class AsyncLock(AsyncLeaseHolder):
         """
         is_first_look = True
         # Read this contender's keys and the keys of the `_lookahead` contenders ahead of it. Each contender has up to
-        # two keys. A limit of 0 reads all keys.
+        # two keys: its key in the queue, and possibly a key for its description. A limit of 0 reads all keys.
         limit = 2 * (self._lookahead + 1) if self._lookahead else 0
         while is_first_look or clock() < wait_until:
             call = _by_create_revision(self._queue, "DESCEND", limit=limit, up_to=create_revision)
@@ -522,7 +535,7 @@ class AsyncLock(AsyncLeaseHolder):
                 # A call can fail without yielding to the event loop, and this retry loop would then starve all other
                 # tasks.
                 await asyncio.sleep(0)
-                continue  # the queue position is safe while the lease is alive
+                continue  # Retry. This contender keeps its place in the queue as long as its lease is alive.
 
             self._require_own_key_first(kvs)
             is_page_full = len(page.kvs) == limit
@@ -581,8 +594,9 @@ class AsyncLock(AsyncLeaseHolder):
         keys = [kv.key for kv in blockers]
         key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
         cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False)
-        # The watch probes a stream that has been silent for `silence_s`, and then waits as long again for the answer.
-        # With half the TTL, a dead stream delays a waiter about as long as a dead holder does.
+        # To detect a dead server, the watch sends a probe after `silence_s` without data, and waits another `silence_s`
+        # for the answer. With `silence_s` at half the TTL, a dead server is detected after one TTL. That is about the
+        # same delay as a waiter suffers when the lock's holder dies.
         silence_s = max(self._ttl_s / 2, STALL_TIMEOUT_MAX_S)
         watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s, silence_max_s=silence_s)
         wait_s = None if deadline == math.inf else deadline - clock()
@@ -603,8 +617,9 @@ class AsyncLock(AsyncLeaseHolder):
 class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
     """Yields an election's leader, the first contender in its queue, whenever the leader or its value changes.
 
-    Closing the informer's watch makes its next `advance` list the keys at once, instead of waiting for an event. This
-    class uses that to poll, and to confirm a change before reporting it.
+    This class sometimes needs a fresh listing of the keys: to poll, and to confirm a change before reporting it. To get
+    a listing, it closes the informer's watch. That makes the next `Informer.advance` list the keys at once, instead of
+    waiting for an event.
     """
 
     def __init__(
@@ -624,13 +639,14 @@ class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
                 await informer.recover_from(error)
                 continue
             except asyncio.CancelledError:
-                # Make the next call list the keys again. Otherwise it would wait for another event, and miss this
-                # change.
+                # `advance` has already consumed the events of this change, but the change has not been reported. Close
+                # the watch, so that the next call lists the keys again instead of waiting for another event.
                 await informer.watch.close()
                 raise
 
             kvs = [] if leader is None else [leader]
-            # If the leader's key was overwritten without its lease, no event reports when that lease expires.
+            # If the leader's key was overwritten without its lease, the key is not deleted when that lease expires. No
+            # event reports the expiry, so poll for it. Closing the watch makes the next `advance` list the keys again.
             must_poll = leader is not None and not _is_intact(self._queue, leader)
             if must_poll:
                 await informer.watch.close()
@@ -704,7 +720,8 @@ class _Proclamations:
     """The calls of `proclaim` during one leadership, numbered from 1.
 
     Each write is conditional on the key's mod revision, so concurrent writes would make each other fail. The calls
-    therefore take turns. On its turn, a call writes the newest value of any call, so that no backlog builds up.
+    therefore take turns. When a call gets its turn, it writes the value of the newest call instead of its own value.
+    The calls that are still waiting need not write at all, so no backlog builds up.
     """
 
     turn: Mutex = field(default_factory=Mutex)
@@ -727,8 +744,8 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         super().__init__(connections, name, value=encode_value(values, value), **options)
         self._values = values
         self._reminder = Reminder("campaign() was never awaited or entered, so this client did not become the leader")
-        # Whether the campaign has been won, and no `with` or `acquire` has followed yet. The next `with` or `acquire`
-        # then takes over this leadership instead of campaigning again.
+        # Whether the campaign has been won, and no `with` or `acquire` has followed yet. If so, the next `with` or
+        # `acquire` takes over this leadership instead of campaigning again.
         self._is_unclaimed = False
         self._proclamations = _Proclamations()
 
@@ -806,6 +823,8 @@ class AsyncLeadership(AsyncLock, Generic[V]):
                     calls.written_revision = revision
                     return
                 calls.is_lost = True
-            if was_acquired:  # otherwise the lease may belong to a new campaign
+            # If this object was not the leader when `proclaim` was called, `keep_alive` may belong to a new campaign
+            # that is still waiting. That campaign's lease must not be given up.
+            if was_acquired:
                 keep_alive.lose_key()
         raise keep_alive.lease_lost_error()

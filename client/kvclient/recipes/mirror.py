@@ -59,7 +59,8 @@ class MirrorSnapshot(Mapping[str, V]):
                 raise copy(self._errors[name])
             explain_mirror_miss(name, self._good, prefix=self._prefix, hinted=self._hinted)
             raise KeyError(key)
-        return decode_value(self._codec, kv.key, kv.value, kv.lease)  # each reader gets an object of its own
+        # Decode on every access, so that a reader that modifies the value does not affect other readers.
+        return decode_value(self._codec, kv.key, kv.value, kv.lease)
 
     def __contains__(self, key: Any) -> bool:
         name = to_name(key)
@@ -109,7 +110,8 @@ class MirrorUpdater(Generic[V]):
         self._connections = connections
         self._interval_s = interval_s
         self._serializable = serializable
-        self._checked_at = -math.inf  # when the read for the latest check was requested
+        # When `_confirm` last requested the store's revision, to check that the mirror is current.
+        self._checked_at = -math.inf
         self._tasks: list[asyncio.Task[None]] = []
         self._catching_up: asyncio.Task[None] | None = None  # lists the keys again after a fork or on a new event loop
 
@@ -145,8 +147,8 @@ class MirrorUpdater(Generic[V]):
     async def _load(self) -> None:
         """List the keys for the first time.
 
-        A serializable mirror also tries a linearizable listing first, and falls back to a serializable listing only if
-        the cluster is unavailable or slow to answer.
+        Even a mirror with `serializable=True` first tries a linearizable listing. It falls back to a serializable
+        listing only if the cluster is unavailable or slow to answer.
         """
         informer = self.informer
         if not self._serializable:
@@ -157,8 +159,9 @@ class MirrorUpdater(Generic[V]):
         except (Unavailable, DeadlineExceeded) as error:
             message = f"the mirror started without a quorum, and may be stale: {error.message}"
             informer.error = type(error)(code=error.code, message=message, endpoint=error.endpoint)
-            # A serializable listing does not record the cluster id. The first check that succeeds therefore treats the
-            # cluster as changed, and makes the informer list the keys again.
+            # A serializable listing does not record the cluster id. Once a quorum is back, `_confirm` therefore finds
+            # that the id differs from the client's, as it would after a restore, and makes the informer list the keys
+            # again.
             await informer.load(serializable=True)
 
     def resume(self) -> None:
@@ -232,13 +235,15 @@ class MirrorUpdater(Generic[V]):
                     await self.informer.back_off(error)
 
     async def _confirm(self) -> None:
-        """Wait until the next check is due, and confirm that the watch reaches the store's revision.
+        """Check once that the mirror is current, after waiting until the next check is due.
 
-        If the watch stalls or the cluster was restored, close the watch, which makes the informer list the keys again.
+        The check reads the store's revision, and waits until the watch has reached that revision. If the watch stalls
+        or the cluster was restored, close the watch, which makes the informer list the keys again.
         """
         informer = self.informer
         pause_s = min(self._interval_s, _PROGRESS_INTERVAL_S)
-        self._checked_at = max(self._checked_at, informer.confirmed_at)  # a listing counts as a check
+        # A fresh listing of the keys also proves that the mirror is current, so it postpones the next check.
+        self._checked_at = max(self._checked_at, informer.confirmed_at)
         due_in_s = 0.0 if informer.error else self._checked_at + self._interval_s - clock()
         await asyncio.sleep(max(pause_s, due_in_s))
         # During an outage, further checks add nothing: `error` is already set, and the watch keeps reconnecting.
@@ -274,8 +279,9 @@ class MirrorUpdater(Generic[V]):
         informer = self.informer
         key_check = self._connections.context.latest_key_check
         is_recent = key_check.requested_at > max(self._checked_at, informer.confirmed_at)
-        # If that read's revision is behind the watch, either the read is simply older or the cluster was restored. Only
-        # a new read can tell which.
+        # The revision of `key_check` may be lower than the watch's revision for two reasons. The read may simply be
+        # older than the watch's latest event, or the cluster may have been restored from a backup. Only a new read can
+        # tell which.
         is_overtaken = key_check.revision < informer.watch.revision
         if is_recent and not is_overtaken and informer.error is None:
             return key_check
@@ -324,14 +330,17 @@ class MirrorBase(Mapping[str, V]):
         It is infinite if a serializable mirror has not reached a quorum since it started.
         """
         self.snapshot()  # starts the mirror if necessary
-        confirmed_at = self._updater.confirmed_at  # read before the clock, because another thread advances it
+        # Read this before the clock. Another thread advances `confirmed_at`, so the opposite order could give a
+        # negative result.
+        confirmed_at = self._updater.confirmed_at
         return clock() - confirmed_at
 
     @property
     def error(self) -> KvError | UndecodableValue | None:
         """The mirror's current error, or None. The mirror keeps trying to update after any error.
 
-        If the mirror both cannot be updated and has an undecodable value, this is the error that prevents the updates.
+        There are two kinds of error: a `KvError` that prevents updates, and an `UndecodableValue` for a stored value.
+        If both are present, this property returns the `KvError`.
         """
         if self._updater.snapshot is None:
             return None
@@ -367,8 +376,9 @@ class MirrorBase(Mapping[str, V]):
 class AsyncMirror(MirrorBase[V]):
     """The asyncio version of `Mirror`. Start it with `async with` or `await`; reads need no `await`.
 
-    In a forked child or on a new event loop, await the mirror again before you read it. Reads cannot wait, so they
-    return the old contents until the mirror has caught up. Meanwhile, `error` reports that it has not caught up.
+    In a forked child or on a new event loop, await the mirror again before you read it. If you do not, reads return the
+    old contents until the mirror has caught up, because a read cannot wait. During that time, `error` says that the
+    mirror has not caught up.
     """
 
     def __await__(self) -> Generator[Any, None, Self]:

@@ -21,7 +21,11 @@ L = TypeVar("L")  # the type of a permit: `AsyncLock`, or the blocking `Lock`
 
 
 class _Permit(AsyncLock):
-    """One permit of a semaphore. It is granted once fewer than `limit` contenders, all of them permits, are ahead."""
+    """One permit of a semaphore.
+
+    It is granted once fewer than `limit` contenders are ahead of it in the queue, and none of them is another kind of
+    lock.
+    """
 
     def __init__(self, connections: ConnectionManager, name: Text, *, limit: int, **options: Any) -> None:
         super().__init__(connections, name, value=PERMIT, **options)
@@ -139,7 +143,7 @@ class AsyncSemaphore:
 
     @property
     def fencing_token(self) -> int:
-        """The fencing token of the caller's newest permit. Tokens increase in the order of the requests."""
+        """The fencing token of the caller's newest permit. A permit that was requested later has a higher token."""
         return self._held.find().fencing_token
 
 

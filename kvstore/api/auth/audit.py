@@ -92,8 +92,8 @@ class _RotatingFile:
         try:
             fd = open_unplanted(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         except OSError as error:
-            # Fall back to the old file only if it is open and has not been deleted. Records that are written to a
-            # deleted file are lost, so they must be reported as lost.
+            # The file at the path cannot be opened. Keep writing to the old file, unless none is open or the old file
+            # has been deleted. Writing to a deleted file would lose the records silently, so raise the error instead.
             if self._fd is None or os.fstat(self._fd).st_nlink == 0:
                 raise
             if time.monotonic() >= self._next_warning_at:
@@ -110,7 +110,8 @@ class _RotatingFile:
             return not os.path.samestat(os.fstat(fd), self._path.stat())
         except FileNotFoundError:
             return True
-        except PermissionError:  # A new file at the path could not be opened either, so keep using the open file.
+        # The node may not access the path, so it could not open a new file there. Keep using the file that is open.
+        except PermissionError:
             return False
 
     def _rotate(self) -> None:

@@ -124,7 +124,7 @@ class AuthInterceptor(Service):
         """Charge the connection to the identified user or, while authentication is off, to its host."""
         if not self._backend.store.auth.is_enabled:
             context.account.log_in("")
-        elif context.user:  # a joining node is not a user, and stays anonymous
+        elif context.user:  # A node that is joining the cluster has no user name, so its connection stays anonymous.
             context.account.log_in(context.user)
 
     async def _call_unary(self, method: Method, request: Message, context: Context) -> Message | list[bytes]:
@@ -152,14 +152,17 @@ class AuthInterceptor(Service):
         return response
 
     async def _call_group(self, method: Method, requests: Sequence[Request[Message]], context: Context) -> None:
-        """Check a group of unary calls and run the group's handler. One check is enough, as they share credentials."""
+        """Check a group of unary calls and run the group's handler.
+
+        One check covers the whole group, because its calls have the same credentials.
+        """
         assert method.group_handler is not None
         assert method.policy is Policy.USER
         context.audit = partial(self._record, method)
         context.policy = method.policy
         try:
-            # A principal means that the calls have already logged in. Once the node has caught up, they need no second
-            # check here, because the pipeline will authorize each call.
+            # If `context.principal` is set, the calls' login has already been checked. Repeat that check only if this
+            # node has not caught up with the leader since it started. The pipeline will authorize each call anyway.
             if not context.principal or not self._backend.has_caught_up:
                 await self._enforce_policy(method, method.policy, context)
             await self._waits.check_leader_and_cluster_id(context)
@@ -221,14 +224,15 @@ class AuthInterceptor(Service):
         # A watch stream stays open after its token has expired. It fails only when the client tries to create another
         # watch.
         if request.HasField("create_request"):
-            # With this code, etcd's Go client logs in again and resumes its watches instead of giving up.
+            # On UNAVAILABLE, etcd's Go client logs in again and resumes its watches instead of giving up.
             raise ApiError(Code.UNAVAILABLE, InvalidToken.message)
 
     async def _enforce_policy(self, method: Method, policy: Policy, context: Context) -> None:
         """Set the context's principal, and raise `ApiError` unless it satisfies the policy."""
         if policy is Policy.PUBLIC or context.principal == INTERNAL_PRINCIPAL:  # the node's own calls
             return
-        # A caller counts as a peer if its certificate is also valid for a server, as every node's is.
+        # Recognize a peer by its certificate. Every node's certificate allows server use as well as client use, so any
+        # caller with such a certificate counts as a peer.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:
             return
         if not self._backend.has_caught_up and policy is not Policy.LOCAL_USER:
@@ -241,10 +245,10 @@ class AuthInterceptor(Service):
         except AccessDenied:
             pass
         else:
-            # While authentication is off in the local state, `_identify` treats an unknown token as anonymous. But this
-            # node may be lagging, and may lack the log entry that enabled authentication. A token includes the log
-            # position at which it was issued. If this node has not reached that position, it catches up and identifies
-            # the caller again.
+            # `_identify` has let the call pass. If the call has an unknown token, that was because authentication is
+            # off in the local state. But this node may be lagging, and may lack the log entry that enabled
+            # authentication. A token includes the log position at which it was issued. If this node has not reached
+            # that position, it catches up and identifies the caller again.
             has_unknown_token = token and not context.principal
             if not has_unknown_token or not self._tokens.is_newer_than_local_state(token):
                 return
@@ -252,7 +256,10 @@ class AuthInterceptor(Service):
         await self._authorize_or_catch_up_and_retry(lambda: self._identify(policy, token, context), context)
 
     async def _wait_until_caught_up(self, method: Method, context: Context) -> None:
-        """Wait for the first read index since the node's start, or raise an error that is safe to retry."""
+        """Wait until the node has caught up with the leader for the first time since it started.
+
+        If the wait fails, raise an error that tells the client that a retry is safe.
+        """
         if method.is_multiplexed:
             await self._session_waits.catch_up(context)
             return

@@ -8,11 +8,11 @@ first. Ties go to the user name with the fewest waiting logins. A legitimate log
 the whole flood.
 
 A correct password is remembered, and needs no hash the next time. If such a login were answered immediately, an
-attacker could test guesses quickly: any guess without an immediate answer would be wrong. Two rules prevent that
-attack:
+attacker could test guesses without waiting for their hashes. The attacker would know that any guess without an
+immediate answer is wrong, and would cancel it and send the next guess. Two rules prevent that attack:
 
-- A login with a remembered password still waits for its turn. It then passes the turn on immediately, so many clients
-  that reconnect together do not delay each other.
+- A login with a remembered password still waits for its turn. Once its turn comes, it passes the turn on immediately,
+  so many clients that reconnect together do not delay each other.
 - A login that is cancelled keeps its turn until the thread has finished checking its password.
 """
 

@@ -33,8 +33,8 @@ def schedule_root_password_reset(data_dir: Path, password: str) -> None:
     """
     temporary_path = data_dir / f"{_FILE_NAME}.tmp"
     temporary_path.unlink(missing_ok=True)
-    # Mode "x" fails if the path exists. So when this runs under sudo, it never follows a symlink that the node's OS
-    # user has placed there.
+    # Mode "x" fails if the path exists, even as a symlink. This code may run as root, under sudo, so it must not write
+    # through a symlink that the node's OS user has placed in the directory.
     with temporary_path.open("x") as file:
         file.write(hash_password(password))
         if os.geteuid() == 0:  # the node usually runs as another OS user, which must be able to read the file

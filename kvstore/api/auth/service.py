@@ -46,12 +46,14 @@ class AuthService(Service):
         for _attempt in range(2):
             user = await self._with_deadline(self._verify_login(request, context), context)
             try:
-                # A caller's `principal` is the id that identifies it in permission checks. Each new password gets a
-                # new id, so a password change invalidates the tokens issued before it.
+                # Issue the token for the principal `password_id`. (A principal is the number that identifies a caller
+                # in permission checks.) Each new password gets a new `password_id`, so changing the password
+                # invalidates the tokens that were issued before.
                 token = await self._tokens.issue(replace(context, principal=user.password_id))
                 return rpc.AuthenticateResponse(header=self._header(), token=token)
             except ApiError as error:
-                # `InvalidToken` means that the password has changed. The next attempt checks against the new password.
+                # `InvalidToken` means that the password was checked against an outdated hash, because it has been
+                # changed. Try again, this time against the new hash.
                 if error.code != InvalidToken.code:
                     raise
         raise ApiError(*_LOGIN_FAILED)
@@ -59,10 +61,11 @@ class AuthService(Service):
     async def _verify_login(self, request: rpc.AuthenticateRequest, context: Context) -> User:
         """Return the user whose password matches, or raise `ApiError`.
 
-        The password is first checked against the local state, which may be stale. A match there is enough: if the
-        password has changed, the state machine refuses to store the token. Only after a mismatch does the node wait for
-        a read index and check again. So a correct login does not block the queue for the hashing thread during a round
-        trip to the leader.
+        The password is first checked against the local state, which may be stale. A match is safe to accept: if the
+        password has in fact been changed, the state machine will refuse to store the login's token.
+
+        Only after a mismatch does the node wait for a read index and check again. That wait takes a round trip to the
+        leader, during which the login keeps its turn at the hashing thread and so delays all other logins.
         """
         auth = self._backend.store.auth
         known_user = auth.users.get(request.name) if auth.is_enabled else None
@@ -73,7 +76,8 @@ class AuthService(Service):
         # Queue for the hashing thread before asking for a read index. Otherwise a flood of logins would cause a flood
         # of read index requests.
         async with self._passwords.wait_in_queue(context.account, request.name, needs_thread=needs_thread) as has_turn:
-            if known_user is not None and not has_turn:  # the password is remembered as correct
+            # `has_turn` is False if the password is remembered as correct, and so needs no hash.
+            if known_user is not None and not has_turn:
                 return known_user
 
             checked_hashes: set[str | None] = set()

@@ -65,7 +65,8 @@ class Dispatcher:
         request_bytes_max: int = REQUEST_BYTES_MAX,
         on_corruption: Callable[[StateCorrupt], None],
     ) -> None:
-        # A lower request limit does not lower the message limit, because kvclient puts many requests into one message.
+        # The limit on a gRPC message rises with the limit on a request, but never falls below its default. kvclient
+        # puts many requests into one message, so even small requests can add up to a large message.
         self.message_bytes_max = MESSAGE_BYTES_MAX + max(0, request_bytes_max - REQUEST_BYTES_MAX)
         self._on_corruption = on_corruption
 
@@ -105,7 +106,8 @@ class Dispatcher:
     def starts_early(self, headers: RequestHeaders) -> bool:
         """Return whether to start a call's handler even if the client sends no message.
 
-        This is needed for a call that can fail before its first message, because the node has lost its leader.
+        A stream with etcd's require-leader option must fail when the node loses its leader, even if the client has sent
+        nothing yet. Only a running handler can make the stream fail.
         """
         method = self.methods.get(headers.path)
         if method is None or not method.ends_without_leader:
@@ -116,9 +118,10 @@ class Dispatcher:
         """Authenticate the call or raise `ApiError`. Then wait until the connection may use more memory."""
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
-        # A method with a group handler does not wait here, but later, in the pipeline. Blocking its writes here could
-        # cause a deadlock: the unsent responses may need HTTP/2 window updates from the client, and those updates may
-        # be queued behind the client's next writes.
+        # If the client has too many unread responses, wait until it has read some. Methods with a group handler, such
+        # as Put, skip this wait, and wait for memory later, in the pipeline. Blocking writes here could cause a
+        # deadlock. The responses may need an HTTP/2 window update from the client before they can be sent, and that
+        # update may be queued in the input behind the blocked writes.
         if context.account.unsent_bytes and method.group_handler is None:
             await context.account.wait_until(context.account.can_build_response)
 
@@ -151,9 +154,10 @@ class Dispatcher:
             if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
                 raise TooManyOperations
 
-            # Estimate the memory of the parsed request, in which two encoded bytes can become an object of 150 bytes.
-            # Protobuf does not report its allocations, and counting the objects would take far longer than parsing
-            # them. But the parser can allocate only so much per second, so the parsing time gives an upper bound.
+            # Estimate the memory of the parsed request. It can be far larger than the encoding: two encoded bytes can
+            # become an object of 150 bytes. Protobuf does not report its allocations, and counting the objects would
+            # take far longer than parsing them. So time the parser instead. It allocates at most `_PARSED_BYTES_PER_S`,
+            # which makes the parsing time an upper bound on the memory.
             started_at = time.thread_time()
             request = method.request_class.FromString(data)
             parse_s = time.thread_time() - started_at
@@ -249,7 +253,7 @@ def is_flat(descriptor: Any) -> bool:
 def identify_caller(transport: asyncio.BaseTransport) -> Caller:
     """Return a client's address, its certificate's common name, and whether the certificate also allows server use."""
     host, port = host_and_port(transport.get_extra_info("peername"))
-    # The common name is set only if this port accepts it as a user name.
+    # The transport reports the certificate's common name only if this port accepts common names as user names.
     common_name = transport.get_extra_info("common_name") or ""
     has_server_certificate = bool(transport.get_extra_info("has_server_certificate"))
     return Caller(f"{host}:{port}", common_name, has_server_certificate)

@@ -53,13 +53,14 @@ A connection is closed if two checks in a row find the same incomplete preface, 
 ANONYMOUS_CHECK_S: Final = 10.0
 """The interval between stall checks on a connection that has not logged in.
 
-On such a connection, every open call counts as incomplete, except a call of a streaming method.
+Such a connection is also closed if two checks in a row find the same call still open. Calls of streaming methods are
+exempt from this rule.
 """
 
 _MESSAGE_OVERHEAD_BYTES: Final = 64  # approximate memory of a queued message, without its data
-# If `Dispatcher.starts_early` is true for a stream, its handler starts after this delay even if no message has arrived.
-# The delay gives a first message that is already on its way time to arrive. `_start_stream` explains why a handler
-# should not start before that message.
+# A stream's handler normally starts when the first message arrives (`_start_stream` explains why). If
+# `Dispatcher.starts_early` is true for the stream, the handler starts after this delay even without a message. The
+# delay gives a first message that is already on its way time to arrive.
 _SILENT_STREAM_START_S: Final = 1.0
 _STREAM_BYTES: Final = 6 << 10  # approximate memory of a stream's generators and buffers
 
@@ -95,7 +96,8 @@ class _StreamCall(StreamWriter):
         self._requests = Reservation(account)
         self.parsed_bytes = 0  # the estimated memory of the latest parsed request
         self._half_closed = False
-        # Whether `drain` has stopped the requests of a watch or keep-alive stream that the client had not half-closed.
+        # Whether this is a watch or keep-alive stream that `drain` has ended while the client could still send
+        # requests. Such a stream must end with an error.
         self._is_cut_short = False
         self._is_closed = False
         self._waiter: asyncio.Future[None] | None = None  # the handler waits on this for the next message
@@ -113,8 +115,8 @@ class _StreamCall(StreamWriter):
     def drain(self) -> None:
         """Accept no more requests, as if the client had half-closed the stream.
 
-        A watch or keep-alive stream then fails with an error, because etcd's clients do not reopen a stream that ends
-        with the status OK.
+        A watch or keep-alive stream will end with an error instead of the status OK. The error is needed to make etcd's
+        clients reopen the stream.
         """
         if not self._half_closed and self.method is not None:
             self._is_cut_short = self.method.request_class in (WatchRequest, LeaseKeepAliveRequest)
@@ -213,7 +215,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self.handlers: dict[int, asyncio.Task[None] | CallGroup] = {}
         self._cancelled: set[asyncio.Task[None]] = set()  # cancelled handlers that have not ended yet
         self._last_request_at = 0.0
-        # The stream id of the latest call whose headers were used to try to log the connection in, or 0.
+        # The stream id of the call whose headers `_identify_by_newest_call` last tried as a login, or 0.
         self._identified_stream_id = 0
         self._stall_timer: asyncio.TimerHandle | None = None
 
@@ -266,8 +268,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     # The HTTP/2 parser caches headers, so repeated headers are normally the same object.
                     if group is None or group.is_full or group.headers is not headers:
                         group = self._open_group(headers, message, is_alone=len(events) == 1)
-                        # Charge this connection for the memory of the group's task. The task may move to a shared
-                        # account, which is not charged for memory.
+                        # Charge this connection for the memory of the group's task. If calls of other connections join
+                        # the group, the task moves to an account that those connections share, and a shared account
+                        # counts no memory.
                         if self.handlers:
                             held_bytes += TASK_BYTES
                     if group is None:
@@ -300,9 +303,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _expect_uploads(self) -> None:
         """Reserve memory for the rest of the incomplete requests.
 
-        If they could never all fit into memory, refuse the newest requests. Waiting for memory would not help: the
-        client interleaves its requests, so the server cannot read the rest of one request without also reading parts of
-        the other requests.
+        If the requests could never all fit into memory together, refuse the newest ones. The server cannot receive the
+        requests one after another instead. The client interleaves their frames, so reading the rest of one request
+        means also reading parts of the other requests.
         """
         uploads = self._calls.missing_bytes
         size = sum(uploads.values())
@@ -343,8 +346,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def _check_stalled(self, incomplete_at_last_check: set[Hashable]) -> None:
         """Close the connection if something has stayed incomplete since the last check. Otherwise check again later."""
-        # Try to log in again. At the last attempt, the node may have been starting, or may not have known the token
-        # yet.
+        # Try again to log the connection in. The previous attempt may have failed only because the node was starting,
+        # or did not know the token yet.
         if self.account.is_anonymous:
             self._identified_stream_id = 0
             self._identify_by_newest_call()
@@ -386,11 +389,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     # Unary calls
 
     def _open_group(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> CallGroup | None:
-        """Return the group for a complete call to join, or None if the call's method is unknown or streaming.
+        """Return the group that a unary call should join, or None if the call's method is unknown or streaming.
 
         Applications tend to have many connections with one small call each. So a small call that arrives alone may
-        share a group with calls on the caller's other connections. `is_alone` is True if the call was the only event in
-        the bytes just received.
+        share a group with calls on the caller's other connections. `is_alone` says whether the call arrived alone, that
+        is, whether the bytes just received contained nothing else.
         """
         dispatcher = self._dispatcher
         account = self.account
@@ -399,7 +402,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if method is None or method.handler is None:
             return None
 
-        # A compressed message has a subclass of `bytes` as its type, so it never counts as small.
+        # A compressed message never counts as small. Its type is `Compressed`, a subclass of `bytes`, so it fails the
+        # exact type test.
         is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
         has_room = not account.scheduler.memory.is_under_pressure or account.can_build_large_response()
         may_span_connections = method.group_handler is not None and is_alone and is_small and has_room
@@ -463,7 +467,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             stream.close()
 
     def _flush_streams(self) -> None:
-        """Flush the first output of an event loop iteration immediately. Leave later output to one deferred flush."""
+        """Write the streams' output to the socket.
+
+        The first call in an event loop iteration writes immediately, and schedules one more flush. That flush writes
+        the output of all later calls together.
+        """
         if not self._flush_scheduled and self._connection.has_output:
             self.flush()  # Flush now instead of later, because a database commit may be about to block the event loop.
             self.flush_soon()
@@ -485,11 +493,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _start_stream(self, stream_id: int, stream: _StreamCall) -> None:
         """Start the handler once a message or half-close arrives.
 
-        The handler does not start as soon as the headers arrive, because it might then end the call before the first
-        message, and a grpcio client would lose the call's status.
+        Starting the handler as soon as the headers arrive would be too early. The handler might end the call before the
+        client has sent its first message, and in that case a grpcio client loses the call's status.
 
-        A call that the client has already reset gets no task. It no longer counts towards the limit on open streams, so
-        a client could otherwise create any number of tasks (CVE-2023-44487).
+        A call that the client has already reset gets no task. A reset call no longer counts towards the limit on open
+        streams. So by opening and resetting calls, a client could otherwise create any number of tasks
+        (CVE-2023-44487).
         """
         if stream.method is None:
             self._close_stream(stream_id)
@@ -501,8 +510,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
         context = self.context(stream.headers)
         if method.stream_handler is not None:  # otherwise it is a unary call that arrived in pieces
-            # A stream's handler already blocks while the client has unread responses, so it need not check the buffers
-            # before it builds a response.
+            # A stream's handler is suspended at each `yield` while the client has unread responses. So it cannot pile
+            # up responses, and need not check the buffers before it builds another.
             context.can_build_response = lambda: True
             context.parsed_bytes = lambda: stream.parsed_bytes
 

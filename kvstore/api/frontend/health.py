@@ -75,6 +75,10 @@ class HealthService:
         return _Status(status=_Status.SERVING if is_serving else _Status.NOT_SERVING)
 
     def _notify(self) -> None:
-        """Wake all watchers. The event is replaced instead of cleared, so that a busy watcher still finds it set."""
+        """Wake all watchers.
+
+        The event is replaced by a new one instead of being cleared. A watcher that is busy sending still holds the old
+        event, and must find it set when it next waits.
+        """
         changed, self._changed = self._changed, asyncio.Event()
         changed.set()

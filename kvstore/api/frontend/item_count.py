@@ -64,8 +64,9 @@ def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
             values = getattr(parts, f"f{field.number}")
             if not values:
                 continue
-            # A singular field normally occurs once in each parent message, and those occurrences are not counted. But
-            # an encoding may repeat the field any number of times, and each repetition may become a new object.
+            # A field that is not `repeated` normally occurs at most once in each parent message, so one occurrence per
+            # parent is not counted. But an encoding may contain the field any number of times, and each extra
+            # occurrence may become a new object, so the extra occurrences count as items.
             counted_with_parents = 0 if is_repeated(field) else parent_count
             items += _SPLIT_ITEMS + max(0, len(values) - counted_with_parents)
             if items > items_max or depth == _DEPTH_MAX:

@@ -38,8 +38,8 @@ from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 SNIFF_TIMEOUT_S: Final = 60.0
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
 
-# `shed_clients` asks one client per interval to move to another node. A busy node needs about this long for a new
-# client's handshake and login.
+# When the node stops, `shed_clients` asks one client per interval to move to another node. The interval is about the
+# time that the other node, if it is busy, needs for a new client's handshake and login.
 _SHED_INTERVAL_S: Final = 0.0125
 _SHED_POLL_S: Final = 0.05
 _DRAIN_POLL_S: Final = 0.01
@@ -57,8 +57,9 @@ class ServingState(NamedTuple):
         is_starting: The node refuses calls only because it is still starting.
         ends_calls: When the frontend enters this state, it also aborts the calls and streams in progress.
         is_healthy: The gRPC health status is SERVING.
-        refuses_grpc: gRPC connections are closed and refused. Answering with errors is not enough: etcd's clients
-            spread their calls over all endpoints that they can connect to, and do not retry a write elsewhere.
+        refuses_grpc: gRPC connections are closed and refused. Answering with errors would not make etcd's clients avoid
+            this node. They keep sending calls to every endpoint that they can connect to, and do not retry a failed
+            write on another endpoint.
     """
 
     refusal: str | None = None
@@ -236,7 +237,8 @@ class Frontend:
         self._connections = _Connections()
         make_grpc = partial(GrpcConnection, dispatcher)
         make_http = partial(HttpConnection, dispatcher, probes, trusted_hosts=trusted_hosts)
-        make_probe = partial(make_http, probes_only=True)  # a port for probes treats all input as HTTP/1.1
+        # A port for probes serves no gRPC, so it treats every connection as HTTP/1.1.
+        make_probe = partial(make_http, probes_only=True)
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
 
         # Probes have their own connection limit, so that clients cannot crowd out a liveness probe.
@@ -337,9 +339,9 @@ class Frontend:
         client with a short lease is moved right after a renewal, when it has the most time to move. The newest clients
         are moved last: in a rolling restart, they have just moved here and may not have renewed their leases.
 
-        Return early if `is_futile` returns true, which means that no other node will serve the clients. The clients
-        that have already left cannot renew their leases anywhere then. They would lose their leases if this node kept
-        running, because it keeps the lease clock advancing.
+        Return early if `is_futile` returns true, which means that no other node will serve the clients. In that case,
+        the clients that have already left cannot renew their leases anywhere. As long as this node keeps running, it
+        helps the lease clock to advance, so those leases could expire. Stopping sooner protects them.
         """
         self._health.close()
         await self._listener.stop_accepting()

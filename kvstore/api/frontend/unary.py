@@ -7,14 +7,16 @@ often that is a single call. The task decodes the requests, runs the handler and
 A call that would delay the other calls of its group moves to a group of its own, in `CallGroup.separate`. This can
 happen at two stages:
 
-- While the group is decoded. A call moves if its method has no group handler, or if the group's requests have grown too
-  large. It also moves if it must wait for memory, and the group has calls of several connections.
+- During decoding. A call moves if its method has no handler for whole groups (`Method.group_handler`), or if the
+  group's requests together have grown too large. In a group with calls of several connections, a call also moves if it
+  must wait for memory.
 - In `kvstore.api.pipeline`. A call moves before a slow step, such as a scan, a dry run or the full check of
   permissions.
 
-Whether a call must move cannot be decided when it arrives. A request may be parsed only after the call has been
-authenticated. And whether a step is slow depends on the stored values, the permissions and the free memory at the time
-of that step. Until it moves, a call shares the group's login check and read index.
+Whether a call must move cannot be decided when it arrives, for two reasons. First, the decision depends on the request,
+which may be parsed only after the call has been authenticated. Second, whether a step is slow depends on the stored
+values, the permissions and the free memory at the time of that step. Until it moves, a call shares the group's login
+check and read index.
 
 A cancelled call may still be executed, unless its whole group is cancelled.
 """
@@ -90,7 +92,7 @@ class Call(Request[Message]):
         self.group.finish(self, outcome)
 
     def audit(self, denial: str) -> None:
-        """Record a denial with the address of the call's own connection."""
+        """Audit a denial. The record has the address of this call's connection, as a group can span connections."""
         replace(self.group.context, caller=self.connection.caller).audit_denial(denial, self.message)
 
     @property
@@ -120,7 +122,8 @@ class CallGroup:
         self._is_shared = False  # whether it has calls of several connections
         self._is_admitted = False  # whether its calls were authenticated before the task started
         self._has_started = False
-        # Set if this group was made for a call that left another group partway through the pipeline.
+        # If this group's call has left another group partway through the pipeline, these are the steps that the call
+        # still has to take.
         self._remaining_steps: RemainingSteps | None = None
 
         self._dispatcher = dispatcher
@@ -159,8 +162,8 @@ class CallGroup:
 
         is_identified = self._dispatcher.identify(context)
         if not is_identified or context.account.caller is not caller:
-            # The credentials in the group's headers are unknown, or belong to a different caller than `connection`
-            # does.
+            # The credentials in the group's headers are unknown, or they identify a caller other than the one to which
+            # `connection` is charged.
             return False
 
         assert self._task is not None
@@ -179,8 +182,8 @@ class CallGroup:
         self._awaited_count -= 1
         if self._awaited_count or self._task is None:
             return None
-        # A task that has not started needs no cancellation. It will exit by itself, unless another call joins the
-        # group.
+        # A task that has not started is not cancelled, because another call may still join the group. If none does, the
+        # task finds no work and exits.
         if self._has_started:
             self._task.cancel()
         return self._task
@@ -319,7 +322,8 @@ class CallGroup:
         # Free the request now, because a handler's list of calls may keep this object alive.
         call.data = b""
         call.message = None
-        was_awaited = call.connection.finish(call, response)  # this can cancel other calls
+        # This may close a connection to free memory, and so cancel other calls of the group.
+        was_awaited = call.connection.finish(call, response)
         if was_awaited:
             self._awaited_count -= 1
 
@@ -336,8 +340,8 @@ class CallGroup:
     def _fail(self, error: ApiError) -> None:
         """Answer all unanswered calls with `error`."""
         for index, call in enumerate(list(self._calls)):
-            # Skip the first call: if the error is a denial, the code that raised it has already written one audit
-            # record.
+            # If the error is a denial, each call needs an audit record. The code that raised the error has already
+            # written one record, so skip the first call.
             if index:
                 call.audit(error.message)
             self.finish(call, error)

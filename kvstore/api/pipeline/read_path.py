@@ -122,7 +122,8 @@ class ReadPath:
         is_answer_audited = isinstance(error, AccessDenied)
         for read in reads:
             if not is_answer_audited and not self._may_read(read, context):
-                # Without this, a client could avoid the audit record by disconnecting.
+                # The local state denies this read. Record that now, or a client could avoid the audit record by
+                # disconnecting.
                 read.request.audit(PermissionDenied.message)
             if error is not None:
                 read.request.refuse(error)

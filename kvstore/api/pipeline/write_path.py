@@ -53,8 +53,10 @@ PART_UNITS: Final = 128
 """A long list of writes enters the write window in parts of about this many write units."""
 # If the values that a write reads add up to at most this many write units, the write window does not count them.
 _SMALL_READ_UNITS: Final = 8
-_WORK_PER_WRITE: Final = 6  # a scan of this many work units takes about as long to apply as a put
-_KEYS_PER_WORK_UNIT: Final = 2  # a scan counts as at least one work unit for this many keys
+# A scan takes one write unit for this many work units, which take about as long to apply as one put.
+_WORK_PER_WRITE: Final = 6
+# A scan's cost is taken to be at least its number of keys divided by this, in work units.
+_KEYS_PER_WORK_UNIT: Final = 2
 
 _Denials = dict[ValidWrite[RequestT], type[AccessDenied] | None]
 """For each write, the type of error if the local state denies the write, or None if the write is permitted."""
@@ -153,7 +155,8 @@ class WritePath:
         except BaseException:
             for write, denial in (denials | confirmed).items():
                 if denial:
-                    # Without this, a client could avoid the audit record by disconnecting.
+                    # The local state denies this write. Record that now, or a client could avoid the audit record by
+                    # disconnecting.
                     write.request.audit(denial().message)
             raise
 
@@ -161,8 +164,9 @@ class WritePath:
         for write, denial in confirmed.items():
             if denial is None:
                 permitted.append(write)
-            # The first attempt may have been applied while the user still had the permission. Only the state machine
-            # knows, so propose a query for that attempt's result instead of the command.
+            # The write is denied, but it may be a retry. Its first attempt may have been applied while the user still
+            # had the permission, and then the retry must report that attempt's result. Only the state machine knows, so
+            # propose a query for that result instead of the command.
             elif write.request.may_be_retry:
                 write.request.withhold_command()
                 permitted.append(ValidWrite(write.request, write.command, read_keys=()))
@@ -175,7 +179,8 @@ class WritePath:
     ) -> None:
         """Check each write in order, and record the outcome in `denials`.
 
-        The outcomes go into an argument, so that the calling method still has them if this method is cancelled.
+        The outcomes are stored in `denials` instead of being returned, so that the calling method still has them if
+        this method is cancelled.
 
         `auth.permits` is a quick check. A write that does not pass it gets the full check, which may be slow. Before
         the full check, a put batch is split into its puts. If the full check would delay unrelated requests, the write
@@ -236,8 +241,8 @@ class WritePath:
     async def _dry_run(self, write: ValidWrite[RequestT], context: Context) -> int:
         """Return the write units for a write's operations, scans and reads, or raise `LimitExceeded`.
 
-        The state machine enforces the same limits. But there, finding out that a write is too expensive delays all
-        later writes, so it is better to refuse the write here.
+        The state machine would also reject a write that is too expensive. But all later writes would have to wait while
+        it measured that write, so it is better to refuse the write here.
         """
         if context.account.is_slice_over():
             await asyncio.sleep(0)
@@ -261,7 +266,9 @@ class WritePath:
         except RequestRejected as error:
             if isinstance(error, LimitExceeded) and not write.request.may_be_retry:
                 raise
-            # Leave the decision to the state machine. The cost is unknown, so assume the worst.
+            # Either the write may be a retry, whose first attempt may have been applied, or it was rejected for a
+            # reason other than its cost. Propose it anyway, and let the state machine decide. The cost is unknown, so
+            # assume the worst.
             return WINDOW_UNITS + write_units(0, RESPONSE_BYTES_MAX)
 
     def _dry_run_in_steps(self, command: Message | Footprint, context: Context) -> Resumable[int]:
@@ -284,7 +291,8 @@ class WritePath:
 
         Return without waiting for the results.
         """
-        # If the node cannot apply, `enter_window` raises the more specific `CannotApply`.
+        # A node that cannot apply the log skips this check, so that `enter_window` raises the more specific
+        # `CannotApply` instead.
         if session.leader_monitor.is_leaderless and not self._backend.cannot_apply:
             raise NoLeader
         # The writes share one place in the write window. The session stream releases that place when the last write has

@@ -28,7 +28,10 @@ from kvstore.state.mvcc.history_table import PairColumns
 from kvstore.state.results import Rejection
 
 _REQUEST_BYTES_MAX: Final = 32 << 20
-"""A stream stops receiving while the client's messages whose reads are unfinished exceed this total size."""
+"""A stream stops receiving while its unfinished reads take more than this many bytes.
+
+What counts is the encoded size of each client message that still has an unfinished read.
+"""
 _READ_BYTES: Final = 512  # approximate memory of a parsed read
 _GET_BYTES: Final = 128  # approximate memory of a parsed get
 _GET_OVERHEAD_BYTES: Final = 32  # approximate size of a response without keys and values

@@ -23,7 +23,7 @@ UNSENT_READ_BYTES_MAX: Final = 8 << 20
 UNSENT_WRITE_BYTES_MAX: Final = 128 << 20
 """While the unsent responses to a stream's writes exceed this size, the stream accepts no more writes.
 
-It also replaces each further large response with an error.
+Writes that are already in flight still finish. If the response to such a write is large, it is replaced by an error.
 """
 
 # For each type of response, the name of the field of `WriteResponse` that holds it.
@@ -112,7 +112,7 @@ class ResponseBuffer:
 
         For a successful put without `prev_kv`, only the revision is sent instead of a full response.
         """
-        # All puts succeeded, and have consecutive revisions.
+        # The revisions are a `range` if all puts of the batch succeeded, with consecutive revisions.
         if type(result) is PutBatchResult and type(result.revisions) is range:
             self._add_puts(sequence, result.revisions.start, len(result.revisions))
             return

@@ -146,14 +146,16 @@ class SessionService(Service):
         """Raise ApiError unless the request proves that its client owns the session."""
         if self._owns_session(request, context):
             return
-        # A rejection makes the client abandon its session, so the rejection must be correct. But this node may not yet
-        # have applied the command that opened the session. Or the cluster may have been restored from a backup, while
-        # this node still belongs to the old cluster. Waiting for a read index ensures that this node is up to date and
-        # that its cluster has a quorum.
+        # The local state says that the client does not own the session. Make sure of that before refusing, because a
+        # refusal makes the client abandon its session. The local state can be wrong in two ways. This node may not yet
+        # have applied the command that opened the session. Or the cluster may have been restored from a backup, and
+        # this node may be a leftover of the old cluster. A read index ensures that this node is up to date, and that
+        # its cluster still has a quorum.
         await self._waits.wait_for_read_index(Context())
         if request.cluster_id:
             self._waits.check_cluster_id(request.cluster_id)
-        # This raises if the login was revoked, so that the client logs in again instead of abandoning the session.
+        # If the caller's login has been revoked, this raises an authentication error. The client then logs in again,
+        # whereas the error below would make it abandon the session.
         self._backend.store.auth.permissions(context.principal)
         if not self._owns_session(request, context):
             raise ApiError(

@@ -73,7 +73,8 @@ class SessionStream:
         self.buffer = ResponseBuffer(context.account)
         self.reads = SessionReads(read_path, self.buffer, context, metrics)
 
-        # The client sets this in each message. A write with a lower sequence number may be a retry.
+        # Writes with this or a higher sequence number are first attempts, and writes with a lower number may be
+        # retries. The client states the number in each message.
         self._first_new_sequence = 0
         self._writes_in_flight = 0
         self._write_bytes_in_flight = 0
@@ -198,8 +199,9 @@ class SessionStream:
             if write is None:
                 continue
             if is_from_log and not write.is_submitted:
-                # This is a late result of an attempt on an earlier stream. It must not answer the retry on this stream,
-                # which is still being checked.
+                # This write is a retry that has not been submitted to the replica yet, because it is still being
+                # checked. So the result belongs to an attempt that the client sent on an earlier stream. Ignore the
+                # result: the retry must go through its own checks before it is answered.
                 continue
             self._untrack(write)
             write.record(result)
@@ -234,7 +236,8 @@ class SessionStream:
             if self._reader.done():
                 self._reader.result()  # re-raises the reader task's error, if any
 
-            # This must be checked before yielding, because more results can arrive meanwhile.
+            # Decide before yielding whether this is the last message. During the yield, the last results could arrive.
+            # A check after the yield would then end the stream while those results are still in the buffer.
             is_last = self._reader.done() and not self._pending and not self.reads.in_flight
             batch, encoded_ranges = self.buffer.take()
             self._add_header_and_leader(batch)
@@ -330,7 +333,9 @@ class SessionStream:
         for write in self._pending.values():
             if write.ticket is not None:
                 self._backend.after_abandoned_writes(partial(self._window.leave, write.ticket, is_applied=False))
-            # This retry was denied. Record the denial now, or a client could avoid the audit record by disconnecting.
+            # This write is a retry for which the user lacks the permission, so the node has proposed only a query for
+            # its first attempt's result. Record the denial now, or a client could avoid the audit record by
+            # disconnecting before that result arrives.
             if write.is_command_withheld:
                 write.audit(PermissionDenied.message)
             write.measurement.end(write.count, Code.CANCELLED)
@@ -349,7 +354,8 @@ class SessionStream:
 class _Write(SessionWrite):
     """A write of the stream that has no result yet. It is one log entry, which can be a batch of puts."""
 
-    is_command_withheld = False  # see `Request.withhold_command`
+    # Whether to propose only a query for an earlier attempt's result. See `Request.withhold_command`.
+    is_command_withheld = False
 
     def __init__(self, stream: SessionStream, entry: Entry, message: Message, measurement: Measurement) -> None:
         self.stream = stream

@@ -33,10 +33,10 @@ class WatchLimits:
     """A stream stops reading requests while this many control responses (created, canceled, progress) are unsent."""
 
     overlapping_ranges_max: int = 64
-    """If a new watch's range overlaps this many other ranges that its caller watches, the new watch is *polled*.
+    """The limit on overlapping ranges that one caller may watch in the normal way, in which the hub finds their events.
 
-    The hub does not match changes for a polled watch. Instead, the watch reads each new revision from the history
-    itself, and its caller is charged for that work.
+    If a new watch's range overlaps this many other ranges that its caller watches, the new watch is *polled* instead.
+    It reads each new revision from the history itself, and its caller is charged for that work.
     """
 
     response_bytes_max: int = 512 << 10
@@ -62,7 +62,10 @@ class WatchLimits:
     """The number of pages that `HistoryCache` keeps."""
 
     step_matches_max: int = 1000
-    """Soft limit on the events matched, and on the watches queued for delivery, in one step of the hub."""
+    """Soft limit on the work in one step of the hub.
+
+    It limits both the events that are matched to watches, and the watches that are queued for delivery.
+    """
     step_responses_max: int = 256
     """Soft limit on the responses produced in one step of the hub. Other delivery work also counts towards it."""
 

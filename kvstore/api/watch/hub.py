@@ -16,13 +16,15 @@ matched.
 
 **Unsynced watches.** Feeds keep only recent events. If a watch starts before those events, or its client reads too
 slowly, the watch catches up from the store's history, one page at a time. It delays no other watch, and only one
-response is buffered for its client. A watch whose keys rarely change resumes at an old revision after a reconnect. To
-make that cheap, a watch skips the history if the key index shows that none of its keys has changed since that revision.
+response is buffered for its client. After a reconnect, a watch resumes from its last event, which can be very old if
+its keys rarely change. To make that cheap, a watch skips the history if the key index shows that none of its keys has
+changed since the revision at which it resumes.
 
 **Polled watches.** Matching a change costs time and memory for every watched range that contains its key. The hub
-matches for all callers at once, so it cannot delay the matching to slow down one caller. Once a caller watches many
-overlapping ranges, its further watches are therefore *polled*: they get a feed that stays empty. Every revision wakes
-the polled watches. They then read the history like unsynced watches, and their caller is charged for the time.
+matches for all callers at once, so it cannot slow down the matching for just the one caller that causes that cost. Once
+a caller watches many overlapping ranges, its further watches are therefore *polled*: the hub matches no changes for
+them, and their feeds stay empty. Every revision wakes the polled watches. They then read the history like unsynced
+watches, and their caller is charged for the time.
 
 **Budget.** A step may build a limited number of responses, its *budget*. Other delivery work is charged to the budget
 as an equivalent number of responses.
@@ -66,8 +68,8 @@ from kvstore.state.transactions.intervals import Interval, interval
 
 _WATCH_BYTES: Final = 1536  # approximate memory of a watch and its feed, without their keys
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
-# The feeds are normally trimmed whenever new events have filled half of their memory limit. While the feeds hold
-# compacted events, the limit is divided by this number instead of by 2.
+# Old events are normally dropped from the feeds each time new events have filled 1/2 of `feed_bytes_max`. While the
+# feeds hold events of compacted revisions, that happens sooner, at 1/32.
 _COMPACTED_TRIM_DIVISOR: Final = 32
 
 _COPY_ROWS_MAX: Final = 8192  # one call of `queue_new_changes` stops once it has copied this many changes
@@ -187,8 +189,9 @@ class Watch:
     progress_due: bool = False  # a periodic progress notification is to be sent, unless an event comes first
     # The revision of the last progress notification. Before the first notification, it is the start revision minus 1.
     notified_revision: int = 0
-    # A progress notification is to be sent because of a compaction. Unlike with `progress_due`, sending events of older
-    # revisions does not cancel the notification.
+    # Whether a progress notification is to be sent because of a compaction, to give the client a revision to resume at
+    # that is not compacted. Sending events clears `progress_due`, but not this flag, because the events may be older
+    # than the compaction.
     compaction_notice_due: bool = False
 
     @property
@@ -201,9 +204,10 @@ class Watch:
 class WatchStream:
     """The watches of one Watch RPC.
 
-    The stream passes encoded responses to the callback `deliver`, once after each call of `allow_next_delivery`. It
-    passes an empty list if the next response may be large and memory is short. The receiver must then wait for free
-    memory before it allows the next delivery.
+    After each call of `allow_next_delivery`, the stream calls `deliver` at most once, with a list of encoded responses.
+
+    An empty list means that the next response may be large and that memory is short. After an empty list, wait for free
+    memory before calling `allow_next_delivery` again.
     """
 
     def __init__(self, hub: "WatchHub", deliver: Callable[[list[bytes]], None], account: Account) -> None:
@@ -217,8 +221,8 @@ class WatchStream:
         self._scheduled_watches: deque[Watch] = deque()  # watches that may have something to send
         self._is_ready = False  # the client can accept a delivery
         self._is_queued = False  # this stream is in the hub's queue of streams to serve
-        # The unsynced watch that last kept a requested progress response from being sent. It is checked first the next
-        # time.
+        # A progress response that the client has requested must wait until all watches are synced. This is the watch
+        # that was not synced at the last attempt. The next attempt checks it first.
         self._unsynced: Watch | None = None
 
     @property
@@ -339,7 +343,10 @@ class WatchStream:
             self._enqueue_if_ready()
 
     def serve(self) -> None:
-        """Deliver the next responses, or queue the stream again if none was completed within this step's budget."""
+        """Deliver the next responses.
+
+        If the hub's current step runs out of budget before any response is complete, queue the stream for a later step.
+        """
         self._is_queued = False
         responses, self._control_responses = self._control_responses, []
         hub = self._hub
@@ -401,7 +408,8 @@ class WatchStream:
         start = watch.next_revision
         if feed.is_polled:
             self._hub.poll(feed)
-        if watch in feed.synced_watches:  # scheduled only for a progress notification
+        # A synced watch has no events to send, so it was scheduled only for a progress notification.
+        if watch in feed.synced_watches:
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
         has_collected_too_much = watch.partial_revision.size_bytes > self._limits.revision_bytes_max
         if has_collected_too_much or watch.next_revision == feed.oversized_revision:
@@ -417,8 +425,9 @@ class WatchStream:
             watch.is_idle = False
             watch.progress_due = False
             if watch.compaction_notice_due and self._is_synced(watch):
-                # After a response with events, a client resumes after the last event, whatever the header says. So the
-                # progress notification that follows a compaction needs a response of its own.
+                # A compaction has made a progress notification due, and this response cannot serve as one. If a
+                # response has events, the client resumes after the last event and ignores the header's revision. So
+                # schedule the watch again, to send the notification in a separate response.
                 self._scheduled_watches.append(watch)
         else:
             is_progress_due = self._take_due_progress(watch)
@@ -578,7 +587,8 @@ class WatchHub:
         self._polled_feeds: dict[Feed, None] = {}  # the polled feeds that may have a synced watch
         self.watch_count = 0
         self._progress_watches: dict[Watch, None] = {}  # the watches created with `progress_notify`
-        self._compacted_revision = backend.store.compacted_revision  # the last compaction that watches were told of
+        # The compacted revision for which `_notify_compaction` last ran.
+        self._compacted_revision = backend.store.compacted_revision
         self._watches_to_schedule: deque[Watch] = deque()
         # The streams that are ready to be served, by caller. The first caller is served next.
         self._ready_streams: dict[object, deque[WatchStream]] = {}
@@ -592,8 +602,9 @@ class WatchHub:
         self._cached_header = b""
         self._cached_header_revision = 0
 
-        # The feeds keep the events of two periods. The current period began at revision `_recent_start`. When its
-        # events fill half of the memory limit, all earlier events are dropped, and a new period begins.
+        # To bound their memory, the feeds keep only the events of the current period and of the previous period. The
+        # current period began at revision `_recent_start`. Once its events fill half of `feed_bytes_max`, the events of
+        # the previous period are dropped, and a new period begins.
         self._recent_feeds: dict[Feed, None] = {}  # the feeds that have received events since `_recent_start`
         self._old_feeds: dict[Feed, None] = {}  # the feeds that received events in the previous period
         self._recent_start = self.revision + 1
@@ -616,7 +627,8 @@ class WatchHub:
         rows_max = len(self._inbox) + _COPY_ROWS_MAX
         while self._has_changes_to_copy and self._inbox_bytes < self.limits.inbox_bytes_max:
             if len(self._inbox) >= rows_max:
-                # Keep compaction from removing the remaining changes until later steps have read them.
+                # This call has copied enough. Pin the history, so that compaction cannot delete the remaining changes
+                # before later steps have copied them.
                 self._pin.close()
                 self._pin.enter_context(store.pin(self.revision))
                 self._pinned_until = store.revision
@@ -694,8 +706,9 @@ class WatchHub:
     def missed_nothing(self, keys: Interval, revision: int) -> bool:
         """Return whether `keys` certainly did not change from `revision` through the compacted revision.
 
-        `revision` is older than the compacted revision, so its history is gone. The answer can then be known only for a
-        single key that still exists, because compaction leaves no trace of a deletion.
+        `revision` is older than the compacted revision, so its history is gone. Compaction keeps the last change of a
+        key that exists, but leaves no trace of a deleted key. In a range, some key may therefore have been deleted
+        unnoticed. So the result can be True only if `keys` is a single key that existed at the compacted revision.
         """
         return is_one_key(keys) and self.store.is_unchanged_until_compaction(keys.start, since=revision)
 
@@ -737,7 +750,8 @@ class WatchHub:
     def poll(self, feed: Feed) -> None:
         """Make a polled feed's watch read the history up to the current revision.
 
-        Also register the feed, so that the next revision wakes the watch.
+        A polled feed never holds events. Setting its start beyond the current revision makes the watch count as behind
+        its feed, and such a watch reads the history. Also register the feed, so that the next revision wakes the watch.
         """
         feed.start_revision = self.revision + 1
         self._polled_feeds[feed] = None
@@ -851,7 +865,8 @@ class WatchHub:
         If the range has so many keys that reading the history is cheaper than checking them, return False.
         """
         store = self.store
-        if revision <= store.compacted_revision:  # Compaction may have removed a deleted key from the index.
+        # The index cannot tell, because compaction may have removed a key that was deleted since `revision`.
+        if revision <= store.compacted_revision:
             return False
         keys_max = min(store.revision + 1 - revision, self.limits.page_rows_max)
         return store.key_index.is_unchanged_since(keys, revision, keys_max=keys_max)
@@ -956,8 +971,9 @@ class WatchHub:
         self._feeds_to_wake = {}
         self._recent_feeds.update(dict.fromkeys(feeds_to_wake))
 
-        # Drop compacted events sooner than other events. Do not drop them immediately, because that would cancel
-        # watches that lag only slightly.
+        # Trim the feeds sooner if they hold events of compacted revisions. But do not drop those events immediately. A
+        # watch that lags only slightly still needs them, and would be canceled if it had to read them from the
+        # compacted history.
         has_compacted_events = self._recent_start <= self.store.compacted_revision
         divisor = _COMPACTED_TRIM_DIVISOR if has_compacted_events else 2
         if self._recent_bytes > self.limits.feed_bytes_max // divisor:
@@ -974,7 +990,8 @@ class WatchHub:
     def _skip_to(self, revision: int) -> None:
         """Skip to `revision`, because the earlier changes were compacted before they were copied to the inbox.
 
-        Each watch detects the gap when it reads the history.
+        All watches are woken. Each will try to read the skipped revisions from the history, and so will find out that
+        they are compacted.
         """
         for feeds in self._feeds:
             for feed in feeds.values():

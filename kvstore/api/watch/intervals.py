@@ -111,7 +111,8 @@ class _Node(Generic[T]):
     def __init__(self, interval: Interval, item: T) -> None:
         self.order = _order(interval)
         self.item = item
-        self.priority = hash(interval)  # hashes of bytes are salted, so clients cannot unbalance the tree
+        # Python salts the hashes of bytes, so clients cannot choose ranges whose priorities unbalance the tree.
+        self.priority = hash(interval)
         _, self.max_end = self.order
         self.left: _Node[T] | None = None
         self.right: _Node[T] | None = None

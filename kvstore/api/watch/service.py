@@ -58,7 +58,8 @@ class WatchService(Service):
 
         If the client closes its sending side (a *half-close*), the stream continues for as long as it has watches.
         """
-        # `AuthInterceptor` checked this when the call arrived, but a Lock call may start its watches much later.
+        # `AuthInterceptor` made this check when the call arrived. Repeat it, because a Lock call also uses this method,
+        # and may start its watches long after it arrived.
         await self._waits.check_leader_and_cluster_id(context)
         if self._backend.cannot_apply:
             raise CannotApply(self._backend.cannot_apply)
@@ -147,8 +148,8 @@ class WatchService(Service):
 
     def _step(self) -> None:
         try:
-            # If a log entry is only partly applied, `_on_applied` may not have run yet, so check the permissions here
-            # too.
+            # Cancel the watches that have lost their permission before delivering any events. `_on_applied` does so
+            # too, but it may not have run yet if the node is partway through applying a slot.
             self._enforce_revocations()
             self._hub.step()
         except Exception as error:  # corruption or a bug: end all streams, so that clients resume elsewhere
@@ -170,9 +171,10 @@ class WatchService(Service):
 
 
 def _is_probe(request: WatchCreateRequest) -> bool:
-    """Return whether the request watches an empty range, which `kvclient` does to test a silent stream.
+    """Return whether the request watches an empty range.
 
-    Such a request is always refused, so it need not wait for free memory.
+    `kvclient` sends such a request to test whether a silent stream still works. The request is always refused and
+    creates no watch, so it need not wait for free memory.
     """
     return request.key == request.range_end and request.range_end not in (b"", b"\0")
 
@@ -228,7 +230,8 @@ class _WatchCall:
         error = reader.exception()
         if error is not None:
             if isinstance(error, ApiError):
-                # Avoid a reference cycle, in case the stream is cancelled before it raises the error.
+                # The error's traceback refers to this object, and `fail` stores the error here. Avoid that reference
+                # cycle, which would remain if the stream were cancelled before it raised the error.
                 drop_tracebacks(error)
             self.fail(error)
             return

@@ -127,7 +127,7 @@ class Calls:
             self.end(stream_id, status, text)
 
     def consume(self, stream_id: int, size: int) -> None:
-        """Acknowledge one message of `size` bytes as processed, which lets the client send more."""
+        """Report that the application has processed a request message of `size` bytes, so the client may send more."""
         stream = self.streams.get(stream_id)
         if stream is not None:
             size += MESSAGE_PREFIX_BYTES
@@ -200,7 +200,8 @@ class Calls:
         if completes_new_call and len(messages) == 1 and not stream.reader.incomplete_bytes:
             stream.awaits_first_message = False
             stream.half_closed = True
-            # The message itself is not counted here, because the application accounts for its memory from now on.
+            # `_count_buffers` leaves out the completed message, because the application accounts for the message's
+            # memory from now on.
             self._count_buffers(stream)
             self.events.append(UnaryCallReceived(stream_id, stream.headers, messages[0]))
             return
@@ -225,7 +226,7 @@ class Calls:
         RFC 9113, section 6.4, forbids resetting an *idle* stream, which is a stream that has not been opened yet. This
         server tolerates it, because grpcio sends such a reset for a call that is cancelled immediately.
         """
-        # Clients use odd ids, so resetting an even id is still an error.
+        # Clients open only streams with odd ids, so resetting a stream with an even id is still an error.
         if not stream_id & 1:
             self._check_not_idle(stream_id)
         if stream_id in self.streams:
@@ -304,7 +305,11 @@ class Calls:
             self.events.append(CallStarted(stream_id, stream.headers))
 
     def _replenish_window(self, stream_id: int, stream: Stream) -> None:
-        """Send WINDOW_UPDATE in large increments, but early enough that a partial message can always complete."""
+        """Send WINDOW_UPDATE for the stream's consumed bytes, if an update is due.
+
+        Normally this waits until the increment exceeds a quarter of the initial window. Once more than half of the
+        window is used, any increment is sent, so that the client can always finish a partly sent message.
+        """
         if stream.half_closed or stream.reader is None:
             return
         used_bytes = self.initial_receive_window - stream.receive_window

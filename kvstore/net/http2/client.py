@@ -52,7 +52,8 @@ class ClientCall:
         self.end_reason: str | None = None
         self.awaits_ping_reply = False
         self._settings = PeerSettings()
-        # How many more bytes the server's flow control allows, and the rest of a message that did not fit.
+        # The two windows say how many more bytes the server's flow control allows. `_unsent` is the rest of a message
+        # that did not fit into them.
         self._connection_window = frames.WINDOW_DEFAULT
         self._stream_window = frames.WINDOW_DEFAULT
         self._unsent = memoryview(b"")

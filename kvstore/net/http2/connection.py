@@ -48,7 +48,7 @@ from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived, make_event
 
 UPLOAD_PROGRESS_BYTES: Final = 64 << 10
-"""Each time a connection has received this many more bytes, its incomplete messages count as making progress.
+"""How many bytes a connection must receive for its incomplete messages to count as having made progress.
 
 `partly_received` uses this to distinguish a slow upload from a stalled upload.
 """
@@ -169,11 +169,12 @@ class ServerConnection:
     def partly_received(self) -> set[Hashable]:
         """Identify the messages, frames and headers that have arrived only in part, to detect a stalled client.
 
-        A message is left out if this server's flow control may be blocking the rest of it.
+        A message is left out if this server's flow control may be keeping the client from sending the rest.
 
         Returns:
-            An identifier for each incomplete item. If the same identifier is in two results, the client has sent little
-            or nothing of that item in between.
+            An identifier for each incomplete item. The identifier changes when the item makes progress. So if two calls
+            of this method return the same identifier, the client has sent little or nothing of that item between the
+            calls.
         """
         parts: set[Hashable] = set()
         progress = self._received_bytes // UPLOAD_PROGRESS_BYTES
@@ -278,7 +279,8 @@ class ServerConnection:
     def _try_cached_headers(self, stream_id: int, block: bytes) -> bool:
         """Open a stream if its header block is cached, and return whether the stream was opened.
 
-        This fast path is not taken for a call whose headers must emit `CallStarted` at once.
+        This fast path emits no event. It is therefore not taken if `Calls.starts_early` requires `CallStarted` to be
+        emitted as soon as the call's headers arrive.
         """
         calls = self.calls
         headers = self._header_reader.cache.get(block)

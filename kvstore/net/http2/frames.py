@@ -120,7 +120,8 @@ def encode_setting(identifier: int, value: int) -> bytes:
 class PeerSettings:
     """The other side's initial stream window and maximum frame size.
 
-    Its remaining settings are not stored. This implementation sends with neither push nor a dynamic HPACK table.
+    The other side's remaining settings are not stored. For example, its settings for server push and for HPACK's
+    dynamic table do not matter, because this implementation uses neither feature when it sends.
     """
 
     __slots__ = ("frame_bytes_max", "stream_window")

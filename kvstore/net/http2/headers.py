@@ -50,10 +50,13 @@ _CACHE_ENTRY_BYTES_MAX: Final = 4 << 10
 _INTERNED_MAX: Final = 8  # distinct `RequestHeaders` objects kept for reuse
 
 _MANY_RESIZES: Final = re.compile(rb"(?:[\x20-\x3e]|\x3f[\x80-\xff]*[\x00-\x7f]){3}")
-"""Matches three dynamic table size updates. An encoder needs at most two (RFC 7541, section 4.2)."""
+"""Matches a header block that starts with three HPACK instructions to resize the dynamic table.
+
+Such a block is rejected, because an encoder never needs more than two (RFC 7541, section 4.2).
+"""
 
 DISABLE_DYNAMIC_TABLE: Final = b"\x20"
-"""A dynamic table size update to zero."""
+"""The HPACK instruction that sets the size of the dynamic table to zero."""
 
 # The characters, besides letters and digits, that are not percent-encoded in a status text: the space, and all ASCII
 # punctuation except "%".
@@ -120,8 +123,9 @@ def _malformed(name: bytes) -> Http2StreamError:
 def _timeout_s(text: str | None) -> float:
     """Parse `grpc-timeout`, rounding down to two significant digits. An absent header means infinity.
 
-    Clients send the remaining time in microseconds. Rounding makes the headers of calls that were sent together equal,
-    which lets the server handle those calls as one batch.
+    Clients send the remaining time in microseconds, so calls with the same timeout have slightly different values, such
+    as `4999871u` and `4999902u`. After rounding, their headers are equal, which lets the server handle those calls as
+    one batch.
 
     Raises:
         Http2StreamError: If the value is malformed.
@@ -159,7 +163,7 @@ class HeaderReader:
         self._decoder.header_table = self._table
         self.cache: dict[bytes, RequestHeaders] = {}
         self.cache_bytes = 0
-        # The keys are tuples of decoded fields, with the timeout rounded.
+        # Recently parsed headers, for reuse. Each key is the tuple of the decoded fields, with the timeout rounded.
         self._interned: dict[object, RequestHeaders] = {}
 
     def read(self, block: bytes) -> RequestHeaders:

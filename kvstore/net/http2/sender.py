@@ -40,8 +40,8 @@ from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, ResponseData, Stream
 # A message up to this size is copied into one byte string together with its gRPC prefix. A larger message is queued
 # separately from its prefix, to avoid the copy.
 _COPY_BYTES_MAX: Final = 1 << 20
-# The maximum size of a frame while other streams are waiting to send. A unary response up to this size is sent
-# regardless of `Sender.room_bytes`.
+# The maximum size of a frame while other streams are waiting to send. Also, a unary response up to this size may enter
+# the output buffer even if the socket can take no more data now (see `Sender.room_bytes`).
 _TURN_BYTES: Final = 16 << 10
 
 _DATA_TYPE_AND_FLAGS: Final = bytes((DATA, 0))
@@ -117,8 +117,9 @@ class Sender:
         size = len(message) + MESSAGE_PREFIX_BYTES
         if size > self.connection_window or size > stream.send_window or self._table_size_update:
             return False
-        # A frame of up to `_TURN_BYTES` skips the two checks below: every HTTP/2 client accepts that size, and small
-        # responses are exempt from `room_bytes`.
+        # Only a frame larger than `_TURN_BYTES` is checked against the client's maximum frame size and against
+        # `room_bytes`. Every HTTP/2 client accepts frames of `_TURN_BYTES`, and small responses are exempt from
+        # `room_bytes`.
         if size > _TURN_BYTES:
             if size > self.peer_settings.frame_bytes_max or size > self.room_bytes:
                 return False
@@ -156,8 +157,8 @@ class Sender:
         if isinstance(message, tuple):
             parts = []
             for item in message:
-                # The prefix is a zero byte ("not compressed") and a four-byte length, which is the same as the length
-                # written in five bytes.
+                # gRPC's message prefix is a zero byte ("not compressed") followed by the length in four bytes. Writing
+                # the length in five bytes produces exactly that prefix.
                 parts.append(len(item).to_bytes(MESSAGE_PREFIX_BYTES, "big"))
                 if item:
                     parts.append(item)
@@ -257,14 +258,16 @@ class Sender:
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
         """Send as much of one stream's queue as the windows allow, and return whether the queue is now empty.
 
-        This cannot drain another stream, so the result of `_drain` is not needed. Other streams are waiting only if the
-        connection's window or `room_bytes` is used up, and then nothing is sent.
+        `_drain` returns all streams whose queues it has emptied, but here it cannot empty any other stream's queue, so
+        its result is ignored. Other streams are waiting only while the connection's window or `room_bytes` is used up,
+        and in that case `_drain` sends nothing.
         """
         if stream.send_window > 0:
             self._awaiting_connection_window[stream_id] = stream
             self._drain()
         else:
-            # The stream may be among the waiting streams, if a SETTINGS frame has just shrunk its window.
+            # The stream's own window is used up, so it must not take part in the round-robin. It may still be listed
+            # there if a SETTINGS frame has just shrunk its window.
             self._awaiting_connection_window.pop(stream_id, None)
         return not stream.send_queue
 

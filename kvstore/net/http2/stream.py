@@ -15,7 +15,10 @@ from kvstore.net.http2.headers import RequestHeaders
 MESSAGE_PREFIX_BYTES: Final = 5
 
 _PIECES_MAX: Final = 1024
-"""The pieces of an incomplete message are joined once there are this many, to bound their per-object overhead."""
+"""An incomplete message is kept as a list of byte strings, one for each DATA frame that has carried a part of it.
+
+Once the list is this long, its items are joined into one, to bound Python's overhead per object.
+"""
 
 # The approximate memory of a piece, apart from its data.
 _PIECE_OVERHEAD_BYTES: Final = 56
@@ -114,7 +117,8 @@ class MessageReader:
             data = self._prefix + data
             self._prefix = b""
         else:
-            # The usual payload is one whole, uncompressed message. Its prefix, read as one number, is then its size.
+            # Fast path: the payload is usually one whole, uncompressed message. The compression flag of such a message
+            # is zero, so its five prefix bytes, read as one number, equal its size.
             size = int.from_bytes(data[:MESSAGE_PREFIX_BYTES])
             if size == len(data) - MESSAGE_PREFIX_BYTES and size <= self._bytes_max:
                 return [data[MESSAGE_PREFIX_BYTES:]]

@@ -153,7 +153,10 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return self._credentials.check_revocation(chain, self) or check(certificate)
 
     async def _wait_for_records(self, *, is_server: bool) -> None:
-        """Wait for handshake input. Raise `TlsError` if the other side speaks plaintext, and tell a client why."""
+        """Wait for handshake input, and raise `TlsError` if the other side speaks plaintext.
+
+        On the server's side, first send the client a plaintext reply that explains the refusal.
+        """
         while not self._incoming.pending:
             await self._wait_for_input()
         if self._first_bytes.startswith((_HANDSHAKE_RECORD, _ALERT_RECORD)):
@@ -265,7 +268,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 
     def close(self) -> None:
         """Send TLS's close_notify, and close the socket once its buffer is written."""
-        # `unwrap` raises after sending, because the other side's close_notify has not arrived yet.
+        # `unwrap` sends this side's close_notify, and then raises because the other side's close_notify has not arrived
+        # yet.
         with contextlib.suppress(ssl.SSLError):
             self._ssl.unwrap()
         self._send_records()
@@ -308,8 +312,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
 def _encode_refusal(reason: str, *, is_http2: bool) -> bytes:
     """Return a reply that gives the reason for refusing a connection.
 
-    For HTTP/2 this is a GOAWAY frame. The usual SETTINGS frame is left out, so that gRPC clients count the connection
-    attempt as failed and back off before they retry.
+    For HTTP/2 this is a GOAWAY frame. A server normally starts with a SETTINGS frame, but this reply has none, so that
+    gRPC clients count the connection attempt as failed and back off before they retry.
     """
     text = reason.encode()[:1000]
     if is_http2:

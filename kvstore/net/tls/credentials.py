@@ -154,9 +154,10 @@ class TlsCredentials:
 
         if self._revoked is not previously_revoked:
             logger.info("reloaded the revocation list", extra={"file": self.config.crl_file})
-            # After a new revocation, also abort the connections whose certificates have expired. Such a connection may
-            # belong to a client whose renewed certificate has just been revoked. Its old certificate would not be in
-            # the list, because revocation lists leave out expired certificates.
+            # After a new revocation, also abort the connections whose certificates have expired. Suppose that a client
+            # connected with a certificate that has since expired and been renewed, and that the operator now revokes
+            # the renewed certificate. The open connection still uses the old certificate. Revocation lists leave out
+            # expired certificates, so checking only the list would leave that connection open.
             has_new_entries = bool(self._revoked - previously_revoked)
             for connection, chain in list(self._connections.items()):
                 if chain.serials & self._revoked or (has_new_entries and chain.expires < datetime.now(UTC)):
@@ -180,25 +181,31 @@ class TlsCredentials:
         problem = self._check_replacement(loaded)
         if problem:
             raise TlsConfigError(f"{path}: {problem}; if this is intended, restart the node")
-        # `_load` has made OpenSSL read the files a second time. If they have changed since `content` was read, OpenSSL
-        # may have loaded contents that were not checked. In that case, leave the change to the next reload.
+        # The checks above used `content`, but OpenSSL has read the files again by itself in `_load`. If the files
+        # changed between the two reads, OpenSSL may have loaded contents that were not checked. So adopt the result
+        # only if the files still equal `content`. Otherwise the next reload tries again.
         if _read_files(self.config) == content:
             self.current = loaded
             logger.info("reloaded TLS certificates", extra={"file": path, "expires": loaded.certificate.not_after})
 
     def _check_replacement(self, loaded: LoadedFiles) -> str | None:
-        """Return a reason why clients or other nodes would reject the new certificate but not the current one."""
+        """Return why clients or other nodes would reject the new certificate in `loaded`, or None.
+
+        A check is ignored if the current certificate fails it too.
+        """
         checks: list[Callable[[LoadedFiles], str | None]] = [
             lambda files: self._check_own_names(files.certificate),
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
-        # `verify_own_certificate` is always set for the peer port. Other nodes check this node's certificate against
-        # the same CA and allowlist that this node uses, so the certificate must pass this node's own allowlist.
+        # On the peer port, where `verify_own_certificate` is always set, other nodes check this node's certificate
+        # against their allowlist of names. They use the same allowlist as this node, so check the new certificate
+        # against this node's allowlist.
         if self.config.verify_own_certificate:
             checks.append(lambda files: self.disallowed_name_reason(files.certificate))
-        # Check that the CA file trusts the new certificate, but skip this check if the CA file has changed. Removing a
-        # CA must take effect even if that CA signed this node's certificate.
+        # Check that the CA file trusts the new certificate, unless the CA file has changed too. If the operator has
+        # removed a CA from the file, the reload must succeed even if that CA signed this node's certificate. Otherwise
+        # the node would keep trusting the removed CA.
         if loaded.authorities == self.current.authorities:
             checks.append(lambda files: files.trust_problem)
 
@@ -288,7 +295,8 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
         problem = _check_handshake(server, client)
         if problem:
             raise TlsConfigError(f"{path} does not work with {ca_path}: {problem}")
-    # Verify the certificate only in the server's role, because it need not be usable as a client certificate.
+    # Check whether a client with the same CA file would accept this node's certificate. The test server requests no
+    # client certificate, because this node's certificate need not be valid for client authentication.
     elif ca_path:
         server_without_client_auth = _context(replace(config, trusted_ca_file=None), is_server=True)
         trust_problem = _check_handshake(server_without_client_auth, client)

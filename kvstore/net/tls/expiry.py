@@ -1,9 +1,12 @@
 """Finds the clients whose certificates are overdue for renewal, so that a node can warn before they are refused.
 
-A client presents its certificate only at the handshake, so the node cannot see whether a connected client has renewed
-it since. Once a long-lived certificate is overdue, it is reported for as long as its connection is open. A short-lived
-certificate (valid for less than 120 days) has probably been renewed automatically. It is therefore reported only if it
-was already overdue at a handshake, and only for an hour after that handshake.
+A client presents its certificate only at the TLS handshake, so the node cannot see whether a connected client has
+renewed the certificate since. What is reported therefore depends on the certificate's lifetime:
+
+- A long-lived certificate (valid for 120 days or more) is reported from the time at which it becomes overdue, for as
+  long as its connection is open.
+- A short-lived certificate has probably been renewed automatically. It is reported only if it was already overdue at a
+  handshake, and only for an hour after that handshake.
 """
 
 import asyncio

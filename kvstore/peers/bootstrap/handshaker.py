@@ -45,8 +45,8 @@ class LogHandshaker:
         self._log = log
         self._store = store
         self._last_accepted: dict[AcceptorId, Handshake] = {}
-        # For each member, the first handshake of the latest process that has called as that member. It is stored even
-        # if it was rejected.
+        # For each member, the first handshake of the latest process that has claimed to be that member. The handshake
+        # is stored even if it was rejected (see `_first_log_sequence`).
         self._first_of_process: dict[AcceptorId, Handshake] = {}
         self._address = address
         self._release = release
@@ -92,8 +92,9 @@ class LogHandshaker:
 
         `configuration` is the newest configuration that this node knows.
         """
-        # Skip the check of the log sequence for a process that has been accepted before. A running process never loses
-        # records, so a lower number from it only means that its handshakes arrived out of order.
+        # The check of the log sequence detects a log that was restored from an old copy. Skip it if this node has
+        # accepted a handshake from the same process before. A running process never loses records, so a lower log
+        # sequence from that process only means that its handshakes arrived out of order.
         last = self._last_accepted.get(handshake.acceptor_id)
         is_same_process = last is not None and last.start_id != 0 and handshake.start_id == last.start_id
         context = HandshakeContext(
@@ -110,9 +111,11 @@ class LogHandshaker:
     def _first_log_sequence(self, handshake: Handshake) -> int:
         """Return the log sequence in the first handshake of the process that sent `handshake`.
 
-        A process's first handshake is usually rejected, because this node has not yet confirmed the process (see
-        `kvstore.peers.transport.confirmation`). By its next attempt, the process may have appended new records. They
-        raise its log sequence, which could hide that its log was restored from an old copy.
+        A log that was restored from an old copy is recognized by its low log sequence. But a process's first handshake
+        is usually rejected for another reason: this node has not yet confirmed that the process is not a clone (see
+        `kvstore.peers.transport.confirmation`). Before the process tries again, it may append new records to its log.
+        The higher log sequence in its later handshakes could hide the restore, so `verify` checks the number from the
+        first handshake.
         """
         peer = handshake.acceptor_id
         first = self._first_of_process.get(peer)

@@ -36,7 +36,8 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.handshake import PROTOCOL_VERSION
 
 _POLL_INTERVAL_S: Final = 0.1
-# A reported difference between nodes is assumed to be corrected if it is not seen again for this many polls.
+# A mismatch with another node, such as in `--peers`, is no longer reported to the operator once this many polls of each
+# peer have passed without finding the mismatch again.
 _DIFFERENCE_LIFETIME_POLLS: Final = 30
 _DIFFERENCES_MAX: Final = 16
 
@@ -60,7 +61,10 @@ class BootstrapFailure:
 
 @dataclass(frozen=True, slots=True)
 class HelloQuery:
-    """A `Hello` request, with the version of the set of storage ids that it carries."""
+    """A `Hello` request, with the version of the sender's set of known storage ids when the request was built.
+
+    `ids_version` counts the changes of that set. A reply confirms the set only if the set has not changed since.
+    """
 
     request: pb.HelloRequest
     ids_version: int
@@ -126,10 +130,11 @@ class ClusterBootstrap:
         self._persisted = identity
         self._auto_join = auto_join
         self._peers_flag = peers_flag
-        # Maps each difference to the number of queries after which it is forgotten.
+        # A *difference* is a message for the operator about a mismatch with another node. This maps each difference to
+        # the number of further `make_query` calls after which the message is forgotten.
         self._differences: dict[str, int] = {}
-        # Remembers the latest peer that reported a smaller cluster, formed without this node. It has at most one entry,
-        # which maps the message in `_differences` to that peer's address.
+        # The latest peer that has reported a cluster of fewer than half of the nodes in `peers`, formed without this
+        # node. The dict has at most one entry, which maps the message in `_differences` to that peer's address.
         self._smaller_cluster: dict[str, str] = {}
         self._finish_if_confirmed()
 
@@ -154,7 +159,7 @@ class ClusterBootstrap:
         return tuple(node_id for node_id in self.other_nodes if node_id not in self._confirmed)
 
     def make_query(self) -> HelloQuery:
-        """Build the next request to send to a peer, and forget the differences that have expired."""
+        """Build the next `Hello` request for a peer, and drop the expired messages from `differences`."""
         self._differences = {text: queries - 1 for text, queries in self._differences.items() if queries}
         request = pb.HelloRequest(
             protocol_version=PROTOCOL_VERSION,
@@ -232,7 +237,8 @@ class ClusterBootstrap:
         listed_storage_id = storage_ids.get(self.node_id)
         is_outsider = listed_storage_id != self._storage_id
         # A peer that was started with an incomplete member list may have formed a cluster of fewer than half of the
-        # nodes. A node that was left out then reports this and keeps waiting, instead of failing.
+        # nodes in this node's list. If this node was left out of such a cluster, it does not fail. It reports the
+        # problem to the operator and keeps waiting.
         is_minority = reply.node_id in storage_ids and 2 * len(storage_ids) < len(self.peers)
 
         if is_outsider and is_minority and not self._auto_join:
@@ -269,7 +275,7 @@ class ClusterBootstrap:
         self.outcome = BootstrapFailure(reason)
 
     def _note(self, difference: str) -> None:
-        """Remember a difference for the operator, or renew its lifetime if it is already known."""
+        """Add a message about a mismatch with another node to `differences`, or postpone the message's expiry."""
         if difference in self._differences or len(self._differences) < _DIFFERENCES_MAX:
             self._differences[difference] = _DIFFERENCE_LIFETIME_POLLS * len(self.other_nodes)
 
@@ -377,8 +383,9 @@ async def bootstrap_cluster(
             report_missing_peers()
 
     def report_missing_peers() -> None:
-        # One unreachable peer keeps all other peers from confirming. So report only the unreachable peers if there are
-        # any, and otherwise the peers that have not confirmed.
+        # A peer can confirm only once it knows the storage ids of all members, so one unreachable node keeps every peer
+        # from confirming. If any peers are unreachable, therefore report only those peers. Otherwise report the peers
+        # that have not confirmed.
         missing = unreachable or bootstrap.waiting_for
         if not missing:
             return

@@ -52,7 +52,7 @@ class JoinFailed(Exception):
 
 
 def must_rejoin(log: AcceptorLog) -> bool:
-    """Return whether the node was a member, has reset its corrupt log, and has not been admitted again yet."""
+    """Return whether the node was a member, has replaced its corrupt log with an empty log, and has yet to rejoin."""
     return log.replaced_log is not None and log.replaced_log.was_member
 
 
@@ -113,11 +113,13 @@ class Joiner:
             address=address,
             storage_id=log.identity.storage_id,
             is_learner=is_learner,
-            # A node that has reset its log may still have --replace among its flags. Ignore the flag, so that this node
-            # cannot evict another node that has taken its place in the meantime.
+            # A node that is rejoining after it has discarded its corrupt log may still have --replace among its flags.
+            # Another node may have taken over its node id in the meantime. Ignore the flag, so that this node cannot
+            # evict that other node.
             replace=replace and not must_rejoin(log),
             replaced_storage_ids=replaced_log.storage_ids if replaced_log else (),
-            # With `was_member`, the cluster refuses a node that it has removed, instead of adding it again.
+            # If the cluster has removed this node in the meantime, `was_member` makes the cluster refuse the request
+            # instead of adding the node again.
             was_member=must_rejoin(log) and not auto_join,
             version=version,
         )
@@ -139,7 +141,7 @@ class Joiner:
             self.add_seeds(_started_addresses(configuration))
         if not self._seeds:
             raise JoinFailed(RefusalReason.INVALID, "no other member's address is known; name one with --join")
-        # The seeds that have answered as members of a different cluster.
+        # The addresses in `_seeds` at which a member of a different cluster has answered.
         self._foreign_seeds: set[str] = set()
         self._current_seed = self._seeds[0]
 
@@ -208,8 +210,9 @@ class Joiner:
             return
 
         join = self.request.join
-        # With `auto_join`, the node does not know whether its id is already a member's, so it guesses whether to ask to
-        # be added or to replace that member. If the refusal shows that it guessed wrong, it switches.
+        # With `auto_join`, the node does not know whether the cluster already has a member with its node id. So it has
+        # to guess which request to make: to be added, or to replace that member. If the refusal shows that the guess
+        # was wrong, make the other request next.
         wrong_guess = RefusalReason.NOT_FOUND if join.replace else RefusalReason.ID_EXISTS
         if self._may_add_or_replace and refusal.reason is wrong_guess:
             join.replace = not join.replace
@@ -217,8 +220,8 @@ class Joiner:
             return
 
         if refusal.reason is RefusalReason.WRONG_CLUSTER:
-            # A node of another cluster may now run at a former member's address. So give up only when all seeds have
-            # answered for another cluster.
+            # A node of another cluster may now run at a former member's address. So give up only when every address in
+            # `_seeds` has been answered by a node of another cluster.
             self._foreign_seeds.add(self._current_seed)
             if len(self._foreign_seeds) < len(self._seeds):
                 return
@@ -231,9 +234,9 @@ class Joiner:
 
 
 class ClusterContact:
-    """Makes calls to the cluster's members for a node that does not receive log entries yet.
+    """Makes calls to the cluster's members on behalf of a node that does not receive log entries yet.
 
-    When a call is retried, the seed addresses are looked up again.
+    The peer addresses to try are called *seeds*. They are looked up again when a call is retried.
 
     Args:
         call: Sends a request to a peer address. Returns None if that fails or times out.
@@ -314,18 +317,19 @@ def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | 
 
 
 def member_to_call_back(request: pb.JoinRequest, configuration: ClusterConfiguration) -> AcceptorId | None:
-    """Return the member at whose address the sender of `request` must answer, or None if no call back is needed.
+    """Return the member whose address must be called to verify the sender of `request`, or None.
 
-    A call back is needed if the request would change the storage id or the address of an existing member, and the
-    operator has not asked for that with `--replace`.
+    In this *call back*, the node that has received `request` calls `Hello` at the member's listed address, and checks
+    that the sender answers there (see `check_newcomer`). A call back is needed if the request would change the storage
+    id or the address of an existing member, and the operator has not asked for that change with `--replace`.
     """
     join = join_from_wire(request.join)
     member = configuration.acceptor_id_of(join.node_id)
     if request.is_explicit or member is None or member not in configuration.storage_ids:
         return None
     has_same_address = join.address == configuration.addresses[member]
-    # A call back could not recognize a sender that has no start id. Such a sender only has to state the member's
-    # address as its own address.
+    # A call back recognizes the sender by its start id, so it is useless if the request has no start id. In that case,
+    # it is enough that the address in the request equals the member's listed address.
     if has_same_address and not request.start_id:
         return None
     storage_id = configuration.storage_ids[member]
@@ -335,7 +339,7 @@ def member_to_call_back(request: pb.JoinRequest, configuration: ClusterConfigura
 
 
 def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, address: str) -> Refusal | None:
-    """Return a refusal unless the process that sent `request` is the process that answered the call back.
+    """Return a refusal unless the process that sent `request` has also answered `Hello` at `address`.
 
     Args:
         answer: The reply to `Hello` at `address`, or None if there was no reply.
@@ -350,7 +354,8 @@ def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, addres
             RefusalReason.STILL_ALIVE,
             f"node {node_id} is still running at {address}; stop it before you replace it. {copy_advice}",
         )
-    # This refusal is temporary, so the sender retries. The member's DNS name may not resolve to its new pod yet.
+    # Return a temporary refusal, so that the sender retries. The sender may really be the member's new pod, to which
+    # the member's DNS name does not resolve yet.
     return Refusal(
         RefusalReason.IN_PROGRESS,
         f"this node does not answer at {address}, the address of node {node_id}. {copy_advice}. If it has moved, run "

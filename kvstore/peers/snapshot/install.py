@@ -44,18 +44,21 @@ Fetch: TypeAlias = Callable[[AcceptorId, pb.SnapshotRequest, ChunkHandler], Awai
 """Passes a peer's snapshot to a handler, chunk by chunk. Raises `SnapshotTransferError`."""
 
 MARGIN_BYTES: Final = 32 << 20
-"""Disk space that a download leaves free for the reserve file, the acceptor log and the WAL."""
+"""Disk space that a download leaves free for the acceptor log, SQLite's write-ahead log and the reserve file.
+
+The reserve file holds preallocated space, which the node frees if the disk fills up.
+"""
 
 # The pause between two download attempts of a node that needs a snapshot in order to start.
 _RETRY_S: Final = 0.2
-# The pause between an offer and the download. Meanwhile the replica asks the other peers, whose logs may still have the
-# missing slots.
+# How long to wait after a peer has offered a snapshot, before downloading it. Meanwhile the replica asks the other
+# peers for the missing slots. If one of their logs still has the slots, no snapshot is needed.
 _OTHER_LOGS_WAIT_S: Final = 0.1
 # The pause after a snapshot turned out to be invalid or could not be stored.
 _DISCARDED_RETRY_S: Final = 2.0
 # How often the progress of a download is logged.
 _PROGRESS_INTERVAL_S: Final = 2.0
-# An interrupted download is deleted if no new offer arrives within this time.
+# An interrupted download is deleted if no peer offers a snapshot again within this time.
 _PARTIAL_DOWNLOAD_KEPT_S: Final = 10.0
 # How often a node that lacks the disk space for a snapshot checks its free space.
 _ROOM_POLL_S: Final = 0.5
@@ -112,7 +115,8 @@ class SnapshotFetcher:
         self._offer: asyncio.Future[AcceptorId] | None = None
         self._is_serving = False  # False while the node is starting
         self._lacks_room = False
-        # The store's `applied_end` when the download began, and the lowest `applied_end` of a useful snapshot.
+        # `_applied_end` is the store's `applied_end` when the download began. A snapshot is useful only if its own
+        # `applied_end` is at least `_min_applied_end`.
         self._applied_end = 0
         self._min_applied_end = 0
         # The current download. `_writing` is the operation that the worker thread is running, if any.
@@ -171,7 +175,7 @@ class SnapshotFetcher:
             self._discard()
 
     async def _next_offer(self) -> AcceptorId:
-        """Wait for an offer and return its sender. Delete any partial download if the offers have stopped."""
+        """Wait until a peer offers a snapshot, and return that peer. Delete any partial download if offers stop."""
         offer: asyncio.Future[AcceptorId] = asyncio.get_running_loop().create_future()
         self._offer = offer
         if self._writer is not None or self._lacks_room:
@@ -274,9 +278,9 @@ class SnapshotFetcher:
             await self._finish_writing()
         if self._writer is None or self._writer.index is None:
             raise SnapshotTransferError("the stream ended early")
-        # Mark the database as a snapshot. This node's log may hold values that were never chosen in the slots that the
-        # snapshot covers, so those slots must be truncated. If the node crashes before it has truncated them, it finds
-        # the mark at its next start and truncates them then.
+        # Mark the database as a received snapshot. For the slots that the snapshot covers, this node's acceptor log may
+        # hold values that were never chosen, so those slots must be truncated from the log. If the node crashes before
+        # the truncation, the mark tells it at its next start to finish the truncation.
         await self._run_blocking(partial(mark_as_installed_snapshot, self._writer.connection))
         failpoint("snapshot.fetched")
         return self._writer.index
@@ -347,8 +351,8 @@ class SnapshotFetcher:
         """Report the lack of disk space, and wait for more space instead of repeating a download that would fail."""
         assert self._summary is not None
         room_bytes = self._room_bytes
-        # The disk may have filled up during the download although the snapshot seems to fit. In that case, wait for
-        # more free space than there is now.
+        # The snapshot may seem to fit although the download has just run out of space. Waiting for `size_bytes` of free
+        # space would end at once in that case, so wait until that many more bytes are free than now.
         needed_bytes = self._summary.size_bytes
         if room_bytes >= needed_bytes:
             needed_bytes += room_bytes

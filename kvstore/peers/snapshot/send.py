@@ -34,7 +34,7 @@ from kvstore.state.store import Phase, StoreMaintainer
 T = TypeVar("T")
 
 Post: TypeAlias = Callable[[Callable[[float], None]], None]
-"""Schedules a function, which the node's loop calls with the current time before its next iteration."""
+"""Schedules a function to run before the next iteration of the node loop. The function gets the current time."""
 
 RunBlocking: TypeAlias = Callable[[Callable[[], Any]], Awaitable[Any]]
 """Calls a function without blocking the event loop, like `asyncio.to_thread`."""
@@ -99,9 +99,9 @@ class _Retention:
         self._log_timeout = _Timeout(_LOG_PIN_S, partial(self._log_retention.unpin, self._owner))
 
     def renew(self) -> None:
-        """Start or extend the pause of garbage collection and the pin on the log."""
-        # If the version has changed, rows may have been deleted. The transfer then fails at its next frame, so a pause
-        # would be useless.
+        """Start or extend the pause of garbage collection, and the pin that keeps the log from being truncated."""
+        # If `history_version` has changed, rows that the transfer needs may already have been deleted. The transfer
+        # will fail at its next frame, so pausing garbage collection would be useless.
         if self._store.history_version == self._version_at_start:
             self._store.pause_garbage_collection(self._owner, size_bytes_max=self._size_bytes_max)
         self._gc_timeout.restart()
@@ -112,7 +112,8 @@ class _Retention:
     def end_pause(self) -> None:
         """Resume garbage collection now.
 
-        The log stays pinned until the pin expires, because the peer has yet to fetch the slots after the snapshot.
+        The log stays protected from truncation for up to `_LOG_PIN_S`, because the peer has yet to fetch the slots that
+        follow the snapshot.
         """
         self._store.resume_garbage_collection(self._owner)
 
@@ -167,8 +168,9 @@ class SnapshotSender:
             async with aclosing(self._read_frames(request)) as frames:
                 async for frame in frames:
                     if is_for_peer and self._replica.status().first_slot > end:
-                        # The slots after this snapshot have been truncated, so it is of no use to the peer. The peer
-                        # keeps the rows that it has received, and asks for the rest of a newer snapshot.
+                        # The peer would need the slots that follow this snapshot, but they have been truncated from the
+                        # log. So end the transfer. The peer keeps the rows that it has received, and asks for the
+                        # remaining rows of a newer snapshot.
                         raise SnapshotTransferError(f"the log no longer continues this snapshot at index {end}")
                     yield frame.header()
                     for start in range(0, len(frame.payload), _CHUNK_BYTES):
@@ -180,7 +182,11 @@ class SnapshotSender:
                 retention.end_pause()
 
     async def _wait_until_ready(self) -> None:
-        """Wait until no slot is partly applied, and garbage collection is either not urgent or already paused."""
+        """Wait until a transfer may start.
+
+        No slot may be partly applied. And because a transfer pauses garbage collection, it also waits while collection
+        is urgent, unless collection is paused already.
+        """
         store = self._store
         while True:
             await between_iterations(self._post, lambda _now: None)  # only waits for the next iteration
@@ -225,8 +231,8 @@ class SnapshotSender:
                     # The worker thread cannot be cancelled and has the database open, so wait for it.
                     await asyncio.wait([reading])
                     reading.exception()  # marks any exception as retrieved, in case the receiver is gone
-                # Check this before taking the result. If garbage collection has deleted rows meanwhile, the reader
-                # reports the missing rows as corruption.
+                # Check the history version before calling `reading.result()`. If garbage collection has deleted rows
+                # during the read, the result may be a false `StateCorrupt` error about the missing rows.
                 self._check_still_valid(version)
                 frame = reading.result()
             yield frame

@@ -48,8 +48,9 @@ FRAME_ROWS_MAX: Final = 8192
 _FRAME_HEADER: Final = struct.Struct(">cQI")  # kind, length and CRC-32 of the payload
 # The limit on the total size of the keys and values in a history frame. A frame with a single row may exceed it.
 _HISTORY_FRAME_BYTES: Final = 2 << 20
-# The size of SQLite's page cache. Several queries read the rows of each frame, and only the first should have to read
-# the file. Twice the size of a frame is enough for that even if the pages are half empty.
+# The size of SQLite's page cache. Several queries read the rows of each frame, and the cache should let all but the
+# first query avoid reading the file. A cache of twice the size of a frame holds those rows even if the database's pages
+# are half empty.
 _CACHE_KIB: Final = 2 * _HISTORY_FRAME_BYTES >> 10
 _HISTORY: Final = "revisions"
 _FIRST_FRAME_ROWS_MAX: Final = 128  # small, because the size of the rows is not known yet
@@ -139,8 +140,8 @@ class SnapshotReader:
     def read(self) -> Frame:
         """Return the next frame.
 
-        The constructor begins a read transaction. It stays open until the second call, which returns the `tables`
-        frame.
+        The read transaction that the constructor has begun stays open until the second call of this method, which
+        returns the `tables` frame.
 
         Raises:
             StateCorrupt: If the state is corrupt.
@@ -195,13 +196,14 @@ def _read_frames(
             payload, start, rows_that_fit = _copy_history(connection, start, row_id_end, rows_max)
         rows_max = min(rows_that_fit, frame_rows_max)
         with closing(open_frame(payload)) as frame:
-            # Check the schema of every frame, as a restore does. Another program may have altered the history table
-            # since the `tables` frame was read.
+            # Check the schema of every frame, with the same check that restoring a backup uses. Another program may
+            # have altered the history table since the `tables` frame was read.
             check_untrusted_schema(frame)
             history_check.add(frame)
         yield Frame(FrameKind.HISTORY, payload)
 
-    # A resumed transfer has read only some of the rows, so only the receiver can check that none is missing.
+    # `finish` checks that no row is missing. Skip it for a resumed transfer, which has read only the rows from
+    # `first_row` on. The receiver has all rows, and checks their number itself.
     if not summary.first_row:
         history_check.finish()
     yield Frame(FrameKind.END)
@@ -215,8 +217,9 @@ def _copy_tables(source: sqlite3.Connection) -> bytes:
     can be checked against it.
     """
     clauses = {_HISTORY: "ORDER BY id DESC LIMIT 1", "meta": f"WHERE name NOT GLOB '{UNLOGGED_ROWS_GLOB}'"}
-    # Exclude triggers by type. They have a separate namespace, so another program's trigger could have the same name as
-    # one of the store's tables, and pass the check against `OWN_NAMES`.
+    # The loop below copies only objects whose names are in `OWN_NAMES`, but that is not enough to exclude another
+    # program's triggers. Triggers have a separate namespace in SQLite, so a trigger can have the same name as one of
+    # the store's tables. The query therefore excludes triggers by their type.
     schema = source.execute("SELECT type, name, sql FROM main.sqlite_master WHERE type != 'trigger' ORDER BY rowid")
     for kind, name, sql in schema.fetchall():
         if name not in OWN_NAMES:
@@ -235,10 +238,11 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
         The frame's payload, the `start` of the next frame, and how many rows of this size fit in a frame.
     """
     rows = f"FROM main.{_HISTORY} WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
-    # `rows_max` was computed from the size of the previous frame's rows. If the next rows are much larger, measuring
-    # `rows_max` of them would read far more than fits in a frame. So first add up the sizes of the rows that are larger
-    # than expected, and end the frame at the row where that total exceeds half a frame. The small rows are left out of
-    # the total, because summing them too would slow their copying by a fifth.
+    # `rows_max` is an estimate from the size of the previous frame's rows. If the next rows are much larger, the loop
+    # below would scan far more data than fits in a frame, just to measure `rows_max` rows. To prevent that, this query
+    # keeps a running total of the sizes of the rows that are larger than expected. The frame ends no later than the row
+    # at which the total exceeds half a frame. Small rows are left out of the total, because including them would slow
+    # the copying of small rows by a fifth.
     last_large_row = source.execute(
         "SELECT id FROM (SELECT id, total(size) OVER (ROWS UNBOUNDED PRECEDING) AS running_total"  # noqa: S608
         f" FROM (SELECT id, length(key) + length(record) AS size {rows}) WHERE size > ?)"
@@ -284,7 +288,8 @@ def _translated_errors() -> Iterator[None]:
     """Turn SQLite's errors into the errors of `kvstore.state.errors`."""
     try:
         yield
-    # The row satisfied the constraint when it was written. If its copy violates the constraint, the row is damaged.
+    # A row has violated a constraint while it was being copied. Every row satisfied the constraints when it was first
+    # written, so the row must have been damaged since.
     except sqlite3.IntegrityError as error:
         raise StateCorrupt(error) from error
     except (sqlite3.Error, UnicodeDecodeError) as error:
@@ -297,8 +302,9 @@ class _HistoryCheck:
     def __init__(self, tables: sqlite3.Connection, row_id_end: int) -> None:
         self._missing_rows = expected_row_count(tables, next_row_id=row_id_end)
         self._leases = {lease for (lease,) in tables.execute("SELECT id FROM leases")}
-        # The ids of rows whose lease no longer exists. That is valid only for an old version of a key, so a later row
-        # for the same key must follow. An id is removed when that row is found.
+        # The ids of rows that refer to a lease that no longer exists. Only an old version of a key may do that, so a
+        # later row for the same key must follow. When the later row is found, the old row's id is removed from this
+        # set.
         self._rows_without_lease: set[int] = set()
 
     def add(self, frame: sqlite3.Connection) -> None:
@@ -437,15 +443,15 @@ class SnapshotWriter:
                 continue
             connection.execute(f"DELETE FROM main.{name}")  # noqa: S608 - a resumed stream brings newer rows
             connection.execute(f"INSERT INTO main.{name} SELECT * FROM frame.{name}")  # noqa: S608
-        # The copy has put the fingerprint of the sender's schema into `meta`. Replace it with the fingerprint of this
-        # database's schema, whose SQL text may be worded differently.
+        # Copying the table `meta` has also copied the fingerprint (checksum) of the sender's schema. The SQL text of
+        # this database's schema may be worded differently, so store this database's own fingerprint instead.
         write_fingerprint(connection)
         connection.execute("COMMIT")
 
     def _write_history(self) -> None:
         connection = self.connection
-        # Reject ids that are not integers. SQLite would choose the id of such a row itself, and that id might be
-        # outside the range that is verified below.
+        # Reject ids that are not integers. If a row's id is NULL, SQLite assigns an id when it inserts the row. The
+        # assigned id might lie outside the range of ids that `verify_history_from` checks below.
         if self._verifies_history:
             odd_ids = connection.execute(f"SELECT 1 FROM frame.{_HISTORY} WHERE typeof(id) != 'integer' LIMIT 1")  # noqa: S608
             if odd_ids.fetchall():

@@ -49,12 +49,15 @@ class Confirmations:
         *,
         is_cut_off: bool,
     ) -> HandshakeRejection | None:
-        """Return why a handshake is rejected, or None to accept it, taking into account whether it is confirmed.
+        """Return the final rejection of a handshake, or None, depending on whether the caller is confirmed.
 
-        An unconfirmed caller is never accepted. If `rejection` says that such a caller has diverged or runs on an old
-        copy of its data directory, it is replaced with a rejection that only says that the caller is unconfirmed. Other
-        rejections, such as for a wrong cluster or a non-member, are returned unchanged. That is because a removed node
-        has no address at which it could be confirmed, and must still learn of its removal.
+        If the caller is confirmed, `rejection` is returned unchanged. An unconfirmed caller is never accepted:
+
+        - If `rejection` is None, the result says that the caller is unconfirmed.
+        - If `rejection` says that the caller has diverged or runs on an old copy of its data directory, the result also
+          says only that the caller is unconfirmed.
+        - Any other rejection, such as for a wrong cluster or a non-member, is returned unchanged. A removed node has no
+          listed address at which it could be confirmed, and it must still learn of its removal.
 
         Args:
             rejection: The result of checking the handshake's contents, or None if they are acceptable.
@@ -76,21 +79,25 @@ class Confirmations:
         if caller in configuration.storage_ids:
             return self._start_ids.get(caller) in (handshake.start_id, 0)
 
-        # This node does not know the caller, which claims to have joined in a newer configuration. Normally this node
-        # waits until it learns of that configuration from its known members. If the caller has replaced a member at the
-        # same address, this node also learns of it by dialing that address. Only when neither is possible is the caller
-        # trusted: there is no other node to ask, and the caller may be the leader.
+        # The caller claims to have joined in a configuration that this node has not seen yet, so this node has no
+        # address at which to confirm it. Normally the caller is rejected until this node has learned the new
+        # configuration, in one of two ways. A known member can send the configuration. Or, if the caller has replaced a
+        # member at the same address, this node gets the configuration by dialing that address. If neither way is
+        # possible, the caller is trusted without confirmation, because there is no other node to ask and the caller may
+        # be the leader.
         claimed = handshake.configuration.addresses
         if any(claimed.get(member, address) != address for member, address in configuration.addresses.items()):
-            # The caller lists a known member at another address. The member may have moved, but the caller may also
-            # have joined a cluster of clones.
+            # The caller's configuration lists a known member at a different address than this node's configuration
+            # does. That member may have moved. But the caller may also belong to a separate cluster that consists of
+            # clones of the members, so do not trust the caller.
             return False
         predecessor = configuration.acceptor_id_of(node_id_of(caller))
         if predecessor is not None and predecessor in configuration.storage_ids:
             has_same_address = configuration.addresses[predecessor] == claimed.get(caller)
             return is_cut_off and not has_same_address
-        # A sole voter is a quorum by itself, so it never counts as cut off. It must still listen to unknown callers,
-        # because its data directory may have been restored from a time before the cluster grew.
+        # If this node is the only voter, it is a quorum by itself, so `is_cut_off` is never true. It must trust an
+        # unknown caller anyway. Its data directory may have been restored from a copy that was made before the cluster
+        # grew, in which case the caller is a real member.
         return is_cut_off or set(configuration.voters) == {handshake.to_acceptor_id}
 
 

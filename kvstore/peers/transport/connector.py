@@ -42,8 +42,8 @@ ReplyT = TypeVar("ReplyT", bound=Message)
 _DIAL_TIMEOUT_S: Final = 3.0
 """The time limit on TCP's handshake.
 
-It can be short because the kernel answers even for a busy node. Waiting longer gains little, as TCP's own retries back
-off.
+The limit can be short, because the other host's kernel completes the handshake even if the node there is busy. Waiting
+longer would gain little, because TCP retransmits a lost handshake packet at ever longer intervals.
 """
 
 
@@ -141,8 +141,9 @@ class Connector:
                         raise TlsError(remote.refusal) from error
                     raise
                 finally:
-                    # Close the relays before cancelling the accept. On cancellation, uvloop destroys the transport
-                    # without marking it as closing, so the relay could not tell that it is gone.
+                    # Close both relays before cancelling `accept_task`. If that task is cancelled while it is creating
+                    # a relay's transport, uvloop destroys the transport without marking it as closing. The relay could
+                    # not tell that its transport is gone.
                     remote.other.close()
                     remote.close()
                     accept_task.cancel()
@@ -167,8 +168,9 @@ class Connector:
             serialize = rpc.MemberListRequest.SerializeToString
             parse = rpc.MemberListResponse.FromString
             member_list = channel.unary_unary(PATHS["Cluster/MemberList"], serialize, parse)
-            # Ask the other node to fail instead of waiting until it has caught up. After an outage, it may be unable to
-            # catch up until this node has started.
+            # A node that lags normally delays its answer until it has caught up with the cluster. Ask it to fail at
+            # once instead. This node makes the call while it is starting, and after an outage the other node may be
+            # unable to catch up until this node has started.
             return member_list(rpc.MemberListRequest(), metadata=(("kvstore-fail-fast", "true"),))
 
         return await self._call(address, start, IDLE_TIMEOUT_S)
@@ -223,7 +225,11 @@ class Connector:
 
 
 async def _dial(ip_addresses: list[str], port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
-    """Try a host's IP addresses in turn. They share the time limit, in case one of them drops packets."""
+    """Try a host's IP addresses in turn, and return the transport of the first connection that succeeds.
+
+    Each address gets only a share of `_DIAL_TIMEOUT_S`, so that an address that drops packets leaves time for the
+    remaining addresses.
+    """
     loop = asyncio.get_running_loop()
     *earlier_addresses, last_address = ip_addresses
 

@@ -161,8 +161,8 @@ def _decode_slot(wire: Any, name: str) -> Slot:
 def _decode_value_slot(wire: Any, name: str) -> Slot:
     """Decode the number of a slot that holds a value.
 
-    The limit is one lower than for other slot numbers: `decided_end` will become `slot + 1`, which must fit an SQLite
-    integer too.
+    Other slot numbers may be as high as `SQLITE_INTEGER_MAX`, but this number must be lower. Once the slot is decided,
+    `decided_end` becomes `slot + 1`, which must fit an SQLite integer too.
     """
     number = getattr(wire, name)
     if number >= SQLITE_INTEGER_MAX:

@@ -90,21 +90,23 @@ class HandshakeContext:
 
 @dataclass(frozen=True, slots=True)
 class HandshakeRejection:
-    """Why a handshake was rejected.
+    """Why the listening node has rejected the dialing node's handshake.
 
     Each optional field holds the listener's own value, and is set only if the corresponding check failed. For example,
     `cluster_id` is the listener's cluster id if the dialer belongs to another cluster. `configuration` is set if the
-    check of the version, the membership or the destination failed.
+    dialer is not a member, if it has reached the wrong node, or if either node does not support the cluster version.
 
-    `timeline` is set whenever one of the `_seen` fields is set. Those numbers are meaningful only if the dialer shares
-    the listener's timeline. The dialer may have diverged since it sent its handshake, so it compares the timelines
-    again.
+    `log_sequence_seen` or `incarnation_seen` is set if the listener remembers a higher number for the dialer than the
+    handshake contains. That suggests that the dialer runs on an old copy of its data directory, but the number is
+    meaningful only if both nodes are on the same timeline. The dialer may have diverged since it sent the handshake. So
+    the listener sends its `timeline` along with either number, and the dialer compares the timelines again.
 
     `is_unconfirmed` means that the listener has not yet reached the dialing process at the member's listed address, so
     the dialer could be a clone. See `confirmation.py`.
     """
 
-    # A message with the expected and the actual values, because the rejected node's operator sees nothing else.
+    # A message for the operator. It includes the expected and the actual values, because this message is all that the
+    # operator of the rejected node sees.
     reason: str
     log_sequence_seen: int = 0
     incarnation_seen: int = 0
@@ -147,7 +149,10 @@ class Handshaker(Protocol):
         """Return a slot at or before which a peer's timeline differs from this node's, or None."""
 
     def find_diverged_peers(self) -> dict[AcceptorId, int]:
-        """Return the accepted peers that have since diverged, each with a slot at or before which it differs."""
+        """Return the peers whose handshakes were accepted, but whose timelines now differ from this node's.
+
+        Each peer is mapped to a slot at or before which the two timelines differ.
+        """
 
 
 def verify_handshake(handshake: Handshake, context: HandshakeContext) -> HandshakeRejection | None:

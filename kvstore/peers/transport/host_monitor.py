@@ -20,9 +20,9 @@ from kvstore.paxos.types import AcceptorId
 # How many probes in a row must go unanswered. With 2 % packet loss in each direction, the chance that a live host
 # misses all of them is one in ten million.
 _UNANSWERED_PROBES: Final = 5
-# The interval between probes. Together, the probes must span more time than a delayed acknowledgement takes (40 ms on
-# Linux). They must also all be sent before the first retransmission timeout (200 ms), after which TCP sends one segment
-# at a time, at doubling intervals.
+# The interval between probes. The series of `_UNANSWERED_PROBES` probes must last longer than a live host may delay its
+# TCP acknowledgement (40 ms on Linux). The series must also end before TCP's first retransmission timeout (200 ms),
+# because after that timeout TCP sends only one segment at a time, at doubling intervals.
 _POLL_INTERVAL_S: Final = 0.025
 # The leader is not reported as vanished until its heartbeat is overdue by at least the election timeout divided by this
 # number. With an election timeout of 1 s, that is 100 ms.
@@ -56,8 +56,9 @@ def read_traffic(sock: socket.socket) -> Traffic | None:
     # A real count is never 0, because it includes the TCP handshake. Sandboxes such as gVisor leave the field empty.
     if not received:
         return None
-    # This is TCP's retransmission timeout (RFC 6298), but with three round trips instead of one. The margin is needed
-    # because the delay doubles with each round trip while a new transfer fills a queue on the network path.
+    # This is the formula for TCP's retransmission timeout (RFC 6298), except that the round-trip time is multiplied by
+    # three. The margin is needed when a new transfer is filling a queue on the network path, because each round trip
+    # can take twice as long as the previous round trip.
     answer_timeout_us = 3 * round_trip_us + 4 * variation_us
     return Traffic(sent, received, answer_timeout_us / 1e6)
 
@@ -119,9 +120,9 @@ class HostMonitor:
         if overdue_s < 0 or self._has_reported:
             return
 
-        # A probe counts as unanswered only if it has left this host. TCP holds a probe back while recovering from a
-        # lost segment. It also holds it back while the leader's receive buffer is full because the leader's process is
-        # not reading.
+        # Count the previous probe as unanswered only if it has left this host, which a change of `traffic.sent` shows.
+        # TCP holds a probe back in two cases: while it recovers from a lost segment, and while the leader's receive
+        # buffer is full because the leader's process is not reading.
         if self._sent not in (None, traffic.sent):
             self._unanswered += 1
         self._sent = traffic.sent

@@ -76,8 +76,8 @@ class PeerCertificateChecker:
             addresses[node_id] for addresses in (self._listed_addresses, self._overrides) if node_id in addresses
         ]
         if certificate.is_server_certificate and not self._proves_holder_is_node(certificate):
-            # Reject a user's certificate explicitly. A client may run on a member's host, so its certificate could pass
-            # the host check below.
+            # Reject a user's certificate here. A client may run on the same host as a member, so the check of the
+            # certificate's host below would not reject it.
             if self._is_unprivileged_user(certificate.common_name):
                 return f"{certificate} belongs to a user; if it is a node's, list all nodes in --peer-cert-allowed-cn"
             if not known_addresses:
@@ -118,8 +118,9 @@ class PeerCertificateChecker:
         if self._proves_holder_is_node(certificate):
             is_new_replacement = join.replace and join.storage_id not in self._configuration.storage_ids.values()
             if is_new_replacement:
-                # The replacement may run on another host than the old node. The leader admits it only if the old node
-                # is down.
+                # The caller is replacing a member, and may run on a different host than that member. So skip
+                # `check_member`, which uses the member's listed address. The leader admits the replacement only if the
+                # old member is down.
                 return None
         elif join.node_id not in self._listed_addresses:
             return (

@@ -69,11 +69,11 @@ class ReplyStream(StreamWriter):
         self.end()
 
     def start_acknowledging(self, heard_from: Callable[[], None]) -> None:
-        """Send an empty message whenever bytes arrive, at a limited rate, to show the peer that the connection works.
+        """Acknowledge the connection's incoming bytes, to show the peer that the connection works.
 
-        An acknowledgement does not wait until an incoming message is complete, which could take long if the message is
-        large and the link is slow. If a message is still incomplete when an acknowledgement is sent, `heard_from` is
-        called too.
+        An acknowledgement is an empty message on this stream, and is sent at most once per `ACK_INTERVAL_S`. It is sent
+        even if only a part of the peer's message has arrived, because a large message can take long on a slow link. In
+        that case, `heard_from` is called too.
         """
         self.connection.acknowledge_on(self._stream_id, heard_from)
 
@@ -113,7 +113,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._ack_stream_id = 0
         self._heard_from: Callable[[], None] = lambda: None
         self._next_ack_at = inf
-        # The newest stream at the last run of `_check_idle`.
+        # The id of the newest stream when `_check_idle` last ran.
         self._last_checked_stream_id = 0
         self._calls_without_message: set[int] = set()  # the calls that had no message yet at the last idle check
 
@@ -127,7 +127,11 @@ class InboundConnection(Http2Socket[ReplyStream]):
         return str(self).rpartition(":")[0].removeprefix("::ffff:")
 
     def idle_since(self) -> float | None:
-        """Return None during a call. Otherwise return 0, so the connection counts as long idle and can be evicted."""
+        """Return None while a call is open, and otherwise the time 0.
+
+        `Listener` closes idle connections when it reaches its connection limit. The time 0 makes this connection count
+        as idle since it was accepted.
+        """
         return None if self._handlers else 0.0
 
     def acknowledge_on(self, stream_id: int, heard_from: Callable[[], None]) -> None:

@@ -214,7 +214,8 @@ class _Stream:
 
     call: _LinkCall
     handshake: Handshake
-    # When `handshake` was built, in monotonic seconds. -inf makes a refresh due with the next frame.
+    # When `handshake` was built, in monotonic seconds. Setting this to -inf makes the next frame carry a new handshake,
+    # if the handshake has changed.
     refreshed_at: float
 
 
@@ -342,7 +343,10 @@ class PeerLink:
             self._stream.refreshed_at = -math.inf
 
     def redial_now(self) -> None:
-        """Skip the current backoff because the peer is known to be up. Works at most once per `BACKOFF_MAX_S`."""
+        """Dial again without waiting for the current backoff delay, because the peer is known to be up.
+
+        At most one delay is skipped per `BACKOFF_MAX_S`.
+        """
         self._redial.set()
 
     async def close(self, grace_s: float) -> None:
@@ -451,8 +455,9 @@ class PeerLink:
             return self._handle_rejection(
                 HandshakeRejection(f"{self.address} should be node {expected_id}, but is node {actual_id}")
             )
-        # The dialer checks the version too. An older peer accepts this node's handshake, but would then apply commands
-        # without the fields that it does not know.
+        # Check the peer's version here too, instead of relying on the peer to reject the handshake. If a peer that is
+        # too old for the cluster version received commands, it would apply them while ignoring the fields that it does
+        # not know.
         if version_error := check_version(handshake.configuration, node_id_of(self.peer), reply.protocol_version):
             return self._handle_rejection(HandshakeRejection(version_error))
         return await self._serve(call, handshake)
@@ -465,15 +470,18 @@ class PeerLink:
         return f"rejected: {rejection.reason}"
 
     async def _serve(self, call: _LinkCall, handshake: Handshake) -> str:
-        """Keep the link up until the stream ends, or the link is closing and has sent its queue. Return the reason."""
+        """Mark the link as up, wait until the stream ends, and return the reason why it ended.
+
+        If the link is being closed, the stream ends after the queued messages have been sent.
+        """
         self._last_rejection = None
         self._last_failure.clear()
         self.is_unconfirmed = False
         if self._addresses[-1] == self.address:
             self._addresses.rotate(1)  # this address works, so redial it first
 
-        # -inf makes the next frame refresh the handshake, which may have become outdated while this node waited for the
-        # reply.
+        # The handshake may have become outdated while this node waited for the reply. Passing -inf as the time of the
+        # last refresh makes the next frame carry the current handshake.
         self._stream = _Stream(call, handshake, -math.inf)
         self._watchdog.record_progress()
         logger.info("peer link up", extra=self._log_fields)

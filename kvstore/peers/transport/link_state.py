@@ -68,7 +68,8 @@ class LinkState(Generic[PeerId]):
         if connection in _REQUIRED - missing:
             was_usable = not missing
             missing.add(connection)
-            # A follower that loses its leader schedules an early election, but a heartbeat that arrives afterwards
-            # cancels the election. So report the loss again when the connection that carries heartbeats closes.
+            # Call `on_lost` when the connection that carries the peer's heartbeats closes, even if the peer has already
+            # been reported as lost. If the peer is the leader, the first report made this node schedule an early
+            # election. But a heartbeat may have arrived since and cancelled that election.
             if was_usable or connection == _HEARTBEATS:
                 self._on_lost(peer)

@@ -138,7 +138,8 @@ class PeerListener:
         self._knows_members = False
         self._accepts_cluster_calls = False
         self._closing = False
-        self.early_callers: dict[NodeId, str] = {}  # the addresses of members that were turned away during start-up
+        # The addresses of members that called while this node was starting, and that its member list lacks.
+        self.early_callers: dict[NodeId, str] = {}
 
         self._connections: set[InboundConnection] = set()
         self._streams: dict[tuple[AcceptorId, Channel], _LinkHandler] = {}  # the accepted `Link` streams
@@ -167,8 +168,8 @@ class PeerListener:
     def mark_members_known(self) -> None:
         """Note that the member list is known, so that callers can be verified.
 
-        `Link` calls are still refused until `mark_bootstrapped`. But from now on, if the caller is a new member that is
-        missing from this node's list, its address is recorded in `early_callers`.
+        `Link` calls are still refused until `mark_bootstrapped` is called. But from now on, if a refused caller has
+        joined the cluster too recently to be in this node's list, its address is recorded in `early_callers`.
         """
         self._knows_members = True
 
@@ -238,8 +239,9 @@ class PeerListener:
 
     async def _snapshot(self, request: pb.SnapshotRequest, reply: ReplyStream) -> None:
         handshake = handshake_from_wire(request)
-        # Do not require the caller to be confirmed. A node that needs a snapshot in order to start does not answer
-        # handshakes yet, so it cannot be confirmed. This call only reads, so a clone could change nothing with it.
+        # Unlike `Link`, this call skips `_confirm`, the check that the caller is not a clone of a member. That check
+        # needs the caller to answer this node's handshake, which a node that needs a snapshot in order to start does
+        # not do yet. Skipping the check is safe, because this call only reads, so a clone could change nothing with it.
         rejection = self._check_handshake(handshake, reply.connection.certificate)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
@@ -257,10 +259,10 @@ class PeerListener:
 
     def _verify_member(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
         """Return why the caller is not accepted as a member, or None. This does not detect a clone of a member."""
-        # `verify` does not accept the caller or report anything, so it can run before the certificate check. That way,
-        # a node that has been replaced learns that it must exit, even if its certificate no longer matches the member.
-        # The certificate is checked only if this node would act on the result, by accepting the caller or by recording
-        # a divergence.
+        # Verify the handshake before the certificate. That is safe, because `_verify` neither accepts the caller nor
+        # reports anything. With this order, a node that has been replaced is told so and exits, even if its certificate
+        # no longer matches the member's address. The certificate must be checked only if this node would act on the
+        # handshake, by accepting the caller or by recording that the caller has diverged.
         rejection = self._verify(handshake)
         would_have_effect = rejection is None or rejection.diverged_slot is not None
         if certificate is not None and would_have_effect:
@@ -326,7 +328,7 @@ class PeerListener:
         self._on_handshake(handshake)
 
     def _note_early_caller(self, handshake: Handshake, certificate: Certificate | None) -> None:
-        """Record the address of a verified member that has dialed while this node is still starting."""
+        """Record the address of a caller that this node refuses only because this node is still starting."""
         if not self._knows_members:
             return
         rejection = self._confirm(handshake, self._verify_member(handshake, certificate))
@@ -357,11 +359,12 @@ class PeerListener:
 
 
 def _log_rejection(rejection: HandshakeRejection, connection: InboundConnection, channel: Channel) -> None:
-    # A lower incarnation or log sequence may come from a delayed handshake of a process that has exited, so it needs no
-    # warning here. If the peer is alive and its log was rolled back, the peer logs a warning itself.
+    # A rejection for a too low incarnation or log sequence needs no warning. The handshake may merely have been
+    # delayed, and come from a process that has exited since. If the peer really runs on an old copy of its log, the
+    # peer itself logs a warning when it gets the rejection.
     may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
-    # Every caller is unconfirmed at first, so that needs no warning either. `UnconfirmedCallers` tracks the callers
-    # that stay unconfirmed.
+    # A rejection as unconfirmed needs no warning either, because every caller is unconfirmed until this node has dialed
+    # it in return. `UnconfirmedCallers` tracks the callers that stay unconfirmed.
     level = logging.DEBUG if may_be_late or rejection.is_unconfirmed else logging.WARNING
     fields = {"address": str(connection), "channel": channel.value, "reason": rejection.reason}
     logger.log(level, "rejected peer handshake", extra=fields)

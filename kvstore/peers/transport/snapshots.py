@@ -29,8 +29,8 @@ logger = logging.getLogger(__name__)
 _FIRST_CHUNK_BYTES: Final = 4 << 10
 """The size of the first chunk.
 
-Later chunks grow gradually, by doubling, so that the receiver can predict from the last chunk how long the next may
-take.
+Each later chunk is at most twice as large as the largest chunk before it. The receiver estimates from the recent chunks
+how long to wait for the next chunk, so a sudden jump in size could look like a stalled connection.
 """
 _CHUNK_WAIT_FACTOR: Final = 3  # extra wait for a chunk, as a multiple of the recent time between chunks
 _CHUNK_TIMEOUT_S: Final = 60.0
@@ -106,9 +106,13 @@ async def fetch_snapshot(
 
 
 async def _receive(call: Any, on_chunk: ChunkHandler, watchdog: Watchdog) -> None:
-    """Pass each chunk to `on_chunk` until the stream ends. The slower the chunks, the longer the watchdog waits."""
+    """Pass each chunk to `on_chunk` until the stream ends.
+
+    The longer the recent chunks took to arrive, the longer `watchdog` waits before it suspects a stalled connection.
+    """
     loop = asyncio.get_running_loop()
-    chunk_interval_s = 0.0  # a decaying maximum of the time between chunks
+    # The longest recent wait for a chunk. It shrinks by up to a quarter with each chunk that arrives sooner.
+    chunk_interval_s = 0.0
     while True:
         started_at = loop.time()
         try:

@@ -64,9 +64,10 @@ class _FastestMajority:
         return voter in self._answered and self._answered[voter] >= position
 
     def excludes(self, member: AcceptorId, preferred: Sequence[AcceptorId] = ()) -> bool:
-        """Return whether a majority can be formed without `member`.
+        """Return whether `member` is outside the majority that the leader relies on for prompt answers.
 
-        The majority is filled with the `preferred` voters first, and then with the fastest voters.
+        That majority consists of the leader and as many followers as there are in `_fastest`. The followers are taken
+        from `preferred` first, and then from `_fastest`.
         """
         if not self._fastest:
             return False
@@ -154,9 +155,10 @@ class ThriftySender:
     def _can_wait(self, to: AcceptorId, message: PeerMessage, stand_ins: Sequence[AcceptorId], now: float) -> bool:
         """Return whether `message` may be delayed.
 
-        The peer must be outside the fastest majority. It must also have been sent a message of the same type without
-        delay within the last `DELAY_MAX_S`. Because of the second condition, nothing is delayed in a quiet cluster, and
-        every voter regularly gets a chance to show that it is among the fastest.
+        Two conditions must hold. First, the peer `to` is outside the fastest majority. Second, within the last
+        `DELAY_MAX_S`, a message of the same type went to that peer without being delayed. The second condition means
+        that nothing is delayed in a quiet cluster, and that every voter regularly gets a chance to show that it is
+        among the fastest.
 
         A heartbeat that announces a new ballot or newly decided slots is never delayed.
         """

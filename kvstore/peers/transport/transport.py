@@ -81,13 +81,17 @@ class PeerHandler(Protocol):
         """Note that a peer remembers a higher log sequence for this node, whose log is therefore an old copy."""
 
     def on_stale_incarnation(self, reason: str) -> None:
-        """Note that a peer has seen a later start of this node: the log is an old copy, or the node runs twice."""
+        """Note that a peer remembers a higher incarnation for this node than this process has.
+
+        Either this node's data directory is an old copy, or two processes are running as this node.
+        """
 
     def on_wrong_cluster(self, reason: str) -> None:
         """Note that so many peers belong to another cluster that no quorum is left.
 
-        This suggests that this node was started with another cluster's data directory. A peer that has completed a
-        handshake with this process before is not counted: in that case it is the peer that has switched clusters.
+        This suggests that this node was started with another cluster's data directory. A peer is not counted if it has
+        completed a handshake with this process before. Such a peer was in the same cluster at first, so the peer has
+        switched clusters, and this node has not.
         """
 
 
@@ -139,7 +143,8 @@ class PeerTransport:
             on_up=lambda peer: self._handler.on_link_up(peer),  # noqa: PLW0108 - there is no handler yet
             on_lost=lambda peer: self._handler.on_link_lost(peer),  # noqa: PLW0108
         )
-        # The newest run of this node's timeline when `on_applied` last compared timelines.
+        # The value of `handshaker.last_run` when `on_applied` last compared this node's timeline with its peers'
+        # timelines.
         self._compared_run: Run | None = None
         # A peer has no entry until a handshake shows which cluster it belongs to.
         self._is_in_same_cluster: dict[AcceptorId, bool] = {}
@@ -218,7 +223,7 @@ class PeerTransport:
 
     @property
     def early_callers(self) -> list[str]:
-        """The addresses of the members that dialed this node after `set_members` but before `connect`."""
+        """The addresses of members that dialed this node before `connect`, and were missing from its member list."""
         return list(self._listener.early_callers.values())
 
     @property
@@ -230,7 +235,8 @@ class PeerTransport:
     def has_dialed_all_peers(self) -> bool:
         """Whether every peer is either usable, or has had at least one failed or rejected connection.
 
-        A rejection does not count if it only says that this node is unconfirmed.
+        A rejection is not counted if its only reason is that the peer has not yet confirmed this process, which is
+        normal just after a start.
         """
         return all(
             self._link_state.is_usable(peer) or links[Channel.CONSENSUS].failed_connections
@@ -275,9 +281,11 @@ class PeerTransport:
     def on_applied(self) -> None:
         """Compare timelines with the peers again if the slots just applied have started a new run.
 
-        A timeline consists of *runs* of consecutive slots (see `kvstore.state.slots.timeline`), and two timelines can
-        diverge only where a run starts. Call this before any client sees the applied slots. The next frame to each peer
-        carries a fresh handshake, so the peers compare too before they act on this node's next message.
+        A *run* is a series of consecutive slots with the same proposer (see `kvstore.state.slots.timeline`). Two
+        timelines can diverge only where a run starts. This method also makes the next frame to each peer carry a fresh
+        handshake. So each peer compares the timelines too, before it acts on this node's next message.
+
+        Call this before any client sees the applied slots.
         """
         run = self._handshaker.last_run
         if run is not self._compared_run:
@@ -374,9 +382,10 @@ class PeerTransport:
         id of the peer's cluster if that differs from this node's, and is empty otherwise.
         """
         if (slot := self._handshaker.find_divergence(rejection.timeline)) is not None:
-            # The timelines diverged while the handshake was on its way. The incarnation and log sequence that the peer
-            # has seen then belong to another timeline, so report only the divergence. Reporting that this node's log is
-            # an old copy would make the node reset its log, which would leave neither timeline with a quorum.
+            # The peer has rejected this node as running on an old copy of its data directory. But since this node sent
+            # the handshake, it has applied slots that differ from the peer's. Report only this divergence. Reporting
+            # the old copy would make this node reset its log and stop voting. Its timeline could lose its quorum that
+            # way, while the peer's timeline has no quorum either.
             self._handle_divergence(peer, slot)
             return
 
@@ -398,9 +407,10 @@ class PeerTransport:
         return self._confirmations.check(handshake, rejection, self._configuration, is_cut_off=is_cut_off)
 
     def _on_unconfirmed(self, handshake: Handshake, host: str) -> None:
-        """Record an unconfirmed caller, and at once dial the member that it claims to be.
+        """Record a caller that was rejected as a possible clone, and at once dial the member that it claims to be.
 
-        The caller is probably that member, and has just restarted. Dialing the member's address confirms it.
+        The caller is probably the real member, and has just restarted. If so, the same process answers at the member's
+        address, and the caller's next attempt is no longer rejected as unconfirmed.
         """
         peer = handshake.acceptor_id
         if peer not in self._links:
@@ -411,8 +421,9 @@ class PeerTransport:
         self.unconfirmed_callers.add(handshake.start_id, node_id_of(peer), address=address, origin=origin, now=now)
 
         for link in self._links[peer].values():
-            # The dialed address may be an override that is left over from before the member moved. So try the address
-            # in the configuration too.
+            # The caller states a different address than the one that this node dials. This node may be dialing an
+            # override from `--peer-addresses` that has been outdated since the member moved. So also try the member's
+            # address in the configuration.
             if handshake.address != address:
                 link.set_addresses([self._configuration.addresses[peer], address])
             link.redial_now()

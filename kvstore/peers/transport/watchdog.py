@@ -18,10 +18,11 @@ from kvstore.peers.transport.handshake import PROTOCOL_VERSION
 from kvstore.peers.transport.wire import HELLO_TIMEOUT_S, IDLE_TIMEOUT_S, KEEPALIVE_S
 
 _PROBE_AFTER_S: Final = 2.5 * KEEPALIVE_S
-"""Silence after which the peer is probed.
+"""How long a connection must be silent before the peer is probed with a `Hello` call on a new connection.
 
-The watchdog wakes once per keepalive interval, so it probes after three silent intervals. If the probe is answered, the
-stall is reported one interval later, before the default election timeout has passed.
+The watchdog checks only once per `KEEPALIVE_S`, so in effect it probes after three silent intervals. If the peer
+answers the probe but the watched connection stays silent, the watchdog reports the stall one interval later. That is
+still before the default election timeout has passed.
 """
 
 # After a successful probe, the watched connection may take this multiple of the probe's duration to respond.
@@ -50,8 +51,8 @@ class Watchdog:
         self._silent_s = 0.0
         """How long the peer has been silent. It starts below zero if `record_progress` has allowed extra time.
 
-        It is the sum of the watchdog's waits, and a wait that ends late counts only with its intended length. That way,
-        a pause of this process is not blamed on the peer.
+        The watchdog adds up its own sleeps instead of reading a clock. A sleep that ends late counts only with its
+        intended length, so that a pause of this process is not blamed on the peer.
         """
         self._probe_answered = False
         self._progressed = False  # whether the watched connection has responded since the latest probe began

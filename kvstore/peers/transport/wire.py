@@ -38,12 +38,16 @@ KEEPALIVE_S: Final = 0.2
 """Interval of keepalives. gRPC's own pings are not used: they queue behind data, and so time out on a slow link."""
 
 ACK_INTERVAL_S: Final = KEEPALIVE_S / 2
-"""How often a listener acknowledges incoming bytes, and reports a message that is still arriving."""
+"""How often, at most, the receiver of a `Link` stream acknowledges incoming bytes.
+
+While a large message is still arriving, the receiver calls `heard_from` at the same rate.
+"""
 
 GRPC_OPTIONS: Final = (
     ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
     ("grpc.max_send_message_length", FRAME_BYTES_MAX),
-    # Otherwise gRPC shares connections and their reconnection backoff between channels.
+    # Without this option, grpcio's channels to the same address share their connections and their delay before
+    # reconnecting.
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),

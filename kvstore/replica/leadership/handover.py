@@ -7,9 +7,10 @@ heartbeats and can be relied on to vote (`Verdict.votes`).
 A voter is *fitter* than another if it has a better `Fitness`, or the same `Fitness` and a higher priority. Elections
 ignore both, so that a preferred node that is down cannot delay an election.
 
-The leader hands over only if the working voters are a quorum, because the successor could not win otherwise. But a
-leader that is cut off from some voters cannot tell whether they work, and might never hand over. So while the leader is
-not a working voter itself, its followers grant pre-votes to other candidates (`Replica.receive`).
+The leader hands over only if the working voters are a quorum, because the successor could not win otherwise. A leader
+that is cut off from some voters cannot count them as working, so it might never hand over, even if its own disk has
+stalled. The followers have a way out: while the leader reports that it is not a working voter itself, they grant
+pre-votes to other candidates (`Replica.receive`), and so can elect a new leader without a handover.
 
 Once a voter is fitter, the leader waits before it hands over. How long depends on the leader's own fitness:
 
@@ -110,8 +111,8 @@ class Handover:
     def _fitter_voters(self, progress: ClusterProgress, impairments: tuple[Impairment, ...]) -> list[AcceptorId]:
         """Return the live voters that would lead better than this node, which has these `impairments`."""
         own_rank = _rank(self._paxos.config.acceptor_id, progress)
-        # Leave out the voters that have yet to answer this leader. They may be retiring too, and would then hand the
-        # leadership straight back.
+        # Leave out the voters that have not answered a heartbeat of this leader yet, because their health is unknown.
+        # If such a voter were about to stop or pause, it would hand the leadership straight back.
         voters = [voter for voter in _live_voters(self._paxos, progress) if voter in progress.reports]
         fitter = [voter for voter in voters if _rank(voter, progress) > own_rank]
         if impairments == (Impairment.SLOW_DISK,):
@@ -131,18 +132,19 @@ class Handover:
             return list(self._fitter_since)
         if now - first_fitter_at < self.wait_timeouts * timeout_s:
             return []
-        # Include the voters that became fitter up to an election timeout after the first, perhaps only because their
-        # first reply came later. Choosing the best voter now saves a second transfer.
+        # The wait is over for the voter that was first seen to be fitter. Also include the voters that were seen to be
+        # fitter up to an election timeout later, since their first reply may just have been slower. If one of them is
+        # the best, choosing it now saves a second handover.
         return [voter for voter, since in self._fitter_since.items() if since < first_fitter_at + timeout_s]
 
     def _nearby_minority(self, progress: ClusterProgress) -> list[AcceptorId]:
         """Return the nearby members, provided that they and the leader together are too few to be a quorum.
 
-        A member is *nearby* if its round trip takes at most the configured election timeout. If the nearby members and
-        the leader are a quorum, return an empty list.
+        A member is *nearby* if its round trip to the leader takes at most the configured election timeout. If the
+        nearby members and the leader are a quorum, return an empty list.
 
-        A healthy leader does not hand over to the returned members. Each of them would need the same slow link as this
-        leader to reach a quorum, so its higher priority is not worth an election.
+        A healthy leader does not hand over to the returned members, even if they have a higher priority. The leader can
+        reach a quorum only over a slow link, and a member close to the leader would depend on the same link.
         """
         limit_s = self._paxos.config.election_timeout_s
         reports = progress.reports
@@ -179,8 +181,9 @@ def _rank(voter: AcceptorId, progress: ClusterProgress) -> tuple[Fitness, int]:
 def _is_faster_or_preferred(voter: AcceptorId, progress: ClusterProgress) -> bool:
     """Return whether a voter has a much faster disk than the leader, or a higher priority.
 
-    This compares sync times rather than impairments. If two similar disks are both near the threshold for `SLOW_DISK`,
-    either may count as slow at any time, and leadership would move back and forth.
+    This compares the measured sync times, and not whether each node reports `SLOW_DISK`. If two similar disks are both
+    near the threshold for `SLOW_DISK`, they would take turns at counting as slow, and leadership would move back and
+    forth.
     """
     leader_state = MemberState.decode(progress.reports[progress.leader].context)
     voter_state = MemberState.decode(progress.reports[voter].context)

@@ -32,7 +32,7 @@ A disk counts as slow if this many syncs would take an election timeout or longe
 _SLOW_SYNCS_TOTAL_TIMEOUTS: Final = 2  # the disk counts as slow once consecutive slow syncs add up to this
 # How long a follower may take to catch up before it counts as lagging. Two round trips to a quorum are added to this.
 _LAG_TIMEOUTS: Final = 2
-_SUSPICION_TIMEOUTS: Final = 10  # how long an impairment lasts if the node cannot observe its end
+_SUSPICION_TIMEOUTS: Final = 10  # how long `SLOW_DISK` and `NO_PROGRESS` last after they were last detected
 
 
 class Fitness(enum.IntEnum):
@@ -56,7 +56,7 @@ class Verdict(NamedTuple):
     """What a node with certain impairments can still do. In every field, a lower value is worse."""
 
     fitness: Fitness
-    votes: bool  # whether the node counts as a working voter
+    votes: bool  # whether other nodes can rely on this node to vote
     has_room: bool  # whether it has disk space for puts
     is_ready: bool  # whether clients should keep using it
     serves: Serves  # the calls that it answers after stepping aside
@@ -79,8 +79,8 @@ VERDICTS: Final = {
     Impairment.LAGGING:              Verdict(Fitness.STALLED,  True,  True,  False, Serves.WITHOUT_APPLYING),
     Impairment.NO_PROGRESS:          Verdict(Fitness.STALLED,  True,  True,  False, Serves.NOTHING),
     Impairment.NO_ROOM_FOR_SNAPSHOT: Verdict(Fitness.STALLED,  False, False, False, Serves.NOTHING),
-    # A retiring node never steps aside, because it cannot wait until the other nodes can do without it. Instead, the
-    # server drains its clients at once.
+    # A node steps aside only if the other nodes can do without it. A retiring node (about to stop or pause) cannot wait
+    # for that condition, so it never steps aside. Instead, if it is not ready, the server drains its clients at once.
     Impairment.COPYING_STATE:        Verdict(Fitness.RETIRING, True,  True,  True,  Serves.EVERYTHING),
     Impairment.CORRUPT_STATE:        Verdict(Fitness.RETIRING, True,  True,  False, Serves.NOTHING),
     Impairment.LEAVING:              Verdict(Fitness.RETIRING, False, True,  False, Serves.NOTHING),
@@ -91,7 +91,10 @@ VERDICTS: Final = {
 
 @lru_cache(maxsize=64)
 def judge(impairments: tuple[Impairment, ...]) -> Verdict:
-    """Return the verdict on a node with these impairments: in each column, the worst of their rows in `VERDICTS`."""
+    """Return the verdict on a node with these impairments.
+
+    Each impairment has a row in `VERDICTS`. Each field of the result is the worst value that those rows have for it.
+    """
     rows = [VERDICTS[impairment] for impairment in (Impairment.NONE, *impairments)]
     columns = zip(*rows, strict=True)
     return Verdict(*map(min, columns))
@@ -136,14 +139,14 @@ class Health:
         self._leader_context = b""  # the encoded `MemberState` of the latest leader, which may be this node
 
         self._announced_end = 0  # the `decided_end` of the leader's latest heartbeat
-        # The `decided_end` from an earlier heartbeat that this node has yet to reach, and when the node began to wait
-        # for it.
+        # To measure its lag, this node takes the `decided_end` of one heartbeat as a target, and times how long it
+        # needs to reach it. These are the current target and the time at which it was set.
         self._awaited_end = 0
         self._awaited_since = inf
         self._is_lagging = False
 
-        # The last time at which this node had no reason to refuse calls. It has a reason while it has stepped aside and
-        # its `Verdict.serves` is less than `EVERYTHING`.
+        # The last time at which this node had no reason to refuse calls. A reason exists while the node has stepped
+        # aside with an impairment that keeps it from serving some calls (see `Verdict.serves`).
         self._useful_at = -inf
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
@@ -165,7 +168,7 @@ class Health:
         if ROUTINE_SYNCS * duration_s < self._timeout_s:
             self._slow_syncs_s = 0.0
             return
-        # The cap keeps a single long stall from marking the disk as slow.
+        # Count each sync as at most one election timeout, so that a single long stall cannot mark the disk as slow.
         self._slow_syncs_s += min(duration_s, self._timeout_s)
         if self._slow_syncs_s > _SLOW_SYNCS_TOTAL_TIMEOUTS * self._timeout_s:
             self._suspect(Impairment.SLOW_DISK, f"the disk is slow: the last sync took {self._sync_ms} ms", now)
@@ -178,7 +181,7 @@ class Health:
 
     @property
     def is_leader_working(self) -> bool:
-        """Whether the latest leader, by its own report, counts as a working voter."""
+        """Whether the latest leader can be relied on to vote, judging by the impairments that it has reported."""
         return judge(MemberState.decode(self._leader_context).impairments).votes
 
     @property
@@ -204,7 +207,8 @@ class Health:
         self.set_impairment(Impairment.STALLED_LOG, log)
         self.set_impairment(Impairment.STALLED_STATE, state)
 
-        # A full backlog is an impairment only during a stall. Otherwise it is ordinary flow control.
+        # The backlog is the slots that wait to be logged or applied. A full backlog is an impairment only while the
+        # disk has stalled. At other times it is ordinary flow control.
         is_full = is_backlogged and (log or state)
         self.set_impairment(Impairment.FULL_BACKLOG, "too many writes are waiting for the disk" if is_full else None)
 
@@ -222,7 +226,8 @@ class Health:
 
         self.set_impairment(Impairment.LAGGING, None)
         self._measure_lag(now)
-        # Do not report a lag that another impairment explains.
+        # Do not report a lag if another impairment already limits the calls that this node can serve. That impairment,
+        # such as a stalled checkpoint, is taken to be the cause of the lag.
         if self._is_lagging and judge(tuple(self._reasons)).serves is Serves.EVERYTHING:
             self.set_impairment(Impairment.LAGGING, "it has fallen behind the leader, and is catching up")
 
@@ -258,10 +263,12 @@ class Health:
         self.status = HealthStatus(impairments, reason, has_stepped_aside, serves)
 
     def _routine_wait_s(self) -> float:
-        """Return how long `ROUTINE_SYNCS` syncs take on the fastest known disk. A wait of that length is not a stall.
+        """Return how long a write may wait for the disk in normal operation. A wait of that length is not a stall.
 
-        A leader knows its own disk and the disks of the live voters. A follower knows its own disk and the leader's.
-        The result is capped, because in an idle cluster the latest syncs may date from a stall that has since ended.
+        This is the time that `ROUTINE_SYNCS` syncs take on the fastest known disk. A leader knows the latest sync times
+        of its own disk and of the live voters' disks. A follower knows only its own disk and the leader's.
+
+        The result is capped. In an idle cluster, the latest sync times may date from a stall that has since ended.
         """
         contexts = [self._leader_context]
         if (progress := self._paxos.progress()) is not None:
@@ -321,9 +328,9 @@ class Health:
     def _is_stuck(self, progress: ClusterProgress, wait_s: float) -> bool:
         """Return whether this leader has got nothing decided for `wait_s`, although a quorum could have voted.
 
-        A member counts towards that quorum only if it answered a heartbeat after that wait, has caught up and can vote.
-        If too few members qualify, the leader is not to blame, because the remaining members would hold up the next
-        leader too.
+        A member counts towards that quorum only if it has caught up, is able to vote, and has answered a heartbeat that
+        was sent after the `wait_s` had passed. If such members are not a quorum, the leader is not to blame: any other
+        leader would also have to wait for the members that are down, behind or unable to vote.
         """
         if progress.waiting_since is None:
             return False

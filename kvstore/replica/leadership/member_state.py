@@ -22,9 +22,11 @@ class Impairment(enum.IntEnum):
     NO_ROOM_FOR_SNAPSHOT = 2
     SLOW_DISK = 3
     NO_PROGRESS = 4  # as leader, it was in touch with a quorum but got nothing decided
-    # A sync of the log is overdue: it has taken an election timeout longer than a routine wait for the cluster's disks.
+    # A sync of the log is overdue. It has been running for an election timeout, plus the time that a write normally
+    # waits for the cluster's disks.
     STALLED_LOG = 5
-    # A checkpoint of the state is overdue by the same margin. The node applies nothing during a checkpoint.
+    # A checkpoint of the state is overdue, by the same limit as for `STALLED_LOG`. The node applies nothing during a
+    # checkpoint.
     STALLED_STATE = 6
     FULL_BACKLOG = 7  # so many slots have piled up during a stall that the node accepts no more
     COPYING_STATE = 8  # the node is about to pause, to copy its database and switch to the copy

@@ -84,7 +84,11 @@ class PromoteMember:
 
 @dataclass(frozen=True, slots=True)
 class RemoveMember:
-    """Remove a member. A learner is dropped at once, and a voter first becomes a leaving learner."""
+    """Remove a member.
+
+    A learner is dropped at once. A voter first becomes a learner that is marked as `leaving`, and is dropped in a
+    second step.
+    """
 
     node_id: NodeId
 
@@ -285,8 +289,9 @@ def _join(current: ClusterConfiguration, join: Join) -> ClusterConfiguration | R
 
 def _replace_member(current: ClusterConfiguration, member: AcceptorId, join: Join) -> ClusterConfiguration | Refusal:
     """Drop `member` and add the joining node as its next generation, if the request justifies a replacement."""
-    # If the storage ids match, the joining node has the log of an existing voter. A voter's data directory records that
-    # it has joined, so the request must come from an old copy of that directory.
+    # If the storage ids match, the joining node has the log of a member that is already a voter. But a voter's data
+    # directory records that the node has joined, so the voter itself would not ask again. The request must come from an
+    # old copy of that directory.
     if current.storage_ids.get(member) == join.storage_id:
         return Refusal(
             RefusalReason.ID_EXISTS,
@@ -304,7 +309,8 @@ def _replace_member(current: ClusterConfiguration, member: AcceptorId, join: Joi
             f"node {join.node_id} is already a member, with another data directory; "
             "choose another id, or use --replace if that directory is lost",
         )
-    # The leader handles this request, and a sole voter must be the leader, so that voter is still running.
+    # This code runs on the leader. If the member to be replaced is the only voter, it must be that leader, and so it is
+    # still running.
     if current.voters == (member,):
         return Refusal(
             RefusalReason.STILL_ALIVE, f"node {join.node_id} is running and is the only voter; choose another id"

@@ -148,8 +148,8 @@ class Membership:
             return
         self.configuration = configuration
         self.has_work = True
-        # If this node was removed, the leader's replies can no longer reach it. So complete the requests that the
-        # configuration lists as done.
+        # If this node was removed, the leader's replies can no longer reach it. So do not wait for them, and complete
+        # each local request that the new configuration lists in `change_ids` as carried out.
         if self._config.acceptor_id not in configuration.members:
             for change_id in configuration.change_ids:
                 self._complete(change_id, ChangeOutcome(configuration))
@@ -182,7 +182,10 @@ class Membership:
         self.has_work = has_work or bool(self._requests) or self._has_output
 
     def pad_with_noops(self, now: float) -> None:
-        """Propose no-ops in the slots that must be decided before a change takes effect or a refusal can be sent.
+        """Propose no-ops in the slots that a membership request is waiting for.
+
+        A change takes effect only a fixed number of slots after it is decided. A refusal may have to wait for slots too
+        (see `Coordinator.displace_earlier_proposals`).
 
         Call this after `run`, and after proposing the queued writes, which can fill those slots instead.
         """
@@ -246,7 +249,8 @@ class Membership:
         request = self._requests.get(reply.change_id)
         if request is None:
             return
-        # A refusal counts only if it comes from the last leader that was asked.
+        # Accept a success from any leader, but a refusal only from the last leader that was asked. If an earlier leader
+        # has refused the change, the last leader may still make it.
         if reply.outcome.refusal is None or reply.ballot == request.message.ballot:
             self._complete(reply.change_id, reply.outcome)
 
@@ -265,9 +269,12 @@ class Coordinator:
         self._paxos = paxos
         self._reply = reply
         self._requests: dict[str, _ReceivedRequest] = {}  # by change id
-        # By change id. They are kept so that a duplicate of a refused request cannot succeed.
+        # The refusals that this leader has sent, by change id. They are kept so that a duplicate of a refused request
+        # cannot succeed.
         self._refusals: dict[str, Refusal] = {}
-        self._ballot = ZERO_BALLOT  # the ballot to which the requests, the refusals and `_earlier_proposals_end` belong
+        # The ballot in which `_requests`, `_refusals` and `_earlier_proposals_end` were recorded. All three are reset
+        # when the ballot changes.
+        self._ballot = ZERO_BALLOT
         self._earlier_proposals_end: float = inf  # earlier leaders proposed only below this slot; inf until known
 
     def receive(self, sender: AcceptorId, message: ChangeRequest, now: float) -> None:
@@ -325,18 +332,24 @@ class Coordinator:
         return self._paxos.status().decided_end < self._earlier_proposals_end
 
     def _find_end_of_earlier_proposals(self) -> None:
-        """Set `_earlier_proposals_end`, once this leader is able to compute it.
+        """Set `_earlier_proposals_end` to a slot below which all proposals of earlier leaders lie.
 
-        `displace_earlier_proposals` then fills the slots below it with no-ops.
+        Do nothing if this leader cannot compute that slot yet. Once it is set, `displace_earlier_proposals` fills the
+        slots below it with no-ops.
         """
         if self._paxos.may_reconfigure:
-            # This node has decided every slot that earlier leaders decided, and no leader proposes more than
-            # `reconfig_delay_slots` beyond its decided slots.
+            # `may_reconfigure` implies that this node has decided every slot that earlier leaders decided. No leader
+            # proposes more than `reconfig_delay_slots` slots beyond its own `decided_end`, so no earlier leader has
+            # proposed at or after `end`.
             end = self._paxos.status().decided_end + self._paxos.config.reconfig_delay_slots
             self._earlier_proposals_end = min(self._earlier_proposals_end, end)
 
     def displace_earlier_proposals(self, now: float) -> None:
-        """Propose no-ops in the slots in which earlier leaders may have proposed, if a refusal waits for them."""
+        """If a refusal is waiting, propose no-ops in the slots in which earlier leaders may have proposed.
+
+        An earlier leader may have proposed the change that this leader wants to refuse. Once those slots are decided,
+        that proposal can no longer be chosen, and so it is safe to refuse.
+        """
         if self._earlier_proposals_end < inf and self._paxos.may_reconfigure:
             slots = int(self._earlier_proposals_end) - self._paxos.status().decided_end
             for _ in range(min(self._paxos.proposal_capacity, slots)):
@@ -391,8 +404,9 @@ class Coordinator:
             result = self._refusals.get(change_id) or self._evaluate(request, current, progress, now)
             if isinstance(result, Refusal):
                 if request.message.is_inherited and self._may_earlier_proposal_be_chosen():
-                    # An earlier leader may have proposed this change. A refusal is final, so it must wait until that
-                    # leader's slots are decided.
+                    # The request was sent to an earlier leader too, which may have proposed the change. A refused
+                    # change must never be made later, so hold back the refusal until all slots that the earlier leader
+                    # may have used are decided.
                     self._find_end_of_earlier_proposals()
                     return
                 self._remember_refusal(change_id, result)
@@ -429,8 +443,9 @@ class Coordinator:
     ) -> ClusterConfiguration | Refusal | None:
         """Return the configuration to propose, `current` if there is nothing to do, a refusal, or None to wait."""
         message = request.message
-        # Refuse a request that is very old. If it was already carried out, its id may have dropped out of `change_ids`,
-        # and the change could be made twice.
+        # Refuse a request if many changes have been made since it was first sent. `change_ids` lists only the latest
+        # changes, so it can no longer show whether this request was already carried out, and the change could be made
+        # twice.
         if message.epoch < current.epoch - CHANGE_IDS_MAX:
             return Refusal(
                 RefusalReason.IN_PROGRESS, "many other changes overtook this one; check the member list and retry"
@@ -443,7 +458,8 @@ class Coordinator:
         # just before making the request.
         live = progress.replied_since(request.arrived_at)
         if isinstance(target, Refusal) or target is current:
-            # Answer only once a quorum has confirmed this leader. A deposed leader's configuration may be outdated.
+            # There is nothing to propose, but answer only once a quorum has confirmed that this node still leads. If it
+            # has been deposed, the answer could be based on an outdated configuration.
             return target if is_quorum(current, live) else None
 
         # A node that joins with a new disk keeps its node id, but gets a new acceptor id. Its old acceptor id is
@@ -547,12 +563,15 @@ def _check_impairments(
 ) -> Refusal | None:
     """Refuse `target` unless a quorum of its voters is live and can keep working.
 
-    A voter whose state has stalled or whose disk is filling up works only for a while. The change must not make the
-    cluster depend on such a voter. There is one exception. If the current configuration already lacks a quorum with
-    enough disk space, disk space is ignored, because the change may be the remedy.
+    A voter whose state machine has stalled, or whose disk is nearly full, can keep voting only for a while. Such a
+    voter therefore does not count towards the quorum.
+
+    There is one exception. If the current configuration already lacks a quorum with enough disk space, disk space is
+    ignored, because the change may be the remedy.
     """
-    # Judge the current configuration by the reports of all members, not only those in `live`. The result then does not
-    # depend on the order in which the replies to the latest heartbeat arrive.
+    # To find out whether the current configuration has a quorum with enough disk space, use the latest report of every
+    # member. `live` holds only the members that have answered a recent heartbeat, so with `live` the result would
+    # depend on whose replies happen to arrive first.
     verdicts = {member: judge_report(report) for member, report in progress.reports.items()}
     able_to_lead = [member for member, verdict in verdicts.items() if verdict.may_lead]
     with_room = [member for member in able_to_lead if verdicts[member].has_room and member in progress.alive]

@@ -44,7 +44,10 @@ class AbandonedWrites(OrderedDict[tuple[int, int], int]):
             callback()
 
     def when_settled(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once all writes abandoned so far have settled. The callback must not use the replica."""
+        """Call `callback` once each write that is abandoned now has been applied or given up as lost.
+
+        The callback must not use the replica.
+        """
         if self:
             self._waiting.append((self._count, callback))
         else:

@@ -43,7 +43,11 @@ class _QueuedSlot(NamedTuple):
 
 
 def member_set(configuration: Configuration) -> MemberSet:
-    """Return the voters' node ids (etcd's member ids) and each member's generation (count of disk replacements)."""
+    """Convert a configuration to the member list that the state keeps.
+
+    The result has the node id (etcd's member id) of each voter, and the generation of each member. A node's generation
+    increases each time the node is replaced or added again.
+    """
     return MemberSet(
         voters=sorted(map(node_id_of, configuration.voters)),
         generations={node_id_of(member): generation_of(member) for member in configuration.members},
@@ -55,8 +59,9 @@ class Applier:
 
     Attributes:
         has_backlog: Whether `apply` has left decided slots waiting.
-        backlog_ballot: The highest ballot of any batch that has waited in the backlog. With it, `LeaseManager` can tell
-            that a batch is fenced before the batches ahead of it are applied.
+        backlog_ballot: The highest ballot of any batch that has waited in the backlog. `LeaseManager` compares the
+            ballot of its own batch with this value. It can thus tell that another leader has taken over, without
+            waiting for the backlog to be applied.
     """
 
     def __init__(
@@ -90,7 +95,7 @@ class Applier:
         self.has_backlog = False
         self.backlog_ballot = (0, 0)
         self._suspended: Resumable[None] | None = None  # the generator of a partly applied slot
-        # For each waiting slot, the leases that it may revoke or expire.
+        # One list for each slot in the backlog, with the ids of the leases that the slot may revoke or expire.
         self._ending_leases_by_slot: deque[list[int]] = deque()
         self._ending_leases: Counter[int] = Counter()  # how often each lease id occurs in those lists
         self.load_configurations(configurations)
@@ -188,8 +193,9 @@ class Applier:
                 slot_bytes = self._dequeue()
                 size_bytes += slot_bytes
                 if resumed:
-                    # SQLite can commit only between slots. Without a stop here, every iteration might end in the
-                    # middle of a slot, and nothing would be committed.
+                    # This slot began in an earlier iteration and is now complete, so do not start the next slot. SQLite
+                    # can commit only between slots. With a series of long slots, every iteration might otherwise end in
+                    # the middle of a slot, and nothing would be committed.
                     break
                 budget -= 1 + slot_bytes // BYTES_PER_WORK_UNIT
 

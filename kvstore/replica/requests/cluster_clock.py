@@ -19,8 +19,8 @@ from kvstore.paxos.types import AcceptorId, Configuration
 # A node whose clock is this close to the cluster's time uses its own reading, because a peer's reading is delayed by
 # the network.
 _TOLERANCE_MS: Final = 1000
-# The state's time is set back only if it is more than this far ahead of the clocks. If it is less far ahead, the clocks
-# will soon catch up with it.
+# The state records the latest time of any applied batch. That time is set back only if it is more than this far ahead
+# of the voters' clocks. If it is less far ahead, the clocks will soon catch up with it.
 _RESET_MS: Final = 60_000
 # The start of 2026. An earlier reading comes from a clock that was never set.
 _PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000
@@ -48,7 +48,8 @@ class ClusterClock:
         self.has_remote_clients = has_remote_clients
         self._wall = wall
         self._monotonic = monotonic
-        # Each peer's time minus the local monotonic time, so that setting the local wall clock changes no offset.
+        # For each peer, its wall-clock time minus this node's monotonic time. The monotonic clock is used so that these
+        # offsets stay valid when this node's wall clock is set.
         self._offsets_ms: dict[AcceptorId, int] = {}
 
     def local_ms(self) -> int:
@@ -85,12 +86,14 @@ class ClusterClock:
     def since_ms(self, origin: Origin) -> int:
         """Return the time since the batch with the header `origin`, which this node proposed as sole voter.
 
-        The batch is from before the node's restart. If the time is uncertain, the result errs on the low side, so that
-        no lease expires early.
+        The batch is from before the node's restart. The result is used to age the leases, so if the time is uncertain,
+        the result errs on the low side and no lease expires early.
 
-        If the machine has not rebooted, the monotonic clock gives the exact answer. After a reboot only the wall clock
-        is left, and it may have been set forward. So if a lease holder can have survived the reboot, the result is
-        capped at the machine's uptime. The same cap applies if the batch was stamped by a clock that had not been set.
+        If the machine has not rebooted, the monotonic clock gives the exact answer. After a reboot, the wall clock must
+        be used, and it may have been set forward. The result is therefore capped at the machine's uptime in two cases:
+
+        - The node can have clients on other machines, which may have survived the reboot and still need their leases.
+        - The batch's time came from a clock that had not been set yet.
         """
         uptime_ms = self._monotonic_ms()
         if origin.boot_id == self._boot_id and origin.uptime_ms <= uptime_ms:
@@ -105,10 +108,11 @@ class ClusterClock:
         return None if upper_ms is None else time_ms
 
     def _read(self, configuration: Configuration) -> tuple[int, int | None]:
-        """Return the cluster's time, and the time to which a reset would set the state back.
+        """Return the cluster's time, and the time to which `stamp` would set the state's time back.
 
-        The second value is no earlier than the local clock, and no earlier than the clocks of some majority. It is None
-        while fewer than a majority of the clocks are known.
+        The second value is used if the time that is recorded in the state is far in the future. It is no earlier than
+        the local clock, and no earlier than the clocks of some majority. It is None while fewer than a majority of the
+        clocks are known.
         """
         local_ms = self.local_ms()
         monotonic_ms = self._monotonic_ms()
@@ -123,7 +127,7 @@ class ClusterClock:
         reached_ms = readings[-majority]
         is_local_close = abs(local_ms - reached_ms) <= _TOLERANCE_MS
         time_ms = local_ms if is_local_close else max(0, reached_ms)
-        # Include the local clock, so that a reset is never based on the peers' readings alone. Those readings are stale
-        # after this node has been paused.
+        # Include the local clock, so that the state's time is never set back because of the peers' readings alone.
+        # Those readings are stale after this node has been paused.
         upper_ms = max(local_ms, readings[majority - 1])
         return time_ms, upper_ms

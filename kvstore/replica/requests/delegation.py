@@ -52,9 +52,9 @@ class Delegation:
     """The leases that are delegated to this node in its current ballot.
 
     Args:
-        is_wanted: False if this node is to delegate no leases, and so logs all renewals. An embedded store may be open
-            only briefly each time, and must count the time for which it was closed against its leases. That is possible
-            only for a lease that has a deadline.
+        is_wanted: If false, this node delegates no leases, and so logs all renewals. This is meant for an embedded
+            store, which may be open only briefly each time. Its leases must also age while it is closed, and that works
+            only for a lease with a deadline in the state, which a delegated lease lacks.
     """
 
     def __init__(self, paxos: Paxos, store: StoreReader, *, is_wanted: bool) -> None:
@@ -85,12 +85,13 @@ class Delegation:
     def age_ms(self, lease_id: int, now: float) -> int | None:
         """Return the time since a lease was last renewed, or None if the lease is not delegated to this node.
 
-        While this leader has yet to inherit the leases of earlier leaders, return 0 instead of None, because an
-        inherited lease gets a whole lifetime.
+        A new leader may not have inherited the leases of earlier leaders yet. Until it has, return 0 instead of None
+        for an unknown lease. Inheriting will give the lease its whole lifetime again, as if it had just been renewed.
         """
         for proposal in self._unapplied:
             if proposal.decided_in is not None and lease_id in _command_of(proposal).renew:
-                # This renewal is decided but not applied here yet. The node that asks may have applied it already.
+                # A renewal of this lease is decided, but not applied here yet, so `_leases` does not show it. Count it
+                # nevertheless, because the node that asks for the age may have applied it already.
                 return 0
         if (times := self._leases.get(lease_id)) is None:
             return 0 if self._may_inherit else None
@@ -136,11 +137,15 @@ class Delegation:
         """The slot after the latest applied batch of any other ballot."""
         clock = self._store.leases.clock
         end = clock.other_ballots_end if clock.ballot == self._paxos.ballot else clock.batches_end
-        # The lease clock also counts a batch that is only partly applied, so cap the result.
+        # The lease clock records a batch as soon as its application begins. The cap leaves out a batch that is only
+        # partly applied.
         return min(end, self._store.applied_end)
 
     def _find_inherited(self) -> list[int]:
-        """Return up to `_RECALLS_MAX` leases that the state shows as delegated, but that this node does not have."""
+        """Return up to `_RECALLS_MAX` leases to inherit.
+
+        These are the leases that the state shows as delegated, but that are not in this leader's memory.
+        """
         lease_ids = list(islice((id_ for id_ in self._store.leases.delegated_ids() if id_ not in self), _RECALLS_MAX))
         if not lease_ids:
             self._inherited_end = self._other_ballots_end

@@ -43,19 +43,22 @@ from kvstore.state.reader import StoreReader
 RENEWAL_INTERVAL_S: Final = 0.1
 """The longest time that a renewal waits, on its node and again on the leader, to be batched with other renewals.
 
-This is less than the margin that `lifetime_ms` adds to the shortest TTL, so the wait cannot make a timely renewal late.
+A lease lasts slightly longer than its TTL (see `lifetime_ms`). Even for the shortest TTL, that margin is longer than
+this wait. So the wait cannot make a lease expire whose holder has renewed it in time.
 """
 
 _NO_LEASE: Final = -1  # the TTL reported for a lease that does not exist
-# The most leases in one message. The leader also adds no further message to a batch that renews this many leases.
+# The most leases in one `RenewLeases` message. The leader combines several messages into one batch, and stops adding
+# messages once the batch renews this many leases.
 _RENEWALS_MAX: Final = 4096
 _EXPIRIES_MAX: Final = 256  # per batch
 # If an election comes more than this long after the last batch, there has been an *outage*, which has held up renewals.
 _OUTAGE_MS: Final = TICK_MS + 100
 _GRACE_S: Final = 1.0  # the grace period after an outage, in which holders can renew before leases expire
-# A lease that is more than this far past its deadline expires even during a grace period. One outage and its grace
-# period cannot make a lease more overdue than that. Without this limit, no lease would ever expire under a series of
-# leaders that each last less than a grace period.
+# After an outage, a new leader postpones expiries for a grace period. But a lease that is more than this far past its
+# deadline expires even during a grace period. Without this limit, no lease would ever expire under a series of leaders
+# that each last less than a grace period. A single outage and its grace period never make a lease more overdue than
+# this.
 _OVERDUE_MAX_MS: Final = 2000
 
 
@@ -85,7 +88,8 @@ class Renewals:
     """
 
     def __init__(self, config: ReplicaConfig, responses: list[ClientResponse]) -> None:
-        # The content of each message is the set of its lease ids that have no answer yet.
+        # The messages that await the leader's reply. With each message, this keeps the set of its lease ids that have
+        # no answer yet.
         self.sent: LeaderRequests[set[int]] = LeaderRequests(config, requeue=self._requeue)
         self._pending_max = config.pending_requests_max
         self._next_request_id = 1
@@ -189,10 +193,12 @@ class _ReceivedRenewal:
 class LeaseManager:
     """Sends this node's `renewals` to the leader and, on the leader, proposes renewals, expiries and clock ticks.
 
-    The leader has only one batch of renewals, expiries or a tick in flight at a time. Otherwise a leader that is cut
-    off from its quorum and from the holders would pile up expiries, which a later leader would have to adopt. A batch
-    with expiries also carries the queued renewals, even if they are not due. The renewals are applied before the
-    expiries.
+    The leader has only one such batch in flight at a time. Without that limit, a leader that is cut off from its quorum
+    and from the lease holders would keep proposing expiries. A later leader could find those proposals in phase 1, and
+    would have to propose them again.
+
+    A batch with expiries also carries all queued renewals, even if they would otherwise wait longer. The renewals are
+    applied before the expiries.
 
     The renewal of a lease that is delegated to this leader (see `Delegation`) is not proposed. It only waits for a
     quorum to confirm that this node still leads.
@@ -289,13 +295,14 @@ class LeaseManager:
         if not self._paxos.is_leader:
             self._queued = deque()
             self._queued_count = 0
-        # A restarted sole voter grants no grace period: a lease that is due has had its whole TTL, and the process may
-        # exit again before a grace period would end.
+        # If this node is the only voter and has just restarted, it grants no grace period. Its downtime counts against
+        # the leases, so a lease that is due now has had its whole TTL. Also, the process may run so briefly that a
+        # grace period would never end.
         was_alone = self._stopwatch.started_ms == -inf and self._stopwatch.downtime is not None
         is_outage = now * 1000 - self._stopwatch.started_ms > _OUTAGE_MS and not was_alone
         self._grace_end = now + _GRACE_S if is_outage else -inf
-        # Calling `due` refreshes the earliest deadline. That deadline determines `tick_ms`, which limits how far a new
-        # leader's first batch advances the lease clock.
+        # This call of `due` is only for its side effect: it recomputes the earliest deadline of any lease. That
+        # deadline determines `tick_ms`, which limits how far a new leader's first batch advances the lease clock.
         if self._store.leases.count:
             self._store.leases.due(0, count_max=1)
 
@@ -325,9 +332,10 @@ class LeaseManager:
         return min(renew_at, self._next_tick_at(), self._next_expiry_at(), self._delegation.due_at)
 
     def propose_due(self, now: float) -> None:
-        """Propose the queued renewals, along with the expiries, recalls and inheritances that are due.
+        """Propose the queued renewals, along with the expiries that are due.
 
-        If there are none, but the lease clock needs a tick, propose an empty batch.
+        The same batch gives a deadline to each delegated lease that needs one (see `Delegation.complete`). If there is
+        nothing to propose, but the lease clock must be advanced, propose an empty batch.
         """
         received: list[_ReceivedRenewal] = []
         renew: dict[int, None] = {}
@@ -345,8 +353,9 @@ class LeaseManager:
             clock_ms = self._store.leases.clock.now_ms + self._stopwatch.elapsed_ms(now)
             grace_ms = _OVERDUE_MAX_MS if now < self._grace_end else 0
             expire = self._store.leases.due(clock_ms - grace_ms, count_max=_EXPIRIES_MAX)
-        # Calling `due` refreshes the earliest deadline, which may have belonged to a lease that has since been
-        # delegated.
+        # This call of `due` is only for its side effect: it recomputes the earliest deadline of any lease. The lease
+        # with that deadline may have been delegated since, and so have no deadline anymore. If no deadline is left, no
+        # empty batch is needed.
         elif now >= self._next_tick_at():
             self._store.leases.due(0, count_max=1)
         command = UpdateLeases(renew=renew, expire=expire)
@@ -368,8 +377,9 @@ class LeaseManager:
             slot = batch.decided_in
             if slot is not None:
                 self._in_flight = None
-                # Do not answer if a higher ballot has fenced the batch, because a fenced batch renews no delegated
-                # lease. Every node will send its renewals again to the real leader.
+                # If an earlier slot holds a batch with a higher ballot, this leader has been deposed and its batch is
+                # *fenced*. A fenced batch does not extend the leases that are delegated to the real leader, so do not
+                # answer its renewals. Every node will send its renewals again to the real leader.
                 if ballot_of(batch.batch) >= max(self._store.leases.clock.ballot, self._applier.backlog_ballot):
                     unanswered = self._reply(received, is_applied=slot < self._store.applied_end)
                     self._decided.append((slot, unanswered))
@@ -400,8 +410,9 @@ class LeaseManager:
         A renewal is queued for the log instead if the lease was recalled meanwhile, or if a slot that is not applied
         yet may revoke or expire the lease.
         """
-        # Check the proposals in flight too. A follower can decide a revocation, and answer its client, before this
-        # leader learns that the revocation is decided.
+        # Also look for revocations in the proposals that are still in flight. A follower can decide a revocation, and
+        # answer its client, before this leader learns that the revocation is decided. The leader must not renew the
+        # lease after that answer.
         revoked = {id_ for proposal in self._proposals.in_flight.values() for id_ in leases_ended_by(proposal.batch)}
         for index, renewal in self._confirmed:
             self._confirming_count -= len(renewal.lease_ids)
@@ -432,8 +443,8 @@ class LeaseManager:
     def _take_repeated(self, lease_ids: Container[int]) -> list[_ReceivedRenewal]:
         """Dequeue and return all other queued renewals of `lease_ids`, so that one batch answers them all.
 
-        While slots are slow to be decided, nodes retry their renewals. Without this, those retries would fill the queue
-        and crowd out new renewals.
+        If slots take long to be decided, nodes time out and send the same renewals again. If each copy waited for a
+        batch of its own, the copies would fill the queue and crowd out new renewals.
         """
         taken = []
         for renewal in self._queued:

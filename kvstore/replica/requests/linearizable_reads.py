@@ -43,7 +43,8 @@ class LinearizableReads:
         self._latest_attempt = 0  # the number of the newest attempt, or 0 once it has failed or timed out
         self._confirmed_attempt = 0  # the highest attempt confirmed so far
         self.sent_at = inf
-        # On the leader: who waits for each confirmation, either the number of a local attempt or a follower's request.
+        # On the leader, this records who waits for each confirmation of leadership. The value is the attempt number for
+        # this node's own reads, or a `RemoteReader` for a follower's reads.
         self._confirming: dict[ReadId, int | RemoteReader] = {}
         self._awaiting_apply: list[tuple[Slot, int]] = []  # the (read index, attempt) pairs of confirmed attempts
 
@@ -62,10 +63,10 @@ class LinearizableReads:
 
     @property
     def needs_attempt(self) -> bool:
-        """Whether a new attempt is needed.
+        """Whether this node must request another read index.
 
-        That is the case if some read is not confirmed, and the latest attempt has failed or began before that read
-        arrived.
+        That is the case if some read is not confirmed, and the latest request (*attempt*) cannot confirm it, because
+        the attempt has failed or began before the read arrived.
         """
         if not self._pending:
             return False

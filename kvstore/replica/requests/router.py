@@ -143,13 +143,15 @@ class Router:
         self._end_backoff_if_due(now)
         if self._awaits_reply:
             self._retry_reads_and_renewals(now)
-        # While decided slots wait to be applied, the overdue writes are probably among them and need no resending.
+        # Do not resend overdue forwards while decided slots wait to be applied. The forwarded writes are probably in
+        # those slots.
         if self._writes.forwards.unanswered and not self._applier.has_backlog:
             self._retry_forwards(now)
 
         if self._renewals.has_queued and self._renewals.send_at <= now:
             self._dispatch_renewals(now)
-        # Retries of these queries need no timer, because heartbeats wake the node often enough.
+        # Ask the leader when delegated leases were last renewed. Retries of these questions need no timer, because
+        # heartbeats wake the node often enough.
         if self._leases.ages.pending:
             self._dispatch_age_queries(now)
         if self._reads.needs_attempt:

@@ -17,13 +17,14 @@ from kvstore.paxos.types import Payload
 from kvstore.state.reader import StoreReader
 
 _LATE_MAX_MS: Final = 600
-"""Between two decisions, all proposed batches together advance the lease clock by at most `tick_ms` plus this margin.
+"""The margin in the limit on how far the lease clock can advance while no slot is decided.
 
-A longer gap between batches means a stall or an outage. No holder could renew its lease during that time, so the rest
-of the gap is not counted.
+All batches that are proposed between two decisions advance the lease clock by at most `tick_ms` plus this margin in
+total. A longer gap means a stall or an outage. No holder could renew its lease during that time, so the rest of the gap
+is not counted.
 
-With the shortest TTL, a gap thus counts as at most 1 s. A holder that renews every third of that TTL always has at
-least 1.5 s left, so no single gap makes its lease expire.
+For example, while a lease with the shortest TTL (2 s) has a deadline, `tick_ms` is 400, so a gap counts as at most 1 s.
+A holder that renews three times per TTL always has at least 1.5 s left, so no single gap makes its lease expire.
 """
 
 
@@ -87,13 +88,15 @@ class Stopwatch:
             if self.downtime and item.slot < self.downtime.batches_end:
                 continue  # replayed from this node's own log
             if item.proposal_id is not None or not isinstance(item.value, Payload):
-                # The slot holds this node's own batch, a no-op or a configuration, so the stopwatch keeps running. Move
-                # `_decided_end` past the slot, so that the lease clock accepts the measured interval even if this node
-                # proposes its next batch in another ballot.
+                # The slot holds this node's own batch, a no-op or a configuration, so the stopwatch keeps running.
+                # Still, move `_decided_end` past the slot. The lease clock ignores a batch's interval unless all
+                # earlier batches of other ballots lie below the batch's `decided_end`. If this node proposes its next
+                # batch in a new ballot, that rule applies to its own earlier batches too.
                 if item.slot == self._decided_end:
                     self._decided_end += 1
-            # The slot holds another node's batch. If there is no leader, this node is only replaying its log, and the
-            # stopwatch keeps running, because that time counts as part of the outage.
+            # The slot holds another node's batch, which normally restarts the stopwatch. But while there is no leader,
+            # the batch is an old one from the log. The stopwatch keeps running in that case, so that it measures the
+            # whole outage.
             elif self._paxos.leader is not None:
                 self._restart(now)
                 return

@@ -18,8 +18,8 @@ from kvstore.state.transactions.put_batch import count_requests
 # A small batch stops waiting for more writes this long after the previous batch was taken. In a busy cluster within one
 # region, batches become due sooner than this anyway.
 _BATCH_INTERVAL_S: Final = 0.025
-# If round trips are long, small batches wait longer, so that at most this many are taken per round trip. That is half
-# of the slots that may be in flight.
+# If round trips are long, small batches wait longer than `_BATCH_INTERVAL_S`, so that at most this many of them are
+# sent per round trip. They thus use at most half of the 16 slots that a leader may have in flight by default.
 _BATCHES_PER_ROUND_TRIP: Final = 8
 
 
@@ -36,7 +36,8 @@ class Write:
     __slots__ = ("attempts", "entry", "is_in_flight", "is_wanted", "request_count", "size_bytes")
 
     def __init__(self, entry: Entry) -> None:
-        # Deeply nested unknown fields could exceed protobuf's depth limit once the entry is wrapped in a slot's value.
+        # Drop unknown protobuf fields, which a client could have nested deeply. Wrapping the entry in a slot's value
+        # adds further levels, and the result could exceed protobuf's depth limit.
         entry.DiscardUnknownFields()
         self.entry = entry
         self.request_count = count_requests(entry)

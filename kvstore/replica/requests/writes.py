@@ -153,7 +153,8 @@ class WriteTracker:
         """Propose a new session, and return the request id of the response, which is `SessionReady`."""
         request_id = self._next_open_request_id
         self._next_open_request_id += 1
-        # Request ids start again from 1 after a restart, so `incarnation`, which grows with each start, is included.
+        # Request ids start again from 1 after a restart. To keep the request unique, it also carries `incarnation`,
+        # which grows with each start.
         request = OpenRetrySession(
             acceptor_id=self._config.acceptor_id,
             incarnation=self._config.incarnation,
@@ -238,7 +239,7 @@ class WriteTracker:
         return True
 
     def forget_applied_forwards(self) -> None:
-        """Release the oldest forwards whose writes all have results, without waiting for their timeout."""
+        """Stop tracking the oldest forwards if all their writes have been applied, without waiting for a timeout."""
         self.forwards.forget_oldest_while(lambda sent: not any(map(self._is_unsettled, sent)))
 
     def _is_unsettled(self, write: Write) -> bool:
@@ -246,7 +247,7 @@ class WriteTracker:
         return _awaits_result(write) or (write.entry.session, write.entry.sequence) in self.abandoned
 
     def resend(self, proposals: Iterable[ProposedBatch]) -> None:
-        """Requeue the pending local entries of `proposals` and of all forwards in flight."""
+        """Requeue this node's unanswered writes from `proposals` and from all batches that it has forwarded."""
         sent = [proposal.local for proposal in proposals] + self.forwards.pop_all()
         self._requeue(list(chain.from_iterable(sent)))
         for local in sent:
@@ -285,9 +286,9 @@ class WriteTracker:
             if session in self._own_sessions:
                 outcome = self._complete(pending.pop(sequence), result)
                 self._complete_sessionless(write, outcome)
-            # The client may also have sent the same puts through another node, grouped into different entries. If the
-            # applied entry has another number of requests, it is such a copy, and the pending write keeps waiting until
-            # its own entry is applied.
+            # A client that retries through another node may group the same puts into different entries. Two entries can
+            # thus have the same first sequence number, but hold different numbers of puts. The result of such an entry
+            # does not fit the pending write, so the write keeps waiting until its own entry is applied.
             elif write.request_count == count_requests(entry):
                 outcome = self._complete(pending.pop(sequence), result)
                 by_session.setdefault(session, []).append((sequence, outcome))
@@ -418,8 +419,9 @@ class Proposals:
         self.stopwatch.stamp(origin, now)
         self._stamp_time(origin)
 
-        # The batch is applied under the rules of this cluster version. The version comes from the slot's configuration,
-        # on which all leaders agree, so the rules change at one slot and never change back.
+        # Record the cluster version under whose rules the batch is to be applied. The version is taken from the
+        # configuration in effect at the batch's slot, on which all leaders agree. So whichever leader proposes, all
+        # batches before a certain slot use the old version, and all batches from that slot on use the new version.
         proposal.batch.version = ClusterConfiguration.of(self._paxos.proposal_configuration).version
         value = proposal.batch.SerializeToString()
         proposal_id = self._paxos.propose(value, now, awaited_by=proposal.forwarded_by)
@@ -427,7 +429,7 @@ class Proposals:
 
     def propose_entries(self, entries: Sequence[Entry], now: float) -> ProposedBatch:
         """Propose entries that the leader itself has created, at once and ahead of the queued writes. See `propose`."""
-        # With an empty `local`, the entries are not resent if they are lost.
+        # `local` lists the writes to resend if the proposal is lost. It is left empty, so these entries are not resent.
         proposal = ProposedBatch(CommandBatch(entries=entries), local=[])
         self.propose(proposal, now)
         return proposal

@@ -21,6 +21,7 @@ from kvstore.replica.storage.quota import HistoryLimit, Quota
 from kvstore.state.reader import StoreReader
 
 # History is compacted in steps of 1/_STEPS of its limit, whether the limit is an age, a number of revisions or a size.
+# For example, with a retention of 8 hours, the history expires one hour at a time.
 _STEPS: Final = 8
 _REVISIONS_STEP_MIN: Final = 1000  # fewest revisions between two compactions, if retention is by revisions
 
@@ -77,7 +78,8 @@ class CounterSampler:
     def resume(self, *, paused_s: float) -> None:
         """Continue after a pause of `paused_s`, which does not count towards the age of the samples.
 
-        The next `poll` returns the last result again, unless it has a newer result.
+        The value that `poll` last returned is put back, so the next `poll` returns it again unless a newer sample has
+        become old enough.
         """
         self._samples = deque(_Sample(taken_at + paused_s, value) for taken_at, value in self._samples)
         if self._last_returned is not None:
@@ -141,7 +143,8 @@ class AutoCompactor:
     def resume(self, *, paused_s: float) -> None:
         """Continue after a change of leader. `paused_s` is how long there was no leader.
 
-        `poll` may then return its last revision again, because the old leader may not have proposed that compaction.
+        After this call, `poll` may return a revision that has expired before, because the old leader may have failed
+        before it proposed that compaction.
         """
         self._proposed_revision = 0
         if self._sampler is not None:

@@ -93,7 +93,7 @@ def _evict_oldest(by_slot: dict[Slot, Any]) -> None:
 
 def corrupt_alarm_entry(acceptor_id: AcceptorId, *, deactivate: bool = False) -> Entry:
     """Return the idempotent entry that activates or deactivates a node's CORRUPT alarm."""
-    # The principal marks the entry as the node's own request, which passes every permission check.
+    # `INTERNAL_PRINCIPAL` marks the entry as the node's own request, which passes every permission check.
     action = AlarmRequest.DEACTIVATE if deactivate else AlarmRequest.ACTIVATE
     return Entry(
         principal=INTERNAL_PRINCIPAL,
@@ -118,8 +118,8 @@ class CorruptionCheck:
         self._write = write
         self._digests = DigestTable(acceptor_id)
         self._alarm = AlarmMember(memberID=node_id_of(acceptor_id), alarm=CORRUPT)
-        # The slot of the check that the latest activation of a CORRUPT alarm triggered. An earlier check cannot clear
-        # this node's alarm.
+        # Each activation of a CORRUPT alarm triggers a comparison of hashes. This is the slot of the latest such
+        # comparison. A match at an earlier slot does not clear this node's alarm.
         self._alarm_slot = Slot(0)
         self._last_split_slot: Slot | None = None  # the last check that raised the alarm for lack of a majority
         self._last_cleared_slot: Slot | None = None  # the last check that cleared the alarm

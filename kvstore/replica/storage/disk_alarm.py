@@ -38,8 +38,9 @@ class DiskAlarmProposer:
         live_voters = [voter for voter in configuration.voters if not progress.is_silent(voter, now)]
         out_of_disk = [voter for voter in live_voters if voter in verdicts and not verdicts[voter].has_room]
 
-        # A new leader has yet to hear from some voters. It changes the alarm only if their reports could not alter the
-        # outcome.
+        # A new leader has not heard from all voters yet, so it does not know every voter's disk space. It clears the
+        # alarm only if a quorum has reported enough space. It raises the alarm only if there would be no such quorum
+        # even if all the unknown voters had enough space.
         with_room = [voter for voter in live_voters if voter not in out_of_disk]
         known_with_room = [voter for voter in with_room if voter in progress.reports]
         if len(known_with_room) >= configuration.quorum_size:

@@ -35,31 +35,40 @@ _GC_OWED_BYTES_MAX: Final = 4 * _COMMIT_BYTES_MAX  # bounds the wait of the writ
 class GarbageCollectionScheduler:
     """Deletes compacted rows and then vacuums free pages, in steps small enough not to delay clients.
 
-    Nothing is applied during a checkpoint. Collection makes checkpoints longer, by an amount that depends on the disk
-    and on how scattered the rows are. The store estimates the resulting disk writes in `ScatteredWrites`. This
-    scheduler first allows few such writes per checkpoint, and then adapts the limit so that a checkpoint takes
-    `_GC_CHECKPOINT_S`. After each checkpoint, it pauses for twice the checkpoint's duration, to leave the disk to
-    clients.
+    No slot is applied during a checkpoint, so checkpoints must stay short. Garbage collection makes them longer, by an
+    amount that depends on the disk and on how scattered the deleted rows are. The store estimates in `ScatteredWrites`
+    how many separate disk writes the deletions add to the next checkpoint, and this scheduler limits that number. The
+    limit starts low, and is then adapted so that a checkpoint takes about `_GC_CHECKPOINT_S`. After each checkpoint,
+    collection pauses for twice the checkpoint's duration, to leave the disk to clients.
 
-    Writes can outrun that pace. From `Pressure.KEEP_PACE` on, collection does not pause, and must delete two bytes for
-    each byte that is written, however scattered the rows are. The bytes that it has yet to delete are *owed*. The
-    second byte wins back the room that was lost during a backup or a snapshot.
+    Clients can produce garbage faster than it is collected at that pace. Once the garbage reaches the level
+    `Pressure.KEEP_PACE`, collection is *urgent*. It no longer pauses, and it must delete two bytes for each byte that
+    is written, even if that exceeds the limit on disk writes. The bytes that it has yet to delete are *owed*. Deleting
+    one byte per written byte would only stop the garbage from growing. The second byte removes the garbage that piled
+    up while collection was paused for a backup or a snapshot.
     """
 
     def __init__(self, store: StoreMaintainer, quota: Quota) -> None:
         self._store = store
         self._quota = quota
-        self._compacted_revision = store.compacted_revision  # as of the previous step
-        self._key_change_count = store.key_change_count  # its growth measures the write rate
+        self._compacted_revision = store.compacted_revision  # the store's compacted revision at the previous step
+        self._key_change_count = store.key_change_count  # the count at the previous step, to measure the write rate
         self._written_bytes = self._count_written_bytes()
         self._writes = store.scattered_writes
         self._writes.limit = float(_GC_WRITES_MIN)
-        self._writes_max = float(_GC_WRITES_MIN)  # the adapted limit, which each step copies to `_writes.limit`
-        self.next_deadline = -inf  # resumes a collection that a restart interrupted
+        # The limit on disk writes per checkpoint, as adapted to this disk. Each step copies it to `_writes.limit`.
+        self._writes_max = float(_GC_WRITES_MIN)
+        # When the next step is due, or inf while collection is idle. The first step is due at once, because a restart
+        # may have interrupted a collection.
+        self.next_deadline = -inf
 
     @property
     def must_wake(self) -> bool:
-        """Whether collection is idle but has work: a new compaction, or a checkpoint for a client's `Defragment`."""
+        """Whether collection is idle, but has new work.
+
+        There is new work after a compaction. There is also work if a client's request, such as `Defragment`, has freed
+        space up to the limit on disk writes, because that request can continue only after a checkpoint.
+        """
         is_compacted = self._store.compacted_revision != self._compacted_revision
         return self.next_deadline == inf and (is_compacted or self._writes.is_at_limit)
 
@@ -101,36 +110,48 @@ class GarbageCollectionScheduler:
         return self._writes.count >= self._writes.limit
 
     def _charge_for_new_rows(self, *, is_urgent: bool) -> None:
-        """While collection is urgent, make it owe two bytes for each byte written since the previous call."""
+        """Update `owed_bytes`, the amount of garbage that must be deleted to make up for new writes.
+
+        While collection is urgent, add two bytes for each byte that was written since the previous call. Otherwise
+        nothing is owed.
+        """
         written_bytes = self._count_written_bytes()
-        new_bytes = max(written_bytes - self._written_bytes, 0)  # a snapshot restarts the count
+        new_bytes = max(written_bytes - self._written_bytes, 0)  # installing a snapshot can lower the total
         self._written_bytes = written_bytes
         owed_bytes = max(self._writes.owed_bytes, 0) + 2 * new_bytes
         self._writes.owed_bytes = min(owed_bytes, _GC_OWED_BYTES_MAX) if is_urgent else 0
 
     def _count_written_bytes(self) -> int:
-        """Return a running total of row bytes, whose growth shows how much has been written."""
+        """Return a running total of the bytes in rows. Its growth between two calls is the amount that was written."""
         index = self._store.key_index
         return index.live_bytes + index.history_in_database.total_bytes
 
     def on_checkpointed(self, now: float, *, duration_s: float) -> None:
-        """Adapt the pace to a checkpoint that has just ended."""
+        """Adapt the limit on disk writes to the duration of the checkpoint that has just ended, and start a pause.
+
+        Neither is done if collection is idle, or has added only a few disk writes to the checkpoint.
+        """
         if self._writes.count >= _GC_WRITES_MIN and self.next_deadline < inf:
             factor = _GC_CHECKPOINT_S / max(duration_s, _GC_CHECKPOINT_S / 2)  # the factor is at most 2
             self._writes_max = max(self._writes.count * factor, _GC_WRITES_MIN)
-            self._writes.limit = 0  # pauses collection until the next step, even if a client has asked for it
+            # A limit of 0 stops all deletion until the next step, including deletion that a client has requested.
+            self._writes.limit = 0
             self.next_deadline = now + 2 * duration_s
         self._writes.clear()
 
 
 class DiskScheduler:
-    """Schedules the work on this node's files. `first_slot` and `log_bytes` describe the log at start-up.
+    """Schedules this node's commits, checkpoints, garbage collection and log truncation.
 
-    `commit` is `Replica.commit_state`.
+    The slots that several iterations of the loop have applied are committed together, in one SQLite transaction.
+    Delaying the commit is safe because the log is the durable copy: if a crash loses uncommitted slots, they are
+    applied again. A commit in every iteration would only add latency, and would write the rows of frequently changed
+    keys more often.
 
-    The slots that several iterations of the loop have applied are committed in one SQLite transaction. The log is the
-    durable copy, and slots lost in a crash are applied again. Committing every iteration would only add latency and
-    rewrite the rows of frequently changed keys.
+    Args:
+        commit: Commits the applied slots. This is `Replica.commit_state`.
+        first_slot: The oldest slot in the log at start-up.
+        log_bytes: The size of the log at start-up.
 
     Attributes:
         due_at: When to call `prepare_truncation` and `run_due`.
@@ -167,22 +188,28 @@ class DiskScheduler:
 
     @property
     def is_collection_owed(self) -> bool:
-        """Whether garbage collection has yet to make up for the last writes, so that the next ones should wait."""
+        """Whether new writes should wait, because garbage collection has not yet made up for the previous writes."""
         return self._store.scattered_writes.owed_bytes > 0
 
     def wake_collector(self, now: float, *, has_history_grown: bool) -> None:
-        """Make garbage collection due if it has new work, or may have become urgent."""
+        """Make garbage collection due now if it has new work, or if the history has grown.
+
+        A history that has grown may have made collection urgent.
+        """
         if has_history_grown or self._collector.must_wake:
             self.due_at = now
 
     def on_applied(self, now: float, *, size_bytes: int, is_idle: bool) -> None:
         """Record that this iteration of the node's loop applied slots with a total size of `size_bytes`.
 
-        `is_idle` says that the slots only renewed leases or advanced their clock.
+        `is_idle` says that the slots only renewed leases or advanced the lease clock. Such slots may wait longer for
+        their commit.
         """
         self._uncommitted_bytes += size_bytes
         has_many_rows = self._store.changes_since_sqlite_commit >= _COMMIT_ROWS_MAX
-        is_collecting = self._collector.next_deadline < inf  # its deletions would pile up in the open transaction
+        # During garbage collection, do not use the long commit interval, because the deletions would pile up in the
+        # open transaction.
+        is_collecting = self._collector.next_deadline < inf
         if has_many_rows or self._uncommitted_bytes >= _COMMIT_BYTES_MAX:
             commit_at = now
         elif is_idle and not is_collecting:
@@ -198,14 +225,15 @@ class DiskScheduler:
             self.due_at = now
 
     def on_snapshot_installed(self) -> None:
-        """Have the slots that the snapshot covers truncated."""
+        """Schedule the truncation of the log up to the end of the snapshot that has just been installed."""
         self.log_retention.on_snapshot_installed(Slot(self._store.applied_end))
         self.due_at = -inf
 
     def prepare_truncation(self) -> Slot | None:
-        """Return the slot below which to truncate the log now, or None.
+        """Return the slot below which to truncate the log now, or None if no truncation is due.
 
-        Slots may be deleted only once the state that results from them is durable. Until then, request a checkpoint.
+        Slots may be deleted only once the state that results from them is durable. If a truncation has to wait for
+        that, request a checkpoint and return None.
         """
         target = self.log_retention.first_slot
         if target == self._truncation_target:
@@ -217,7 +245,10 @@ class DiskScheduler:
         return target
 
     def run_due(self, now: float, *, is_leader: bool) -> None:
-        """Run the due tasks. Call this only in the store's `WRITABLE_PHASES`."""
+        """Collect garbage, commit and request a checkpoint, each if it is due.
+
+        Call this only while the store's phase is one of `WRITABLE_PHASES`, and so not during a slot or a checkpoint.
+        """
         has_collected = self._collector.run_due(now, is_leader=is_leader)
         if now >= self._commit_at:
             self._commit()
@@ -232,7 +263,10 @@ class DiskScheduler:
             self.due_at = min(self._collector.next_deadline, self._commit_at)
 
     def begin_checkpoint(self, now: float) -> Callable[[], None]:
-        """Commit, and return the job of `StoreMaintainer.begin_checkpoint`."""
+        """Commit the applied slots, and return the function that performs the checkpoint.
+
+        Run that function outside the loop, because it waits for the disk. Call `end_checkpoint` once it has returned.
+        """
         self.needs_checkpoint = False
         self.checkpointing_since = now
         self._commit_at = inf
@@ -241,7 +275,7 @@ class DiskScheduler:
         return self._store.begin_checkpoint()
 
     def end_checkpoint(self, now: float) -> None:
-        """Continue with the tasks that have waited for the checkpoint."""
+        """Record that the checkpoint has ended, and make the tasks that have waited for it due."""
         self._collector.on_checkpointed(now, duration_s=now - self.checkpointing_since)
         self.checkpointing_since = inf
         self._store.end_checkpoint()

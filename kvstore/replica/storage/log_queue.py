@@ -83,7 +83,7 @@ class LogQueue:
         self._first_slot = first_slot
 
     def store_configuration(self, configuration: ClusterConfiguration) -> None:
-        """Queue a newer configuration."""
+        """Queue a newer membership configuration, to be stored with the log."""
         self._configuration = configuration
 
     @property

@@ -73,7 +73,7 @@ class Maintainer:
         self._quota = quota
         self._time_ms = time_ms
         self.compactor = AutoCompactor(config.history, store, quota)
-        # Finds `applied_end` as it was one session TTL ago.
+        # Tells what `applied_end` was one session TTL ago. A session that no slot has used since then is expired.
         self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
 
         self._has_recalled = False  # whether the compactor has read the ages of the existing revisions
@@ -115,9 +115,10 @@ class Maintainer:
             self._corruption_check.recheck(now)
 
     def _persist_configuration(self, newest: EffectiveConfiguration) -> None:
-        """Have the state checkpointed once `newest` has taken effect, and then report its epoch to the leader.
+        """Make the configuration `newest` durable in the state, and report its epoch to the leader.
 
-        The leader holds back the next membership change until a quorum has reported that epoch.
+        Once `newest` has taken effect, this requests a checkpoint. A later call, after the checkpoint, reports the
+        epoch. The leader holds back the next membership change until a quorum has reported that epoch.
         """
         if self._store.durable_end >= newest.from_slot:
             publish(self._paxos, durable_epoch=newest.configuration.epoch)
@@ -139,9 +140,10 @@ class Maintainer:
             self._compact(now)
 
     def _has_history_grown(self) -> bool:
-        """Return whether the history has grown so much that its budget must be checked at once.
+        """Return whether the history has grown so much that the need for a compaction must be checked at once.
 
-        Fast writes could otherwise exceed the budget by far before the timer of `propose_due` fires.
+        Otherwise, under fast writes, the history could grow far beyond the space that the quota leaves for it before
+        the timer of `propose_due` fires.
         """
         return self._store.key_index.history_in_database.total_bytes >= self._next_history_bytes
 

@@ -46,16 +46,20 @@ _HISTORY_SHARE_MIN: Final = 1 / 64
 # The rate to which writes are slowed at `Pressure.SAVE_ROOM`. It is about a tenth of the rate at which a small machine
 # sends a snapshot.
 _SLOWED_BYTES_PER_S: Final = 4 << 20
-# Of the memory that the current keys leave free under the key index's quota, history must leave this fraction unused.
+# The key index's quota limits memory. Part of that memory is left free by the current keys, and history may use all of
+# that part except for this fraction.
 _INDEX_RESERVE_SHARE: Final = 1 / 4
 
 
 class Pressure(IntEnum):
-    """How much of the reserve is taken by garbage, in eighths. Writes are refused once the reserve is full.
+    """How urgent garbage collection is. Each value is the number of eighths of the reserve that garbage has filled.
 
-    Under a heavy write load, the garbage levels off at `KEEP_PACE`. The part of the reserve from there to
-    `ABORT_TRANSFERS` is for the writes that arrive during a transfer (a backup or a snapshot), because a transfer
-    pauses garbage collection.
+    The *reserve* is the extra space that a quota allows for garbage (see the module's docstring). Writes are refused
+    once the reserve is full.
+
+    Under a heavy write load, the garbage levels off at `KEEP_PACE`. A transfer (a backup or a snapshot) pauses garbage
+    collection. The writes that arrive during a transfer may therefore fill the reserve further, up to
+    `ABORT_TRANSFERS`.
     """
 
     NONE = 0
@@ -72,7 +76,8 @@ def _pressure(*, garbage_bytes: int, room_bytes: float, reserve_bytes: float) ->
     room_bytes = max(room_bytes, 0)
     if not garbage_bytes or room_bytes >= reserve_bytes:
         return Pressure.NONE
-    # Garbage collection can free at most `garbage_bytes`, so leave out the part of the reserve that other rows take.
+    # Part of the reserve may be taken by rows that are not garbage. Garbage collection cannot free that part, so
+    # measure the pressure against the rest of the reserve: the free space plus the garbage.
     reserve_bytes = min(reserve_bytes, room_bytes + garbage_bytes)
     eighths = 8 * (1 - room_bytes / reserve_bytes)
     return max(level for level in Pressure if level <= eighths)
@@ -104,7 +109,11 @@ class Quota:
         self.history_bytes_min = min(self._database_history_min, self._index_history_min)
 
     def required_bytes(self) -> int:
-        """Return the size in use of the database, not counting the history that would be compacted early for writes."""
+        """Return the bytes that count against the database's quota.
+
+        These are the current data and the history that must be kept. History that would be compacted early to free
+        space for writes is left out.
+        """
         protected_history_bytes = min(self._store.history_bytes(), self._database_history_min)
         return self._store.live_bytes() + int(protected_history_bytes)
 
@@ -156,10 +165,11 @@ class Quota:
         return max(on_database, on_index)
 
     def delay_after_s(self, batch: CommandBatch) -> float:
-        """Return how long the next batch must wait after this one, so that a running transfer has time to finish.
+        """Return how long the next batch must wait after this one, so that a backup or snapshot has time to finish.
 
-        Garbage collection is paused during a transfer, so fast writes would fill the reserve. The delay does not depend
-        on the transfer's speed, because a slow receiver could then stop all writes.
+        Garbage collection is paused while a backup or a snapshot is being sent, so fast writes would fill the space
+        that is reserved for garbage. Writes are therefore slowed to a fixed rate. If the rate followed the speed of the
+        transfer instead, a slow receiver could stop all writes.
         """
         if not self._store.is_garbage_collection_paused or self.pressure() < Pressure.SAVE_ROOM:
             return 0.0
@@ -181,8 +191,9 @@ class Quota:
         config = self._config
         store = self._store
         is_out_of_space = store.alarms.active and self._has_alarm()
-        # Do not reject the batch if an unapplied batch may clear the alarm. A follower can apply that batch, and tell
-        # its client that the alarm is cleared, before the leader has applied it.
+        # While the NOSPACE alarm is active, the batch may add nothing. But make an exception if an unapplied batch may
+        # clear the alarm. A follower can apply that batch, and tell its client that the alarm is cleared, before the
+        # leader has applied it. The client's next write must not be rejected.
         if is_out_of_space and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
@@ -198,8 +209,9 @@ class Quota:
             if usable_bytes >= _AMPLE_ROOM_BYTES:
                 return
             batch.quota_room.size_bytes = max(0, int(usable_bytes) - self._added_bytes(unapplied))
-            # This uses `room_bytes`, from which the unapplied batches are not subtracted. A write that overwrites a key
-            # takes extra space only until it is applied, because the old value then becomes history that can yield.
+            # Find out whether compacting history early could still free space. This deliberately uses `room_bytes`,
+            # which ignores the unapplied batches, because they may need their space only briefly. For example, once a
+            # write that overwrites a key is applied, the old value becomes history, which can be compacted.
             can_yield = min(store.history_bytes(), room_bytes) > self._database_history_min
         else:
             return
@@ -218,8 +230,9 @@ class Quota:
         auth = self._store.auth
         index = self._store.key_index
         entries: Iterable[Entry] = (entry for pending in unapplied for entry in pending.entries)
-        # Count all entries if an unapplied batch may change permissions. A follower can apply a new permission, and
-        # accept a write that needs it, before the leader has applied the permission.
+        # Leave out the denied entries only if no unapplied batch may change permissions. A follower can apply a new
+        # permission, and accept a write that needs it, before the leader has applied the permission. The leader would
+        # wrongly expect that write to be denied.
         if auth.is_enabled and not any(map(_may_change_permissions, unapplied)):
             entries = _without_denied(entries, auth)
         return sum(added_bytes(entry, index) for entry in entries)
@@ -244,11 +257,15 @@ def _may_end_alarm(batch: CommandBatch) -> bool:
 
 
 def _reject_without_logging_values(batch: CommandBatch) -> None:
-    """Let a batch add 0 bytes and strip its values, so that writes retried during NOSPACE do not fill the logs.
+    """Let a batch add 0 bytes, and strip the values from its puts.
 
-    If the logs filled the disks, even deletes could not be logged. The writes must still go through the log, because a
-    retry of a write that was applied earlier must get its cached response. The limit of 0 bytes ensures that every
-    other stripped write is rejected, even if the alarm is cleared before the batch is applied.
+    This is used while the NOSPACE alarm is active. Clients may keep retrying their writes, and the values would fill
+    the logs and so the disks. Even deletes could then no longer be logged.
+
+    The leader cannot simply drop the writes. One of them may be the retry of a write that was applied earlier, and the
+    retry gets its cached response only by going through the log. Every other stripped write is rejected because of the
+    limit of 0 bytes, even if the alarm is cleared before the batch is applied. So no put is ever applied without its
+    value.
     """
     batch.quota_room.SetInParent()
     for entry in batch.entries:

@@ -124,7 +124,7 @@ def _client_command(config: ServerConfig) -> str:
         endpoint = f"127.0.0.1:{address.port}" if is_wildcard(address.host) else str(address)
         return shlex.join(["kv-client", "--endpoints", endpoint, "status"])
 
-    # Use the advertised host name, for which the certificate is valid. The node may listen under another name.
+    # The host name on which the node listens may not be in its certificate, so use the advertised host name.
     first_url = config.advertise_client.split(",")[0]
     _scheme, _, host_and_port = first_url.rpartition("://")
     endpoint = f"https://{host_and_port}"
@@ -141,7 +141,8 @@ def _client_command(config: ServerConfig) -> str:
 def _advise_on_moved_members(config: ServerConfig, configuration: ClusterConfiguration) -> str:
     """Return advice for the operator on how to reconnect members whose addresses have changed.
 
-    If the flags give other nodes new addresses, the advice spells out the whole `--peer-addresses` value.
+    If this node's flags already have a new address for another member, the advice includes the complete value for
+    `--peer-addresses`. Otherwise it shows a placeholder.
     """
     stored = {node_id_of(member): address for member, address in configuration.addresses.items()}
     given = {node_id: str(address) for node_id, address in (config.peers | config.peer_addresses).items()}
@@ -169,7 +170,9 @@ async def publish_member(config: ServerConfig, node: Node) -> None:
         except ApiError as error:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
-                raise  # a write that is cancelled before it was proposed raises ApiError, not CancelledError
+                # This task is being cancelled. A write that has not been proposed yet reports its cancellation as
+                # `ApiError` instead of `CancelledError`, so do not retry.
+                raise
             logger.debug("publishing member attributes failed; will retry", extra={"reason": error})
             await asyncio.sleep(_PUBLISH_RETRY_S)
 
@@ -181,9 +184,10 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
     """
     address = str(config.advertise_peer)
     is_wildcard_host = is_wildcard(config.peers[config.node_id].host)
-    # Update the address if --advertise-peer or --peer-addresses sets it. Also update it if this node is the only
-    # member, and nodes that join later could not dial its listed address. That is the case if the node has a wildcard
-    # host, or was first started on the default address.
+    # The member list is updated in two cases:
+    # - --advertise-peer or --peer-addresses gives this node's address.
+    # - This node is the only member, and has a wildcard host or is still listed at the default address (127.0.0.1).
+    #   Nodes that join later might be unable to dial the listed address.
     addresses = list(node.configuration().addresses.values())
     is_alone_and_unreachable = len(addresses) == 1 and (is_wildcard_host or addresses == [str(DEFAULT_PEER)])
     should_update = config.node_id in config.peer_addresses or is_alone_and_unreachable
@@ -205,9 +209,10 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
                 logger.info("updated this node's peer address", extra={"address": address, "previous": listed_address})
                 return
             if listed_address in map(str, config.peer_addresses.values()):
-                # Another node has moved to this node's old address. If the two have swapped addresses, each waits for
-                # the other to release its old address, because no two members may have the same address string. To
-                # break that deadlock, temporarily register the new address with a leading zero in the port.
+                # Another node has moved to this node's old address, so the two nodes may have swapped addresses. No two
+                # members may be listed with the same address string, so each node would wait forever for the other to
+                # release its old address. To break that deadlock, temporarily register the new address with a leading
+                # zero in the port (`host:02380`). That is the same address, but a different string.
                 respelled = f"{config.advertise_peer.host}:0{config.advertise_peer.port}"
                 await node.change_members(UpdateMember(config.node_id, respelled))
             logger.warning("cannot update this node's peer address; will retry", extra={"reason": refusal.message})
@@ -228,7 +233,7 @@ def _warn_of_other_address(config: ServerConfig, configuration: ClusterConfigura
 
 
 async def warn_while_unreachable(config: ServerConfig, node: Node, transport: PeerTransport) -> None:
-    """Log a warning for as long as a peer rejects this node because the peer cannot connect back to it."""
+    """Warn repeatedly while a peer rejects this node because the peer cannot reach this node's listed address."""
     while True:
         peers = transport.unconfirmed_by
         await asyncio.sleep(PERSISTENT_S)
@@ -252,7 +257,7 @@ async def warn_while_unreachable(config: ServerConfig, node: Node, transport: Pe
 
 
 async def warn_of_copies(config: ServerConfig, transport: PeerTransport) -> None:
-    """Log a warning for as long as a calling process claims to be a member, but is not at that member's address."""
+    """Warn repeatedly while a process connects as a member, but does not answer at that member's listed address."""
     while True:
         callers = transport.unconfirmed_callers.persistent(time.monotonic())
         for caller in callers:

@@ -28,7 +28,7 @@ _RETRY_S: Final = 30.0  # the pause after a copy has failed, or could not be mad
 
 
 async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace) -> None:
-    """Move to a copy of `state_db` whenever a reader makes its WAL grow too large, until cancelled."""
+    """Switch to a copy of `state_db` whenever another program's read makes the WAL grow too large, until cancelled."""
     store = node.store
     wal = Path(f"{state_db}-wal")
 

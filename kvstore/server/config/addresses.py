@@ -81,7 +81,7 @@ DEFAULT_PEER = Address("127.0.0.1", 2380)
 
 
 def pairs_on_one_host(pairs: Iterable[tuple[Address, Address]]) -> list[tuple[Address, Address]]:
-    """Return the pairs whose hosts are equal, or have an IP address in common according to `resolve_promptly`."""
+    """Return the pairs whose two hosts are equal, or resolve to a common IP address. This resolves host names."""
     pairs = list(pairs)
     differently_named = [(one, other) for one, other in pairs if one.host != other.host]
     ips_by_host = resolve_promptly(chain.from_iterable(differently_named))
@@ -106,11 +106,11 @@ def resolve_promptly(addresses: Iterable[Address], timeout_s: float = _LOOKUP_TI
 def find_shared_addresses(
     name: Address, listeners: Collection[Address] = (), timeout_s: float = _LOOKUP_TIMEOUT_S
 ) -> list[Address]:
-    """Return the sorted addresses of `name` if the name may stand for several nodes, and otherwise an empty list.
+    """Return the sorted addresses of `name` if it is a *shared name*, and otherwise an empty list.
 
-    A name may stand for several nodes if it resolves to several IP addresses of one family (IPv4 or IPv6), and this
-    node's `listeners` do not listen on all of those addresses. It is then called a *shared name*. IPv4 is checked
-    before IPv6, because nodes bind and dial IPv4 first. This function resolves names.
+    A shared name is a host name that may stand for several nodes. It resolves to several IP addresses of one family
+    (IPv4 or IPv6), and at least one of those addresses is not among this node's `listeners`. IPv4 is checked before
+    IPv6, because nodes bind and dial IPv4 first. This function resolves names.
     """
     if name.host == "localhost":
         return []

@@ -4,14 +4,14 @@ The full form of a list is `1=a:2380,2=b:2380,3=c:2380`. Throughout this module,
 another flag gives it, and otherwise None. A *remedy* is a corrected set of flags that an error suggests. A *shared
 name* is a host name that resolves to the addresses of several nodes.
 
-`--peers` may leave out the ids, and may leave out this node, so this module must infer what the list means. A wrong
-inference cannot create a wrong cluster of several nodes, because a bootstrap needs every listed node to hold the same
+`--peers` may leave out the ids, and may leave out this node, so this module must infer what the list means. If the list
+has several nodes, a wrong inference is harmless, because those nodes found a cluster only if they all have the same
 list. For example, suppose that each node lists only the other nodes, and this module mistakes those lists for complete
-lists. Every node then has a different list, so no cluster forms.
+lists. Every node would have a different list, so no cluster would form.
 
-A list of one node has no such protection, because that node needs nobody's agreement to found a cluster. Such a list
-must therefore give the node's id, and is never inferred. Nor is it ever suggested in a remedy: if the operator followed
-that remedy on every node of a cluster, each node would found its own cluster.
+A list of one node has no such protection, because that node needs nobody's agreement to found a cluster. This module
+therefore accepts a cluster of one node only if the list gives the node's id. It also never suggests a list of one node
+in a remedy: if the operator followed that remedy on every node of a cluster, each node would found its own cluster.
 """
 
 import itertools
@@ -29,7 +29,8 @@ from kvstore.server.config.addresses import (
 )
 from kvstore.server.config.settings import ConfigError, Remedy
 
-_STANDARD_CLIENT_PORTS: Final = range(2379, 65536, 10)  # the ports of nodes 1, 2 and so on, as in `kv-cluster`
+# The client ports that `kv-cluster` uses: 2379 for node 1, 2389 for node 2, and so on.
+_STANDARD_CLIENT_PORTS: Final = range(2379, 65536, 10)
 _UNPRIVILEGED_PORTS: Final = range(1024, 65536)
 _LIST_ADVICE: Final = "give every node the same list, with the ID=HOST:PORT of all nodes, even if there is only one"
 # A lenient form of an entry, in which every part is optional: a label (`node1=`, `node1@` or `1:`), a URL scheme, a
@@ -142,11 +143,12 @@ def remedy_for_shared_name(
 def default_client_port(peers: Mapping[NodeId, Address], node_id: NodeId) -> int:
     """Return a node's default client port, which is usually its peer port minus 1.
 
-    If two peers on one host have consecutive ports, that rule would give one node the other's peer port. The result is
-    then the node's standard client port: 2379 for node 1, 2389 for node 2, and so on.
+    That rule fails if two nodes on one host have consecutive peer ports. With 5001 and 5002, for example, the second
+    node's client port would be the first node's peer port. In such a cluster, every node uses its *standard* client
+    port instead: 2379 for node 1, 2389 for node 2, and so on.
 
     Raises:
-        ConfigError: If there is no such port.
+        ConfigError: If neither rule gives a valid port.
     """
     pairs = itertools.permutations(peers.values(), 2)
     consecutive = [(lower, upper) for lower, upper in pairs if lower.port == upper.port - 1]

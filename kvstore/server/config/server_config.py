@@ -45,8 +45,8 @@ WATCH_PROGRESS_INTERVAL = "10m"
 WATCH_PROGRESS_HELP = "Interval between progress notifications on idle watches, such as 5s. At least 100ms."
 
 _DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}
-# With the default retention, up to this much history is kept however old it is. That is at most 275,000 rows, which add
-# less than a second to a node's start-up time.
+# Without --auto-compaction-retention, a node keeps up to this much history, even if it is older than the default
+# retention above. This size amounts to at most 275,000 rows, which add less than a second to the start-up time.
 _QUIET_HISTORY_MIB = 32
 _SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
@@ -341,8 +341,9 @@ class ServerConfig:
 
     # Derived from the settings, or set by `kvstore-etcd`
     may_bootstrap: bool  # if true, a node without a cluster forms one with `peers`; if false, it joins one
-    # If true, the node refuses to start with an empty data directory. It may have belonged to a cluster with members
-    # that --peers does not list, and starting empty would then found a second cluster.
+    # If true, the node refuses to start with an empty data directory. This is set if the flags suggest that the node
+    # belonged to a cluster with members that --peers does not list. Such a node would found a second cluster if it
+    # started empty.
     needs_data: bool
     client_tls: TlsConfig | None
     peer_tls: TlsConfig | None
@@ -393,7 +394,10 @@ class ServerConfig:
         return self.embedded_socket is not None and not self.hold_cluster_version
 
     def find_local_client_port(self) -> int:
-        """Return a client port without TLS that is on the same host as this node's peer port, or 0 if there is none."""
+        """Return a plaintext client port on the same host address as this node's peer port, or 0 if there is none.
+
+        If a local client connects to the peer port by mistake, the node tells it this port.
+        """
         if self.listen_peer is None or self.client_tls is not None:
             return 0
         peer = DEFAULT_PEER if is_wildcard(self.listen_peer.host) else self.listen_peer
@@ -468,7 +472,8 @@ def _check_membership_flags(given: SimpleNamespace) -> None:
         raise ConfigError("--auto-join needs --peers with all nodes, and cannot be combined with --join or --replace")
     if may_replace and not os.path.isabs(given.data_dir or ""):
         flag = "--auto-join" if given.auto_join else "--replace"
-        # Do not suggest an absolute path: it would be derived from the working directory, which may already be wrong.
+        # The error suggests no absolute path. Such a path would have to be derived from the working directory, and this
+        # process may have been started in the wrong one.
         raise ConfigError(
             f"{flag} needs --data-dir with an absolute path. With a relative path, a node that is started from "
             "another working directory would find no data and join as its own replacement. Its real data directory "
@@ -551,8 +556,8 @@ def _listen_peer_flag(given: SimpleNamespace, *, has_moved: bool) -> str:
 def _check_start_without_peers(given: SimpleNamespace, *, has_address: bool) -> None:
     """Check the flags of a node that has no `--peers`, and raise `ConfigError` if it cannot start.
 
-    The node can start if it may found a cluster by itself. Otherwise it needs its own peer address (`has_address`), and
-    either `--join` or a data directory from an earlier run.
+    A node that may found a cluster by itself needs no further flags. Any other node needs two things: a flag that gives
+    its own peer address (`has_address`), and either `--join` or a data directory from an earlier run.
     """
     if given.may_bootstrap:
         return
@@ -585,7 +590,10 @@ def _resolve_client_listeners(given: SimpleNamespace, *, has_id: bool, is_alone:
 
 
 def _resolve_urls(given: SimpleNamespace, tls: TlsConfig | None) -> None:
-    """Set the fields whose schemes depend on the client port's `tls`."""
+    """Set `advertise_client`, `join`, `listen_metrics` and `plaintext_addresses` in `given`.
+
+    `tls` holds the client port's TLS settings, on which the URL schemes depend.
+    """
     scheme = "http" if tls is None else "https"
     listeners = (given.listen_client, *given.extra_listen_client)
     default_urls = ",".join(f"{scheme}://{address}" for address in listeners if not address.is_unix)
@@ -603,7 +611,10 @@ def _resolve_urls(given: SimpleNamespace, tls: TlsConfig | None) -> None:
 
 
 def _check_has_no_peers(data_dir: Path) -> None:
-    """Raise `ConfigError` if `data_dir` belongs to a cluster of several members, whose nodes need a peer port."""
+    """Raise `ConfigError` if `data_dir` belongs to a cluster of several members.
+
+    This is called for a node that will open no peer port, and so could not take part in such a cluster.
+    """
     meta = try_read_meta(data_dir / "acceptor.db", immutable=True)
     if meta is None or meta.cluster_info is None:
         return
@@ -618,8 +629,8 @@ def _check_has_no_peers(data_dir: Path) -> None:
 def _parse_retention(mode: str, retention: str | None) -> HistoryRetention:
     """Parse `--auto-compaction-retention`.
 
-    A value that the user gives is followed exactly. Only the default keeps more history while the history is small, and
-    less when a quota runs out.
+    If the user gives a value, the node keeps exactly that much history. The default is flexible: the node keeps older
+    history too while the history is small, and compacts early when a quota is about to be exceeded.
     """
     if not retention:
         default = _parse_retention(mode, _DEFAULT_RETENTION_BY_MODE[mode])

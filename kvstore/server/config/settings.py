@@ -134,7 +134,10 @@ def options(program: Program, *classes: type) -> list[click.Parameter]:
 
 
 def pop_fields(cls: type, values: dict[str, Any]) -> Mapping[str, Any]:
-    """Remove the settings of `cls` from `values`, and return them parsed, with defaults, and keyed by field name."""
+    """Remove the settings of `cls` from `values`, and return their parsed values by field name.
+
+    A setting that is missing from `values` gets its default.
+    """
     field_values = {}
     for field_name, name, declaration in _settings_of(cls):
         value = values.pop(name, declaration.option["default"])

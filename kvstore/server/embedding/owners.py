@@ -49,7 +49,8 @@ def has_owners(path: Path) -> bool:
     with ExitStack() as stack:
         fd = open_own(path / OWNERS_LOCK, os.O_RDWR)
         stack.callback(os.close, fd)
-        # There are owners if the exclusive lock is refused, but a shared lock is granted.
+        # Owners hold shared locks. So there are owners if an attempt at an exclusive lock fails, and an attempt at a
+        # shared lock succeeds.
         for operation in (fcntl.LOCK_EX, fcntl.LOCK_SH):
             with suppress(BlockingIOError):
                 fcntl.flock(fd, operation | fcntl.LOCK_NB)

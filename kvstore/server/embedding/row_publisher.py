@@ -23,11 +23,11 @@ from kvstore.system.platform import monotonic_clock
 logger = logging.getLogger(__name__)
 
 VALID_S: Final = 0.5
-"""How long clients may keep reading locally after the node has last shown, by a linearizable read, that it works."""
+"""How long a published table stays valid. The node publishes it again only after a successful linearizable read."""
 
 _INTERVAL_S: Final = 0.1  # how often the table is published
-# While writes keep coming, request a checkpoint only once in this many intervals. A checkpoint per second would slow
-# single puts by 5 %.
+# While writes keep coming, request a checkpoint only once per this many `_INTERVAL_S` (every 2 s). A checkpoint every
+# second would slow single puts by 5 %.
 _INTERVALS_PER_CHECKPOINT: Final = 20
 _KEYS_PER_STEP: Final = 256  # `_fill` yields to the event loop after this many keys
 
@@ -42,13 +42,16 @@ class RowPublisher:
         self._table_name = table_name(directory.stat())
         self._table: RowTableWriter | None = None
         self._checkpointed_end = 0  # the rows below this number are known to be in the database's main file
-        # The last requested checkpoint must contain all slots and all rows below these two bounds.
+        # The end of the applied slots and the end of the rows when the last checkpoint was requested. Once the slots
+        # below `_requested_slot_end` are checkpointed, the rows below `_requested_rows_end` are in the main file.
         self._requested_slot_end = 0
         self._requested_rows_end = 0
 
-        # Membership listeners run before anything is sent to a new member, so the table is withdrawn in time.
+        # Local reads are safe only while this node is the only member. Membership listeners run before anything is sent
+        # to a new member, so the table is withdrawn before that member can take part.
         node.membership_listeners.add(self._withdraw)
-        # Apply listeners run before any response, so the table is withdrawn before a client learns that auth is on.
+        # Local reads check no permissions, so they must stop when authentication is enabled. Apply listeners run before
+        # any response is sent, so the table is withdrawn before a client learns that authentication is on.
         node.add_apply_listener(self._on_applied)
         serving.listeners.add(self._on_serving_updated)
 
@@ -104,8 +107,8 @@ class RowPublisher:
 
     def _create_table(self) -> RowTableWriter | None:
         """Create an empty table, to which the store adds each new row. Return None if shared memory is unavailable."""
-        # Each new table must be filled with all keys again. To make that rare, give every table after the first more
-        # spare capacity.
+        # A table that is full must be replaced, and the new table must be filled with all keys again. To make that
+        # rare, size the first table for twice the current number of keys, and later tables for four times.
         growth = 2 if self._table is None else 4
         try:
             self._table = RowTableWriter(

@@ -85,8 +85,8 @@ class RowTableWriter:
     def __init__(self, name: str, *, capacity: int, txn_operations_max: int) -> None:
         self._free_cells = max(capacity, _CAPACITY_MIN)
         cell_count = 2 * self._free_cells
-        # A search does not wrap around, so add overflow cells after the last cell that a hash can select. Pages that no
-        # search reaches take no memory.
+        # A lookup probes forward, and does not wrap around to the first cell. So add overflow cells after the last cell
+        # that a hash can select. They cost little, because a page takes no memory until it is accessed.
         size_bytes = (_FIRST_CELL + cell_count + self._free_cells) * _WORD_BYTES
         with ExitStack() as resources:
             self._fd = _create_memfd(name)
@@ -162,8 +162,9 @@ class RowTableReader:
         self._fd = fd
         self.resources = ExitStack()
         self.resources.callback(os.close, fd)
-        # The application may close this descriptor, and its number may then be reused, even for the same table. Mark
-        # the descriptor with a random file offset, which nothing else uses, so that the finalizer can recognize it.
+        # The application may close this descriptor, and the kernel may reuse its number, even for another
+        # descriptor of the same table. The finalizer must not close that other descriptor. So mark this descriptor by
+        # seeking to a random offset, which the finalizer checks. Nothing else uses the offset.
         offset = os.lseek(fd, secrets.randbits(60), os.SEEK_SET)
         weakref.finalize(self, _close_if_own, self.resources, fd, offset).atexit = False
         if not self.is_published():
@@ -190,11 +191,12 @@ class RowTableReader:
             return False
 
     def is_valid(self) -> bool:
-        """Return whether the table is published, and the node has recently been working."""
+        """Return whether the table is published, and has not expired. A working node keeps extending the expiry."""
         return self.is_published() and monotonic_clock() * 1000 < self.words[_VALID_UNTIL_MS]
 
 
-# Resources whose descriptors the application has closed. This list keeps their destructors from running.
+# The resources of readers whose file descriptor the application has closed. Their descriptor numbers may now belong to
+# other files, so this list keeps the objects alive, and their destructors never close those numbers.
 _abandoned: Final[list[ExitStack]] = []
 
 
@@ -230,8 +232,9 @@ def open_table(pid: int, name: str, *, confirm: Callable[[], bool] = lambda: Tru
 
 def _open_if_table(link: str, name: str) -> RowTableReader | None:
     """Open the `/proc` link if it still leads to the table `name` and this user owns the table, or return None."""
-    # The node may have reused the descriptor number, for example for `state.db`. Closing an ordinary descriptor of that
-    # file would drop this process's locks on it. Closing an O_PATH descriptor does not, so check with O_PATH first.
+    # The node may have reused the descriptor number, so the link may now lead to another file, such as `state.db`. If
+    # this process opened and closed that file in the ordinary way, it would lose all its POSIX locks on the file.
+    # Closing an O_PATH descriptor releases no locks, so identify the file with O_PATH first.
     handle = os.open(link, os.O_PATH)
     try:
         own_link = f"/proc/self/fd/{handle}"

@@ -304,8 +304,9 @@ def _replication_metrics(replica: Replica) -> Iterator[Metric]:
             continue
         reply_ages_s[peer] = now - report.sent_at
 
-        # `lag_slots` is the lag when the reply arrived. Slots decided since then count as lag only if the peer has
-        # stopped answering; a healthy peer has merely had no chance to report them yet.
+        # `report.lag_slots` is how far the peer was behind when its reply arrived. The leader may have decided more
+        # slots since. A healthy peer has had no chance to report those slots yet, so count them as lag only if the peer
+        # has stopped answering.
         lag_slots = report.lag_slots
         if progress.is_silent(member, now):
             lag_slots = status.decided_end - report.decided_end
@@ -358,10 +359,10 @@ def _network_metrics(transport: PeerTransport) -> Iterator[Metric]:
 
 
 def _link_metric(node_id: int, transport: PeerTransport) -> Metric:
-    """Return a gauge that shows, for each peer, whether this node's consensus connection to it is open.
+    """Return a gauge that shows, for each peer, whether this node's consensus connection to that peer is open.
 
-    The label `member` is this node's id. It lets an alert rule check whether the peer exports this gauge too, which
-    shows that the peer is running.
+    Each sample has two labels: `member` is this node's id, and `peer` is the other node's id. An alert rule can
+    therefore tell whether an unreachable peer is running: a running peer exports samples with its own id as `member`.
     """
     links = [link for link in transport.links if link.channel is Channel.CONSENSUS]
     connected = {node_id_of(link.peer) for link in links if link.is_up}

@@ -16,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 
 async def warn_of_slow_links(replica: Replica, election_timeout_s: float) -> None:
-    """Warn if this node leads and a live quorum takes longer than an election timeout to reply.
+    """Warn if this node leads and a quorum is alive, but that quorum takes longer than an election timeout to reply.
 
     Runs until cancelled, and warns at most once per ballot.
     """

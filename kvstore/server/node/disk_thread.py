@@ -29,9 +29,9 @@ class DiskThread:
         assert not self._is_busy, "the previous job has not ended"
         self._is_busy = True
         self._jobs.put((job, on_done))
-        # Block until the thread has picked up the job. That hands the GIL to the thread, which keeps it until the job
-        # waits for the disk. Otherwise the job would begin only when the event loop next waits, which makes a single
-        # put 4 % slower on a disk whose sync takes 2 ms.
+        # Block until the thread has picked up the job. Blocking releases the GIL, so the thread can run the job up to
+        # the point where the job waits for the disk. If this method returned at once, the job could begin only when the
+        # event loop next became idle. That would make a single put 4 % slower on a disk whose sync takes 2 ms.
         self._begun.get()
 
     def close(self) -> None:

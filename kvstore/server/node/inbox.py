@@ -57,8 +57,9 @@ class Inbox:
     def _set_timer(self) -> None:
         """Arrange for the loop to wake at `_deadline`.
 
-        Call this only when the deadline moves earlier. If the deadline moves later, the old timer fires early and calls
-        this method again, which sets a new timer.
+        `wait` calls this method only when the deadline moves earlier. When the deadline moves later, the old timer
+        stays in place. Its callback is this method, which finds that the new deadline is still ahead, and sets a new
+        timer.
         """
         if self._timer is not None:
             self._timer.cancel()

@@ -57,7 +57,8 @@ from kvstore.system.platform import monotonic_clock
 
 logger = logging.getLogger(__name__)
 
-_APPLY_PAUSE_S = 0.001  # pause between the parts of a slot that is slow to apply, so other threads get the GIL
+# A slot that is slow to apply is applied in parts. This pause between the parts lets other threads get the GIL.
+_APPLY_PAUSE_S = 0.001
 _GATHER_PASSES_MAX = 16  # The most passes of the event loop that one iteration spends collecting client requests.
 _GATHER_REQUESTS_MAX = 512  # collecting also stops after this many new requests
 _INBOX_MAX = 65536  # with more queued actions than this, peer messages are dropped
@@ -115,8 +116,9 @@ class NodeLoop:
         self._state_thread = self._disk_threads.enter_context(closing(DiskThread("checkpoint")))
         await self._run_iterations()
         self.wait_for_disk_threads()
-        # Let the threads report their last jobs. If a job has failed, the loop below raises its error, so that this
-        # does not look like a clean stop.
+        # The disk threads have finished, but the results of their last jobs may not have reached the inbox yet. Yield
+        # once so that they arrive, and run them. If a sync or checkpoint has failed, its error is raised here, and the
+        # stop is not mistaken for a clean one.
         await asyncio.sleep(0)
         while self._inbox.actions:
             action = self._inbox.actions.popleft()
@@ -137,12 +139,13 @@ class NodeLoop:
             if store.phase is Phase.IN_SLOT and not replica.is_quarantined:
                 await asyncio.sleep(_APPLY_PAUSE_S)
                 await yield_to_requests()
-            # Wait only if there is no work. If there is work, other tasks have just run, so the loop need not yield to
-            # them either.
+            # Wait only if the inbox has no work. If it has work, skipping the wait starves no other task: the work came
+            # from other tasks, so they have just had a chance to run.
             elif not inbox.has_work:
                 await inbox.wait(min(replica.next_deadline(), thrifty.deadline))
 
-            # Wait for more requests to batch only if at least two are new. A single request is not delayed.
+            # If at least two requests have arrived since the last iteration, wait briefly for more, to batch them. A
+            # single request is not delayed.
             if inbox.request_count > handled_request_count + 1:
                 await self._gather_requests()
             handled_request_count = inbox.request_count
@@ -196,7 +199,8 @@ class NodeLoop:
     def wait_for_disk_threads(self) -> None:
         """Block until the last sync and checkpoint have ended. Call this after `run`, before closing the databases.
 
-        A failed `run` does not wait by itself, because a stalled disk would then keep the process from exiting.
+        If `run` raises, it does not wait for the disk threads itself, because a stalled disk would keep the failed
+        process from exiting.
         """
         self._disk_threads.close()
 
@@ -215,7 +219,7 @@ class NodeLoop:
         voters = self._replica.membership.configuration.voters
         for message in messages:
             self._thrifty_sender.on_received(sender, message, voters)  # tracks which voters answer fastest
-            if not self._replica.is_redundant_vote(message):  # a vote beyond the quorum changes nothing
+            if not self._replica.is_redundant_vote(message):  # a vote for slots that are already decided is useless
                 self._inbox.actions.append(partial(self._replica.receive, sender, message))
             if type(message) is Receiving:
                 self._node.notify_progress()
@@ -288,7 +292,8 @@ class NodeLoop:
 
     def _on_checkpointed(self, started_at: float, error: Exception | None, now: float) -> None:
         if isinstance(error, StateCorrupt):
-            # The store is never told that the checkpoint has finished, so nothing is written to it again.
+            # Return without calling `on_state_checkpointed`. To the store, the checkpoint is still running, so nothing
+            # more is written to the corrupt database.
             self._node.quarantine(error)
             return
         if error is not None:

@@ -199,9 +199,9 @@ class Node(ClientRequests):
     def notify_progress(self) -> None:
         """Notify `progress_listeners`, but only on the leader.
 
-        The listeners tell clients to keep waiting instead of resending their writes. A follower's progress does not
-        justify that advice. The follower may be unable to forward its clients' writes over a slow link, and still see
-        progress, because the leader decides other slots without it.
+        The listeners tell clients that their writes are making progress, so that the clients keep waiting instead of
+        resending the writes. A follower cannot promise that. It may keep applying slots that the leader decides with
+        other nodes, while its own clients' writes are stuck on a slow link to the leader.
         """
         if self.replica.leader == self._acceptor_id:
             self.progress_listeners.notify()
@@ -309,7 +309,8 @@ class Node(ClientRequests):
             logger.warning("stepped aside", extra={"reason": health.reason, "serves": health.serves.name.lower()})
         elif not health.impairments:
             logger.info("no longer impaired")
-        # A *retiring* node is about to stop or pause. Other code logs that, so it needs no warning here.
+        # A *retiring* node is one that is about to stop or pause. The code that stops or pauses the node logs that
+        # itself, so no warning is needed here.
         elif judge(health.impairments).fitness is not Fitness.RETIRING:
             logger.warning("impaired, but still in service", extra={"reason": health.reason})
         self.health_listeners.notify()
@@ -384,4 +385,6 @@ class Node(ClientRequests):
         try:
             return await entries
         finally:
-            self.replica.log_queue.cancel_read(entries)  # otherwise cancelled reads would pile up during a stall
+            # Remove the read from the queue if it is still there. Otherwise cancelled reads would pile up while a sync
+            # of the log is stalled.
+            self.replica.log_queue.cancel_read(entries)

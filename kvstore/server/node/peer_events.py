@@ -94,10 +94,10 @@ class PeerEvents(PeerHandler):
         return make_join_reply(cluster, outcome)
 
     async def _call_back(self, request: pb.JoinRequest) -> Refusal | None:
-        """Check a request to take the place of an existing member, by calling that member's address.
+        """If the request would take over an existing member, call that member's address to see who answers there.
 
-        Return a refusal if the requesting process is not the one that answers there. Return None if it is, or if the
-        request needs no such check.
+        Return None if the requesting process answers, or if `member_to_call_back` says that no call is needed.
+        Otherwise return a refusal.
         """
         member = member_to_call_back(request, self._node.configuration())
         if member is None:
@@ -109,8 +109,9 @@ class PeerEvents(PeerHandler):
         if refusal is None:
             return None
 
-        # A STILL_ALIVE refusal is final, and the caller will not retry, so log it now. After any other refusal the
-        # caller retries, and `warn_of_copies` logs a warning if that goes on.
+        # STILL_ALIVE means that the member to be replaced is running. That refusal is final, so log it now. After any
+        # other refusal the requesting node retries, so only record the attempt. `warn_of_copies` logs a warning if the
+        # attempts continue.
         if refusal.reason is RefusalReason.STILL_ALIVE:
             fields = {"peer": node_id, "address": address, "caller": origin}
             logger.warning("refused to replace a running member by another node", extra=fields)
@@ -146,7 +147,8 @@ class PeerEvents(PeerHandler):
         self._divergence.on_diverged(peer, slot)
         self._serving.update()
         if peer == self._node.replica.status().leader:
-            # Fail the calls in progress, because waiting reads may have got their read index from the diverged leader.
+            # The leader's history differs from this node's. A waiting read may have got its read index from that
+            # leader, and the index means nothing in this node's log. So fail all calls in progress.
             self._serving.frontend.end_calls()
 
         is_outvoted = self._divergence.is_outvoted(self._node.configuration())
@@ -155,8 +157,9 @@ class PeerEvents(PeerHandler):
             self._supervisor.fail(error)
 
     def on_stale_incarnation(self, reason: str) -> None:
-        # A peer has seen a later start of this node, so this directory is an old copy. The next start resets its log.
-        # Do not restart now: two processes with the same node id would keep evicting each other.
+        # A peer has seen a later start of this node, so this data directory is an old copy, or the node is running
+        # twice. Mark the log, so that the next start resets it. Do not restart now: if the node is running twice, the
+        # two processes would keep restarting and taking the membership from each other.
         mark_log_rolled_back(self._data_dir, reason)
 
     def on_log_rollback(self, reason: str) -> None:

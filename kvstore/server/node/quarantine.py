@@ -25,15 +25,16 @@ _REBUILD_BACKOFF_S: Final = 60.0  # delays the restart if this node's previous C
 
 
 async def restart_when_quarantined(node: Node, serving: Serving, config: ServerConfig, supervisor: Supervisor) -> None:
-    """Wait until a request, a task or the node itself finds corruption, and then fail the node with that error.
+    """Wait until any part of the node reports a corrupt state, and then fail the node, which restarts the process.
 
     Only the state is corrupt, and the acceptor log is intact. The node therefore keeps voting until its CORRUPT alarm
     has been decided and it has handed over any leadership.
     """
     corruption = await asyncio.shield(supervisor.corruption)
     state_db = config.data_dir / "state.db"
-    # If state.db is gone, someone may have emptied the directory on purpose. Do not write the corruption marker in that
-    # case, because the marker would make the next start refuse the directory.
+    # If state.db is gone, someone may have emptied the directory on purpose, to start afresh. Do not write the
+    # corruption marker in that case. The next start would take the marker as a sign of lost data, and would refuse to
+    # create a new store in the directory.
     if not state_db.exists():
         supervisor.fail(DirectoryUnusable(state_db, reason="it has been deleted or moved"))
         return

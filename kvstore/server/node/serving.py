@@ -53,7 +53,8 @@ def serving_state(facts: NodeFacts) -> ServingState:
         reason = f"{facts.divergence}; waiting for the other members to show which history has a quorum"
         state = ServingState(reason, ends_calls=True)
     elif facts.is_leaving:
-        # Refuse new calls already, because a removed node cannot learn the outcome of requests still in progress.
+        # Refuse new calls even before the removal is complete. Once the node has been removed, it cannot learn the
+        # outcome of the requests that are still in progress.
         state = ServingState("this node is being removed from the cluster")
     else:
         state = ServingState(is_healthy=facts.has_leader and not facts.health.has_stepped_aside)
@@ -89,7 +90,7 @@ class Serving:
         configuration = node.configuration()
         facts = NodeFacts(
             self._start_step,
-            # Read these two facts directly. `node.health` reports them too, but only after its next periodic check.
+            # Do not take `is_corrupt` and `is_leaving` from `node.health`, which lags until its next periodic check.
             is_corrupt=node.corruption is not None,
             is_leaving=status.acceptor_id in configuration.leaving,
             divergence=divergence.describe() if divergence.is_in_doubt(configuration) else None,

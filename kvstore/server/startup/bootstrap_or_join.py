@@ -66,9 +66,11 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# A request to replace a member is slow: the leader needs an election timeout to see that the old node is down.
+# A request to join gets this many election timeouts of extra time. It may ask to replace a member, and the leader
+# agrees to that only after the old member has been silent for a whole election timeout.
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
-_FOUNDING_LOOKUP_TIMEOUT_S: Final = 12.0  # by default, a resolver sends a query twice and waits 5 s for each
+# The time limit for the DNS lookup in `check_may_found`. By default, a resolver tries twice and waits 5 s each time.
+_FOUNDING_LOOKUP_TIMEOUT_S: Final = 12.0
 _JOIN_RETRY_S: Final = 0.2
 _REPORT_INTERVAL_S: Final = 5.0  # how often the same reason for waiting is logged again
 STRAGGLER_WAIT_S: Final = 1.0
@@ -187,8 +189,9 @@ class Startup:
         """Return whether a node that has no cluster in its log yet must join a cluster, instead of founding one."""
         may_bootstrap = self._config.may_bootstrap and not must_rejoin(self._log)
         if may_bootstrap and not self._store.applied_end and (reason := describe_missing_data(self._config.data_dir)):
-            # The directory once had data. This node must not even answer a bootstrap, because its answer would let
-            # empty peers found a new, empty cluster (see the invariant *Never empty* in docs/internals/protocol.md).
+            # The directory shows traces of lost data, so this node must not help to found a cluster. It must not even
+            # answer its peers' bootstrap requests, because with its answer, peers that are empty too could found a new,
+            # empty cluster (see the invariant *Never empty* in docs/internals/protocol.md).
             logger.warning("this node founds no cluster, and waits for a running one", extra={"reason": reason})
             may_bootstrap = False
         return not may_bootstrap
@@ -215,8 +218,9 @@ class Startup:
         def report(reason: str) -> None:
             level = logging.WARNING if bootstrap.differences else logging.INFO
             reason += _describe_access_errors(self._connector.connection_errors) + advice
-            # If a peer already belongs to a cluster without this node, suggest --join. Do not suggest --auto-join: with
-            # that flag, a member that was started on the wrong directory would replace itself.
+            # If a peer already belongs to a cluster that does not include this node, suggest --join. Do not suggest
+            # --auto-join, which is riskier: if a member is started with that flag on the wrong, empty directory, it
+            # joins as its own replacement, and its real data directory becomes unusable.
             member = bootstrap.smaller_cluster_address if is_kv_server else None
             remedy = Remedy("To join that cluster", {"join": member}) if member else None
             self._report(reason, level, remedy)
@@ -228,14 +232,15 @@ class Startup:
             if outcome.needs_replacement:
                 raise ReplacementNeeded(outcome.reason)
             raise ClusterMismatch(outcome.reason)
-        # A new or restored store has no members and no configurations, so this store comes from an earlier cluster.
+        # Neither a new store nor one restored from a backup lists any members or configurations. A store that does list
+        # some was used by an earlier cluster.
         if self._store.members.all() or self._store.configurations():
             raise ClusterMismatch(
                 f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster with its data, "
                 "run kv-admin force-new-cluster --to-backup FILE on this directory, and then kv-admin restore FILE"
             )
-        # The state was restored from a backup, so its data is in no slot of this log. Mark the log as truncated, so
-        # that no node tries to rebuild the state from the log alone.
+        # If a new cluster's state already has applied slots, it was restored from a backup, and those slots are not in
+        # this log. Mark the log as truncated, so that no node tries to rebuild the state from the log alone.
         if self._store.applied_end:
             self._log.truncate(first_slot=Slot(self._store.applied_end))
 
@@ -272,8 +277,8 @@ class Startup:
             self._on_step(StartStep(reason or "this node is fetching a snapshot", is_blocked=reason is not None))
 
         def sources() -> list[AcceptorId]:
-            # A transfer is never abandoned while it makes progress, however slowly. So begin with the peer that
-            # answered first, whose link is probably the best.
+            # The fetcher stays with a source as long as data arrives, however slowly, so the first choice matters.
+            # Prefer the peers that answered `_describe_cluster` soonest, because their links are probably best.
             ranks = {address: rank for rank, address in enumerate(answering)}
             return sorted(transport.peers, key=lambda peer: ranks.get(transport.address_of(peer), len(ranks)))
 
@@ -310,9 +315,10 @@ class Startup:
 
         config = self._config
         size = len(cluster.configuration.members)
-        # The only member of a cluster decides every membership change itself, so it cannot have missed one. If another
-        # node reports a later epoch, this data directory must be an old copy. Refuse it now: the node is a quorum by
-        # itself, so no peer could stop it later.
+        # The only member of a cluster decides every membership change itself, so it cannot have missed a change. If
+        # another node of this cluster reports a later epoch, this data directory must be an old copy, from before the
+        # cluster grew. Refuse to start now. Once running, this node would be a quorum by itself, and no peer could stop
+        # it.
         epochs = [reply.configuration.epoch for reply in replies.values() if reply.cluster_id == cluster.cluster_id]
         has_missed_changes = any(epoch > cluster.configuration.epoch for epoch in epochs)
         if size == 1 and has_missed_changes:
@@ -326,8 +332,9 @@ class Startup:
     def _check_longer_peer_list(self, cluster: ClusterInfo) -> None:
         """Handle a `--peers` that lists more nodes than the cluster has.
 
-        Raise `ClusterMismatch` if the cluster has one node, and the list would mislead the operator into thinking that
-        its data is replicated. In all other cases the list is merely outdated, so only log a warning.
+        Usually the list is merely outdated, and this method only logs a warning. But if the cluster has one node, the
+        operator may wrongly believe that the data is replicated to the other listed nodes. In that case, raise
+        `ClusterMismatch`, unless one of the exceptions below applies.
         """
         config = self._config
         configuration = cluster.configuration
@@ -336,10 +343,12 @@ class Startup:
         acceptor_ids = configuration.members + configuration.removed
         past_and_present = {*cluster.peers, *map(node_id_of, acceptor_ids)}
 
-        # A cluster of one node gets only a warning if the list has only its past and present members. The same goes for
-        # two more cases: after `kv-admin force-new-cluster`, and with etcd's flags, because etcd allows a longer list.
-        # These two cases do not apply to an embedded node, because nobody would read the warning in its log. A forced
-        # cluster is recognized by its id, which is random instead of derived from the storage ids.
+        # A cluster of one node may still start, with a warning, in these cases:
+        # - Every node in --peers is a past or present member.
+        # - The cluster was created by `kv-admin force-new-cluster`. Such a cluster is recognized by its id, which is
+        #   random instead of derived from the storage ids.
+        # - The node was started with etcd's flags, and etcd allows a longer list.
+        # The last two cases do not apply to an embedded node, because nobody would read the warning in its log.
         was_forced = cluster.cluster_id != derive_cluster_id(cluster.storage_ids)
         may_keep_list = (was_forced or config.uses_etcd_flags) and not config.embedded_socket
         lists_only_known_nodes = config.peers.keys() <= past_and_present
@@ -368,8 +377,9 @@ class Startup:
     async def _join(self, start_id: int) -> None:
         """Ask a running cluster to admit this node as a learner. Retry until the answer is final."""
         config = self._config
-        # A restored node cannot join. Check that before waiting for the --join endpoints, which may never answer: they
-        # may be restored nodes too, waiting for this node to found the cluster with them.
+        # A node that was restored from a backup cannot join a cluster. Check for that now, because the wait for the
+        # --join endpoints below may never end. Those endpoints may be restored nodes too, which do not answer until
+        # this node has founded the new cluster with them.
         is_restored = self._store.applied_end > 0 and not self._store.configurations()
         if is_restored and not must_rejoin(self._log):
             remedy = "the same --peers, and neither --join nor --replace"
@@ -398,7 +408,8 @@ class Startup:
             is_replacement = joiner.request.join.replace or must_rejoin(self._log)
             self._report(f"{reason}. {QUORUM_ADVICE}" if is_replacement else reason)
 
-        # Log the advice in advance, because without a quorum the first call takes many seconds to fail.
+        # Log `QUORUM_ADVICE` before the first request to join. If the cluster has no quorum, that request takes many
+        # seconds to fail, and the operator would see no advice until then.
         if joiner.request.join.replace:
             logger.info("asking to replace node %d", config.node_id, extra={"advice": QUORUM_ADVICE})
         await self._contact.join(joiner, report)
@@ -435,7 +446,11 @@ class Startup:
         return [str(address) for node_id, address in addresses.items() if node_id != self._config.node_id]
 
     async def _wait_for_seeds(self) -> list[str]:
-        """Return the seeds. If they can only come from the `--join` endpoints, wait until an endpoint answers."""
+        """Return the peer addresses to which to send the request to join.
+
+        If none is known yet and the node depends on the `--join` endpoints to learn them, wait until an endpoint
+        answers.
+        """
         while True:
             seeds = await self._find_seeds()
             depends_on_endpoints = bool(self._config.join) and not must_rejoin(self._log)
@@ -461,7 +476,10 @@ class Startup:
         return list(dict.fromkeys(preferred + peers))
 
     async def _find_peer_ports(self, endpoints: Sequence[Address]) -> list[str]:
-        """Return the `--join` endpoints that turn out to be members' peer ports, and so are seeds themselves."""
+        """Return the `--join` endpoints that turn out to be members' peer ports instead of client ports.
+
+        The request to join can be sent directly to these addresses.
+        """
         # Use a separate connector, so that errors from this attempt are not reported. They would confuse an operator
         # who has correctly given client ports.
         connector = Connector(self._connector.tls)
@@ -557,7 +575,8 @@ def _check_one_cluster(cluster_ids: set[str]) -> None:
 def _listed_peer_addresses(responses: Sequence[MemberListResponse]) -> list[str]:
     """Return the members' peer addresses, starting with the members that sent the `responses`.
 
-    Any other member is left out if it has no name, which means that it has never started or is still joining.
+    The other members follow, except for those without a name. A member has no name if it has never started or is still
+    joining.
     """
     answering_urls: list[str] = []
     named_urls: list[str] = []
@@ -571,7 +590,7 @@ def _listed_peer_addresses(responses: Sequence[MemberListResponse]) -> list[str]
 
 
 def _describe_access_errors(access_errors: dict[str, str]) -> str:
-    """Format the error of the last call to each address."""
+    """Format `access_errors`, which maps each address to its last error, as clauses to append to a message."""
     return "".join(f"; {address}: {refusal}" for address, refusal in sorted(access_errors.items()))
 
 

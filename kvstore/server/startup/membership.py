@@ -132,8 +132,8 @@ async def join_cluster(
             async with listening(_create_bootstrap(config, storage), partial(_answer_call_back, config, start_id)):
                 await startup.join(start_id)
         cluster = log.cluster_info
-        # `open_storage` has made this check for an empty directory. Repeat it for a directory that holds only the files
-        # of an unfinished join, which counts as empty too.
+        # `open_storage` has already refused a directory with no data files. Also refuse a directory that holds only the
+        # files of an unfinished join, because it has no data either.
         if config.needs_data and cluster is None and not store.applied_end:
             raise refusal_to_start_empty(config)
 
@@ -149,8 +149,9 @@ async def join_cluster(
 
 def _answer_call_back(config: ServerConfig, start_id: int, request: pb.HelloRequest) -> pb.HelloReply:
     """Answer `Hello` while the node asks to join a cluster."""
-    # A request with settings comes from a peer that is bootstrapping. An answer would let empty peers found a new,
-    # empty cluster (see the invariant *Never empty* in docs/internals/protocol.md).
+    # Only a peer that is founding a cluster includes `settings` in its request. Refuse such a request, because with
+    # this node's answer, empty peers could found a new, empty cluster (see the invariant *Never empty* in
+    # docs/internals/protocol.md).
     if request.HasField("settings"):
         raise CallRejected(Code.UNAVAILABLE, "the node is joining a cluster")
     return pb.HelloReply(node_id=config.node_id, start_id=start_id)
@@ -158,10 +159,12 @@ def _answer_call_back(config: ServerConfig, start_id: int, request: pb.HelloRequ
 
 @asynccontextmanager
 async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: Supervisor) -> AsyncIterator[None]:
-    """Check that the flags match the stored cluster. If a node is slow to answer, finish the check in the background.
+    """Check that this node's flags match the cluster that is stored in its log.
 
-    The only member of a cluster always waits for the result, because its data directory may be an old copy, on which it
-    would form a second cluster.
+    The check calls the nodes that the flags list. If they are slow to answer, the start continues, and the check
+    finishes in the background. The exception is a node that is its cluster's only member, which always waits for the
+    result. Its data directory may be an old copy from before the cluster grew, and running on that copy would create a
+    second cluster.
     """
     check = asyncio.create_task(startup.check_cluster(cluster), name="cluster check")
     try:
@@ -206,7 +209,10 @@ def _has_name_allowlist(config: ServerConfig) -> bool:
 
 
 def _is_unprivileged_user(config: ServerConfig, store: StoreReader, common_name: str) -> bool:
-    """Return whether `common_name` identifies a non-root user, whose certificate must not be accepted as a peer's."""
+    """Return whether the certificate name `common_name` belongs to a user who lacks the root role.
+
+    Such a user's certificate must not be accepted on the peer port.
+    """
     tls = config.client_tls
     if tls is None or not tls.identifies_users or not store.auth.is_enabled:
         return False

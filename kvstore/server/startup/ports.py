@@ -60,10 +60,12 @@ def _find_other_client_port(config: ServerConfig) -> tuple[Remedy, ...]:
         return ()
     if check_bind(f"{host}:0"):  # no port of this host can be bound
         return ()
-    if any(check_bind(str(address)) for address in config.peer_listeners):  # this node is probably running already
+    # If the peer port is taken too, this node is probably running already.
+    if any(check_bind(str(address)) for address in config.peer_listeners):
         return ()
 
-    # Skip as many ports as there are nodes, because the nodes that have yet to start need their own ports.
+    # Do not suggest a port that another node of this cluster may need when it starts. Begin the search at the standard
+    # client port (2379, 2389 and so on) of an id beyond the cluster: this node's id plus the number of nodes.
     ports = standard_client_ports(config.peers.values(), NodeId(config.node_id + len(config.peers)))
     for port in ports:
         candidate = f"{host}:{port}"

@@ -96,7 +96,7 @@ async def recover(
     )
     yield replica
 
-    # A partly applied slot cannot be committed, and a stopping node does not wait for the slot to finish. In that case
-    # nothing is committed, and the next start applies all uncommitted slots again.
+    # A stopping node does not wait for a partly applied slot to finish, and the state cannot be committed in the middle
+    # of a slot. So in that case skip the commit. The next start applies the uncommitted slots again from the log.
     if supervisor.is_state_trusted and store.phase is not Phase.IN_SLOT:
         replica.commit_state()

@@ -43,8 +43,8 @@ _SHED_MAX_S: Final = 8.0
 _CLIENT_GRACE_S: Final = 1.5  # how long the remaining calls may then take to finish
 # How long a starting node waits to compare its history with a peer that neither answers nor refuses the connection.
 _COMPARISON_TIMEOUT_S: Final = 3.0
-# How long a starting node waits for overdue leases to expire. After that it serves anyway, so that the holders of the
-# other leases can renew them.
+# How long a starting node delays serving while it expires the leases that ran out while it was down. After this time it
+# serves anyway, so that clients can renew the leases that are still valid.
 _EXPIRY_TIMEOUT_S: Final = 3.0
 _START_POLL_S: Final = 0.005
 
@@ -102,7 +102,8 @@ async def run_node(
     )
 
     supervisor.corruption_listeners.append(node.quarantine)
-    # Listeners run in order, and the transport must compare timelines before any watch reveals the new slots.
+    # Register this listener first, because listeners run in the order in which they were added. It checks whether the
+    # newly applied slots diverge from a peer's history, and must do so before a watch shows them to a client.
     node.add_apply_listener(transport.on_applied)
     methods = all_methods(
         node,
@@ -127,8 +128,8 @@ async def run_node(
         "quarantine": restart_when_quarantined(node, serving, config, supervisor),
     }
     async with supervisor.running(tasks):
-        # Verify the state before connecting to peers. Otherwise this node could become leader while it serves no
-        # clients, and expire leases that their holders could not renew.
+        # Verify the state before connecting to peers. The node serves no clients while it verifies. If it became the
+        # leader during that time, it could expire leases whose holders had no way to renew them.
         if not storage.is_verified:
             serving.set_start_step(StartStep("this node is starting and verifying its data"))
             try:
@@ -145,8 +146,8 @@ async def run_node(
             async with supervisor.running({"host monitor": monitor_leader_host(config, node, transport)}):
                 yield RunningNode(node, node_loop, methods, serving, divergence)
 
-            # While it sheds its clients, the node keeps serving those that remain. So skip shedding if the state cannot
-            # be trusted.
+            # Move the clients to other nodes one by one. The node keeps serving the clients that have not moved yet, so
+            # skip this step if its state cannot be trusted.
             if supervisor.is_state_trusted:
                 await frontend.shed_clients(within_s=_SHED_MAX_S, is_futile=lambda: replica.health.is_cluster_stopping)
             # Stop the frontend before the node loop, because the last requests still need the loop.
@@ -169,8 +170,8 @@ def _on_membership_change(node: Node, serving: Serving, fail: Callable[[BaseExce
 def _inform_write_window(window: WriteWindow, node: Node) -> None:
     """Connect the write window, which limits the callers' writes in flight, to the node.
 
-    The window is charged for the time spent applying slots. It forgets its measured latency when the leader or the
-    members change.
+    The window is told how much time the node spends applying slots, and divides that time among the writes in flight.
+    When the leader or the members change, the window discards the write latency that it has measured.
     """
     apply_timer = node.store.timers.apply
     charged_s = apply_timer.sum_s
@@ -198,7 +199,8 @@ async def prepare_to_serve(config: ServerConfig, running: RunningNode, transport
         timeout_s=_COMPARISON_TIMEOUT_S,
     )
 
-    # If the only voter was down, leases may have run out meanwhile. Let them expire before any client can see them.
+    # If this node is the only voter, no lease was expired while it was down. Wait until it has expired the leases that
+    # ran out during that time, so that no client sees them.
     serving.set_start_step(StartStep("this node is starting and ending the leases that ran out while it was down"))
     await _wait_until(lambda: not node.replica.is_behind_downtime, timeout_s=_EXPIRY_TIMEOUT_S)
 

@@ -92,8 +92,9 @@ async def open_storage(
         StorageError: If the directory or the acceptor log cannot be opened, or the directory has lost its data.
         StateUnusable: If the state database cannot be opened.
     """
-    # Refuse a directory that has lost its data before creating any file in it, so that an interrupted restore can be
-    # run again.
+    # If the directory has no databases but shows traces of earlier data, refuse it before creating any file in it. The
+    # traces may come from an interrupted `kv-admin restore`, and new files would keep the operator from running the
+    # restore again.
     with translate_os_errors(config.data_dir):
         if not holds_log(config.data_dir) and is_state_lost(config.data_dir):
             _check_is_new_store(config)
@@ -113,8 +114,9 @@ async def open_storage(
     storage = Storage(log, store, connection, files, disk_space, is_verified, are_pages_checked=not is_verified)
     try:
         with closing(store):
-            # Repeat the check from above. The directory is now locked, and opening the store has revealed whether the
-            # state was damaged.
+            # Check again that the node is not about to found an empty cluster in place of lost data. Unlike the check
+            # before the log was opened, this one runs with the directory locked. It also catches a damaged state, which
+            # `open_store` has replaced with an empty one.
             if log.cluster_info is None and not must_rejoin(log) and not store.applied_end:
                 _check_is_new_store(config)
             yield storage
@@ -124,18 +126,18 @@ async def open_storage(
 
 def _check_is_new_store(config: ServerConfig) -> None:
     """Raise `DirectoryUnusable` if the node would found an empty cluster in a directory with traces of old data."""
-    # A node that can use --auto-join need not be refused here: `Startup.must_join` lets it join a cluster, but not
-    # found one.
+    # A node with --auto-join and other peers need not be refused, because it can get the data back by joining their
+    # cluster. `Startup.must_join` keeps such a node from founding a cluster.
     may_join = config.auto_join and len(config.peers) > 1 and not (config.data_dir / RESTORE_MARKER).exists()
     if config.may_bootstrap and not may_join and (reason := describe_missing_data(config.data_dir)) is not None:
         raise DirectoryUnusable(config.data_dir, reason=reason)
 
 
 def _open_log(config: ServerConfig) -> SqliteAcceptorLog:
-    """Open the acceptor log.
+    """Open the acceptor log, after starting it afresh in two cases.
 
-    If the flags allow it, first reset the log of a node that was removed from its cluster, or replace an unused log
-    that was created for another node id.
+    With `--auto-join`, the log of a node that was removed from its cluster is reset. And if the node may found a
+    cluster, an unused log that was created for another node id is replaced.
     """
     check_not_diverged(DataDirectory(config.data_dir))  # this also creates the directory
     if config.auto_join:  # With this flag, a node that was removed from the cluster joins it again.

@@ -1,9 +1,10 @@
 """The replicated users, roles and tokens, and the authorization of log entries.
 
 A *principal* is a number that says which user sent a request and how the user authenticated. Each user has two
-principals. The user's id is the principal of requests that use a client certificate. A second number is the principal
-of logins with the current password. Numbers are never reused. Changing a password or deleting a user therefore
-invalidates every token, open stream and unapplied log entry that carries the old number.
+principals. Requests that use a client certificate carry the user's id as their principal. Requests that use a login
+with the password carry a second number, which changes whenever the password changes. Numbers are never reused. Changing
+a password or deleting a user therefore invalidates every token, open stream and unapplied log entry that carries an old
+number.
 
 A write is authorized twice, by the same rule. The receiving node checks first, so that it spends no work or memory on a
 forbidden write. Every replica checks again when it applies the write, in log order. If a permission was revoked earlier
@@ -92,7 +93,7 @@ ACCESS_DENIED_MESSAGES: Final = frozenset({NotAuthenticated.message, InvalidToke
 
 
 class User(NamedTuple):
-    """A user. `id` and `password_id` are its principals."""
+    """A user, with its two principals: `id` for client certificates, and `password_id` for logins with the password."""
 
     name: str
     id: int
@@ -144,7 +145,8 @@ class Auth:
     def _reset_caches(self) -> None:
         """Reset the caches.
 
-        Only `apply` calls this after a change, so the caches must depend on nothing but the users and roles.
+        This runs when the state is loaded, and after `apply` has changed users or roles. The caches must therefore
+        depend only on the users and roles, or they would become stale.
         """
         self._owners: dict[int, User] = {}  # the user of each valid principal
         for user in self.users.values():
@@ -207,8 +209,9 @@ class Auth:
         if permissions.is_root:
             return
         permitted = permissions.readable if read else permissions.writable
-        # Once a key is found in a permitted interval, skip the lease's other keys in that interval. If every key were
-        # checked, attaching n keys to a lease one after another would take n² checks.
+        # Check one key per permitted interval. If that key is permitted, so are the lease's other keys in the interval,
+        # and the loop jumps to the interval's end. Each put with a lease runs this check, so checking every key would
+        # make n puts with the same lease take n² checks.
         start: bytes | None = b""
         while start is not None:
             keys = self._keyspace.index.lease_page(lease_id, start, 1)
@@ -424,7 +427,10 @@ class Auth:
                 self._put_role(name, other_grants)
 
     def _protect_root(self, *names: str) -> None:
-        """While authentication is on, refuse to delete the root user or role, or to revoke that role from that user."""
+        """Raise `AuthRejected` if authentication is on and all `names` are "root".
+
+        This protects the root user and the root role from deletion, and keeps the root user from losing the root role.
+        """
         if self.is_enabled and all(name == ROOT for name in names):
             raise AuthRejected("invalid auth management", Code.INVALID_ARGUMENT)
 
@@ -538,14 +544,16 @@ def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
 def read_auth_rows(connection: sqlite3.Connection) -> dict[str, dict[str, Any]]:
     """Read and verify the rows of the `meta` table that hold the auth state.
 
+    The status row counts the users and roles, so that the loss of a row is detected. That includes the loss of the
+    status row itself, which would otherwise silently disable authentication. Without the status row, zero users are
+    expected, but a store with authentication enabled has at least the root user.
+
     Returns:
         The decoded values, by kind ("status", "user", "role" or "token") and then by name. There is only one "status"
         row, whose name is empty. It holds the counters and says whether authentication is enabled.
 
     Raises:
         StateCorrupt: If a row is damaged, or if the number of users or roles differs from the count in the status row.
-            A missing status row counts as zero users, and authentication needs at least the root user. Losing that row
-            therefore raises this error, instead of silently disabling authentication.
     """
     rows: dict[str, dict[str, Any]] = {"status": {}, "user": {}, "role": {}, "token": {}}
     # Scan the table instead of using its index, because a damaged index could hide all auth rows.

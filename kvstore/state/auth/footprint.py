@@ -11,7 +11,8 @@ from kvproto.etcd.rpc_pb2 import Compare
 from kvstore.state.operations import EXTENSIONS
 from kvstore.state.transactions.validation import ParsedTxn
 
-# With the default limit on the request size, this many values always fit into one response.
+# The most reads that a transaction may have without needing a dry run to measure its cost. With the default limit on
+# the request size, this many values always fit into one response.
 _CHEAP_READS_MAX: Final = 10
 _VALUE: Final = Compare.VALUE  # cached, because looking up an enum value on a protobuf class is slow
 
@@ -26,9 +27,9 @@ class Footprint:
         is_serializable: Whether the transaction has at least one Range operation, and all its Range operations set
             `serializable`. Unlike in etcd, a transaction with only comparisons is linearizable, because the client has
             not asked for a serializable read.
-        read_keys: The keys whose values the transaction may read. None if the transaction has a range of keys, a nested
-            transaction, or more than `_CHEAP_READS_MAX` reads. The cost of such a transaction can be measured only by a
-            dry run.
+        read_keys: The keys whose values the transaction may read, or None if only a dry run can measure the
+            transaction's cost. A dry run is needed if the transaction has a range of keys, a nested transaction, or
+            more than `_CHEAP_READS_MAX` reads.
     """
 
     def __init__(self, txn: ParsedTxn) -> None:

@@ -56,8 +56,8 @@ class KeySet:
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
         """Return whether the set contains `key` or, if `range_end` is given, the whole range that starts at `key`.
 
-        `range_end` has the same meaning as in a request. If it is below `key`, the result is False, although the range
-        is empty. etcd also denies some of these reversed ranges.
+        `range_end` has the same meaning as in a request. For a reversed range, such as from "b" to "a", the result is
+        False, although such a range contains no keys. etcd also denies some reversed ranges.
         """
         index = bisect_right(self._starts, key)
         if not index:

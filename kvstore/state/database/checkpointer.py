@@ -1,9 +1,10 @@
 """Checkpoints of `state.db` on another thread, so that a running node's event loop never waits for their syncs.
 
 A checkpoint copies SQLite's write-ahead log (WAL) into the database file, which takes three syncs. Afterwards, SQLite
-restarts the WAL from its beginning, but only if no transaction was open during the checkpoint. The store's own
-connection must therefore not write until the checkpoint has finished, although it can still read. Pausing the writes
-also avoids a bug in SQLite up to 3.51.2, in which a write during a checkpoint can be lost.
+*restarts* the WAL: new commits overwrite the file from its beginning, so that the file stops growing. SQLite can do
+that only if no transaction was open during the checkpoint. The store's own connection must therefore not write until
+the checkpoint has finished, although it can still read. Pausing the writes also avoids a bug in SQLite up to 3.51.2, in
+which a write during a checkpoint can be lost.
 """
 
 import os
@@ -17,9 +18,9 @@ from kvstore.state.errors import StateFailed, translate_error
 from kvstore.system import platform
 from kvstore.system.sqlite import is_disk_full, restart_wal
 
-# The layout of a WAL (https://sqlite.org/fileformat2.html#walformat): a header, then *frames* that each hold one page.
-# The header has a *salt*, a value that changes whenever the WAL is restarted. A frame is in use if its salt equals the
-# header's salt.
+# The layout of a WAL (https://sqlite.org/fileformat2.html#walformat): a header, followed by *frames* that each hold one
+# page. The header has a *salt*, a value that changes whenever the WAL is restarted. Each frame holds a copy of the salt
+# with which it was written. A frame is therefore in use if its salt equals the header's salt.
 _HEADER_BYTES: Final = 32
 _HEADER_SALT_OFFSET: Final = 16
 _FRAME_HEADER_BYTES: Final = 24
@@ -65,8 +66,9 @@ class Checkpointer:
 
     def is_due(self) -> bool:
         """Return whether the WAL has grown by `CHECKPOINT_BYTES` since the last checkpoint."""
-        # SQLite does not report the WAL's length. Instead, find the frame that the WAL reaches when it has grown by
-        # `CHECKPOINT_BYTES`, and check whether that frame is in use.
+        # SQLite does not report how much of the WAL is in use. So compute which frame (the WAL's entry for one page) is
+        # the last one after a growth of `CHECKPOINT_BYTES`. That frame has been written if it has the same salt as the
+        # WAL's header.
         try:
             salt = self._read_salt(_HEADER_SALT_OFFSET)
             frames = CHECKPOINT_BYTES // self._page_bytes

@@ -19,8 +19,8 @@ from kvstore.system import platform
 from kvstore.system.sqlite import APPLICATION_ID
 
 _CACHE_KIB = 16 * 1024  # SQLite's page cache
-# The size of a database page. With SQLite's default of 4 KiB, a page would hold only one 2 kB value, and more system
-# calls would be needed.
+# The size of a database page. With SQLite's default of 4 KiB, a page would hold only one value of 2 kB, so reading and
+# writing such values would take more system calls.
 PAGE_BYTES = 16 << 10
 CHECKPOINT_BYTES = 4 << 20  # the growth of the WAL that triggers a checkpoint
 WAL_BYTES = 5 << 20  # The WAL is preallocated to this size. If it grows larger, it is later truncated to this size.
@@ -147,10 +147,10 @@ class Database:
     def on_error(self, error: sqlite3.Error) -> StateUnusable:
         """Translate an SQLite error, and close the connection unless the error reports corruption.
 
-        Closing the connection makes all later use fail. That is necessary because SQLite rolls back the open
-        transaction on a full disk or an I/O error, even if the failing statement is a read. Only the client that sent
-        the read would see the error. If the connection stayed open, a later commit would record the rolled-back slots
-        as applied.
+        On a full disk or an I/O error, SQLite rolls back the open transaction, even if the failing statement is only a
+        read. The slots that were applied in that transaction are lost, but the code that applies slots would not
+        notice, because the error goes to the client that sent the read. The next commit would wrongly record the lost
+        slots as applied. Closing the connection prevents that commit.
 
         Returns:
             The error to raise. Once the connection is closed, this is always `self.failure`.

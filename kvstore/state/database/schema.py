@@ -62,9 +62,9 @@ _PROGRESS_ID = 0  # the primary key of the only row of `progress`
 
 _INSTALLED_END = "installed_snapshot_end"  # the `meta` row with the `applied_end` of the last snapshot from a peer
 BUMP_PENDING_ROW: Final = "revision_bump_pending"
-"""The `meta` row by which a restore asks the store to raise the revision at the node's first start.
+"""The name of the `meta` row that tells a restored node to raise its revision at its first start.
 
-Its value is `applied_end` at the time of the restore.
+The restore writes this row (see `kvstore.state.restore`). The row's value is `applied_end` at the time of the restore.
 """
 BUMPED_TO_ROW: Final = "revision_bumped_to"
 """The `meta` row that holds the first revision after a restore."""
@@ -164,9 +164,9 @@ def refuse_additions(connection: sqlite3.Connection) -> None:
 def check_untrusted_schema(connection: sqlite3.Connection) -> None:
     """Raise `StateCorrupt` if an untrusted database defines anything that a state database does not define.
 
-    A trigger, a generated column or a view in place of a table would run as part of our queries, and could produce
-    endless data. The schema's fingerprint is no protection against that, because whoever made the file can also compute
-    a matching fingerprint.
+    Such a file could contain a trigger, a generated column, or a view in place of a table. Their SQL would run as part
+    of our queries, and could produce endless data. The fingerprint (the checksum of the schema in the `meta` table) is
+    no protection, because whoever made the file can also compute a matching fingerprint.
     """
     unknown_definitions = _definitions(connection).items() - _own_definitions().items()
     if unknown_definitions:
@@ -271,8 +271,8 @@ def _create_views(connection: sqlite3.Connection) -> None:
         " WHERE version > 0 AND id NOT IN (SELECT previous FROM revisions) ORDER BY r.key"
     )
 
-    # A row's time is capped by the next time reset, if any (see `kvstore.state.mvcc.stamps`). A time of 0 is shown as
-    # NULL.
+    # If the cluster's time was set back after a row was written, the row's time is shown as at most the corrected time
+    # (see `kvstore.state.mvcc.stamps`). A time of 0 means unknown, and is shown as NULL.
     reset_time_ms = "SELECT time_ms FROM time_resets WHERE revision >= r.revision ORDER BY revision LIMIT 1"
     time_ms = f"nullif(min(time_ms, ifnull(({reset_time_ms}), time_ms)), 0)"
     connection.execute(
@@ -292,7 +292,10 @@ def _create_table(
     pk: tuple[str, ...],
     without_rowid: bool = False,
 ) -> None:
-    """Create a table. The statement is built by hand, because the fingerprint covers its exact text."""
+    """Create a table.
+
+    The statement is built by hand, so that its text never changes. The schema's fingerprint is a checksum of that text.
+    """
     definitions = []
     for column, kind in columns.items():
         primary_key = " PRIMARY KEY" if pk == (column,) else ""
@@ -315,9 +318,10 @@ def _text_if_printable(column: str) -> str:
 def mark_as_installed_snapshot(connection: sqlite3.Connection) -> None:
     """Mark a validated database as a snapshot received from a peer.
 
-    For the slots that the snapshot covers, this node's acceptor log may hold accepted values that differ from the
-    decided values. Truncating the log removes them, but the node may crash before the truncation. The mark is part of
-    the snapshot's file, so the node finds the mark at its next start and can finish the truncation.
+    After installing a snapshot, the node must delete the slots that the snapshot covers from its acceptor log. In those
+    slots, the log may hold values that the node accepted but that were not chosen. The node may crash between
+    installing the snapshot and truncating the log. The mark is stored in the snapshot's own file, so it tells the node
+    at its next start to finish the truncation.
     """
     META.write(connection, [(_INSTALLED_END, str(read_progress(connection).applied_end))])
 

@@ -3,7 +3,8 @@
 Rows are checked against their checksums. A corrupt SQLite page can also make rows disappear without an error. Such a
 loss shows only where other data refers to the missing rows, so these rules are checked too:
 
-- `revisions`, which holds one row per change of a key, has as many rows as were written and not garbage-collected.
+- The table `revisions` holds one row per change of a key. Its number of rows equals the number of rows that were
+  written, minus the number that garbage collection has deleted.
 - After the compacted revision, the row ids have no gaps, and each row's predecessor for the same key exists.
 - The lease of every live key exists.
 - The counters in the one-row table `progress` match the other tables.
@@ -114,8 +115,9 @@ _TABLES: Final = tuple(
     _TableScan(table.name, table.key, _RULES.get(table.name, ()), table.check) for table in CHECKSUMMED_TABLES
 )
 _HISTORY: Final = _TableScan("revisions", ("id",), _MISSING_ROW_RULES, check_rows)
-# The next two rules must see the whole `revisions` table in one transaction. They are therefore attached to the
-# `progress` table, which has a single row, so that they run exactly once.
+# The next two rules must see the whole `revisions` table in one transaction, but that table is scanned in many steps.
+# The rules are therefore checked in a scan of the `progress` table instead. That table has a single row, so each rule
+# runs exactly once.
 _ROW_COUNT: Final = _Rule(
     "rows are missing from revisions",
     "t.next_row_id - 1 != (SELECT count(*) FROM revisions)"
@@ -156,8 +158,8 @@ class Verification:
 
     Args:
         with_history: Whether to verify the rows of `revisions`. Skipping them is safe for a database that a `Store` has
-            just opened, because the store has checked that no row is missing while it loaded the key index. Values are
-            verified whenever they are read.
+            just opened. The store has read all keys to build its key index, and has checked in that scan that no row is
+            missing. The rows' values are verified later, whenever they are read.
     """
 
     def __init__(self, *, with_history: bool = True) -> None:

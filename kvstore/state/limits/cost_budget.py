@@ -1,8 +1,9 @@
 """Limits on how much one command, and all the commands of one slot together, may read and return.
 
-What a command reads is counted in *points* and in bytes. Points are the same on every replica and can reject a command,
-whereas work units, write units, and slices and turns serve to schedule work. The table in the section "How the cost of
-a request is measured" of `docs/internals/architecture.md` compares the four measures.
+What a command reads is counted in *points* and in bytes. Every replica counts the same points, and a command with too
+many points is rejected. The other measures of cost (work units, write units, and slices and turns) only serve to
+schedule work. The table in the section "How the cost of a request is measured" of `docs/internals/architecture.md`
+compares the four measures.
 
 A command is measured before it writes anything, so a rejection needs no rollback. The measurement looks at the lengths
 of values without reading the values, and stops as soon as a limit is exceeded. Its result is an upper bound on what the
@@ -55,7 +56,10 @@ Once a slot has reached one of its limits, it accepts only small commands.
 """
 
 _SKIPPED_VALUE_DIVISOR: Final = 256
-"""If a scan passes a key without reading its value, the value's length divided by this number counts as read."""
+"""The discount for a value that a scan passes without reading it.
+
+The value's length is divided by this number. For example, a skipped value of 1 MiB counts as 4 KiB read.
+"""
 
 _PAGE_KEYS: Final = 1024  # the most keys that a scan visits between two pauses
 
@@ -89,8 +93,8 @@ class CostBudget:
 
     def begin_slot(self) -> None:
         """Reset all counters."""
-        # The charges use the compacted revision from the start of the slot. A compaction within the slot lowers them
-        # only from the next slot on.
+        # All commands of the slot are charged according to the revision that was compacted when the slot began. If a
+        # command of this slot compacts more history, scans become cheaper only from the next slot on.
         self._compacted = self._keyspace.compacted_revision
         self._tombstones_passed = 0
 
@@ -162,10 +166,10 @@ class CostBudget:
         """Charge for the operations that a transaction will run.
 
         Args:
-            operations: The operations in order, including nested operations. Each is a pair of its field name in
-                `RequestOp` and its request.
-            planned: The key and the value length of each write that the transaction's extensions have planned. These
-                writes are charged as if they came before all `operations`.
+            operations: The operations in order, including nested operations. Each is a pair (kind, request), where the
+                kind is a field name of `RequestOp`, such as "request_put".
+            planned: The (key, value length) of each put that the transaction's extensions, such as increments, will
+                make. These puts are charged as if they came before all `operations`.
         """
         puts = sorted(planned)  # the (key, value length) of each put so far, sorted
         deletes: list[Interval] = []
@@ -211,18 +215,20 @@ class CostBudget:
     def check_read_only_response_size(self) -> None:
         """Raise `LimitExceeded` if the response of a read-only transaction exceeded the size limit.
 
-        The measurement in advance is not enough for such a transaction. It is measured on the newest state, but reads
-        the revision at which it started, and that revision can hold more data.
+        A read-only transaction needs this second check, because writes continue while it runs. Its cost is measured in
+        advance on the newest state, but its reads see the older revision at which the transaction started. That
+        revision can hold more data than was measured, for example if keys have been deleted since.
         """
         if self.response_bytes_left < 0:
             self._charge(response_bytes=self._actual_response_bytes)
 
     def count_cached_response(self, size_bytes: int) -> None:
-        """Count the cached response to a retried write, whose size was not charged in advance.
+        """Count the size of a cached response that a retried write returns. Retries are not measured in advance.
 
         Raises:
-            ResponseDropped: If this response is large, and the cached responses that the slot returns exceed their
-                limit. The error replaces only the response, and does not affect the replicated state.
+            ResponseDropped: If this response is larger than `SMALL_COMMAND_BYTES`, and all cached responses that the
+                slot has returned together exceed the slot's limit. The client gets this error instead of the response.
+                The replicated state is not affected.
         """
         self._cached_response_bytes += size_bytes
         if size_bytes > SMALL_COMMAND_BYTES and self._cached_response_bytes > _SLOT_LIMIT_FACTOR * RESPONSE_BYTES_MAX:
@@ -248,9 +254,10 @@ class CostBudget:
         if not request.range_end and request.revision <= 0:
             self._charge_key(request.key, with_value=_reads_values(request), returned=not request.count_only)
             return
-        # A range with a limit normally returns its first keys, so the scan can stop early. That does not work if the
-        # range is sorted by a field other than the key, or if earlier writes of the transaction can change which keys
-        # come first. In those cases, scan the whole range, and assume that it returns its largest key-value pairs.
+        # A range with a limit normally returns its first keys, so the scan can stop early. There are two exceptions:
+        # the range is sorted by a field other than the key, or an earlier write of the transaction may change which
+        # keys come first. In both cases, it is not yet known which keys the range will return. So scan the whole range,
+        # and assume that the largest key-value pairs are returned.
         in_key_order = request.sort_target == RangeRequest.KEY and not after_write
         sizes = yield from self._charge_scan(request, matches_max=request.limit if in_key_order else 0)
         if request.limit > 0:
@@ -260,8 +267,8 @@ class CostBudget:
     def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Resumable[list[int]]:
         """Charge for reading a range.
 
-        If `matches_max` is positive, the scan stops reading keys once it has found that many matches. Each of the
-        remaining keys costs only the visit to its index entry, as it does in a count.
+        If `matches_max` is positive, the scan stops reading keys once that many keys have passed the range's filters.
+        The remaining keys of the range are only counted, which is much cheaper than reading them.
 
         Returns:
             The response size in bytes of each key that passes the range's filters.
@@ -270,13 +277,15 @@ class CostBudget:
         is_historical = 0 < request.revision < keyspace.revision
         keyspace.check_readable(request.revision, current=keyspace.revision)
         revision = request.revision if is_historical else keyspace.revision
-        # Pin the revision, because writes and compaction continue while a read-only transaction is measured.
+        # Pin the revision, so that garbage collection keeps the rows that this scan needs. While the measurement of a
+        # read-only transaction is paused, the node may apply writes and compactions.
         with keyspace.pin(revision):
             row_id_end = keyspace.first_row_id_after(revision)
             keys = interval(request.key, request.range_end)
             entries, changed = yield from self._charge_index(keys, row_id_end if is_historical else None)
             if request.revision > 0:
-                # At a given revision, even a count has to look up each key's row.
+                # If the request specifies a revision, each key's row at that revision has to be looked up, even if the
+                # request only counts the keys.
                 self._charge(entries * _HISTORY_POINTS)
             if changed:
                 self._charge_newer_rows(request, row_id_end, changed_keys=changed)
@@ -324,8 +333,8 @@ class CostBudget:
                 if not matches:
                     continue
                 if matches_max > 0 and len(sizes) == matches_max:
-                    # A range reads one match beyond its limit to learn whether to set `more`. That match has now been
-                    # charged.
+                    # This match is the first one beyond the limit. The real read also fetches it, to learn whether to
+                    # set `more` in the response. It was charged above, so the scan can stop here.
                     return sizes
                 value_bytes = 0 if keys_only else value_length
                 sizes.append(len(key) + value_bytes + ITEM_OVERHEAD_BYTES)
@@ -341,9 +350,10 @@ class CostBudget:
         self._charge(_SCAN_POINTS)
         index = self._keyspace.index
         compacted = self._compacted
-        # Page boundaries depend on garbage collection, so they differ between replicas. The cost must not depend on the
-        # page at which the loop stops. It is therefore charged once, after the loop, and is capped at one entry more
-        # than the limit allows.
+        # The loop below reads whole pages until it has seen more entries than the limit allows. The pages include
+        # tombstones that await garbage collection, so different replicas may stop at different entries. All replicas
+        # must nevertheless charge the same points. The entries are therefore charged once, after the loop, and their
+        # number is capped at `entries_max`, which is one more than the limit allows.
         points_max = _SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS
         entries_max = points_max - self._points + 1
 
@@ -373,18 +383,18 @@ class CostBudget:
         return entries, changed
 
     def _assist_gc(self, gc: GarbageCollector, garbage: int) -> int:
-        """Account for `garbage` compacted tombstones that a scan has skipped, and return the work units spent.
+        """Record that a scan has skipped `garbage` compacted tombstones, and return the work units spent.
 
-        Once the slot's scans have skipped more than `_TOMBSTONES_PASSED_MAX` tombstones, this also runs garbage
-        collection. A command cannot be charged points for these tombstones, because other replicas may have deleted
-        them already. If they were not collected here, a command could scan them thousands of times for free.
+        A command cannot be charged points for compacted tombstones, because other replicas may have deleted them
+        already. A command could therefore scan the same tombstones thousands of times for free. To prevent that, this
+        method runs garbage collection once the slot's scans have skipped more than `_TOMBSTONES_PASSED_MAX` tombstones.
         """
         self._tombstones_passed += garbage
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
             return work_units.skip_tombstones(garbage)
         rows = garbage // 2 + 1
-        # Do not collect the rows that a compaction within this slot has discarded, because the slot's scans are still
-        # charged for them.
+        # Collect only up to the revision that was compacted when the slot began. If a command of this slot has
+        # compacted more history, the slot's scans are still charged for that history, so its rows must remain.
         with self._keyspace.pin(self._compacted):
             gc.step(rows)
         return work_units.for_rows(rows)

@@ -17,8 +17,9 @@ from kvstore.state.operations import EXTENSIONS
 from kvstore.state.operations.base import NewRow
 from kvstore.state.operations.increment import new_rows_of_increment
 
-# The charge for a row, besides its key and value. Once the row is written, it counts only `ROW_OVERHEAD_BYTES` towards
-# the database's size. The charge is higher, so a command that is admitted really fits the quota.
+# The estimated size of a new row, besides its key and value. This is more than `ROW_OVERHEAD_BYTES`, which the row adds
+# to the measured size of the database once it is written. A command that fits the quota by this estimate therefore also
+# fits it after it has been applied.
 _ROW_CHARGE_BYTES: Final = 160
 
 

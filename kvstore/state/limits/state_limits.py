@@ -28,7 +28,7 @@ Small commands are exempt from the limits that several commands share, such as t
 """
 
 RESPONSE_CACHE_BYTES_MAX: Final = 256 << 20
-"""The limit on the logical size of the responses that all sessions together cache.
+"""The limit on the total logical size (see `RESPONSE_BYTES_MAX`) of the cached responses of all sessions.
 
 Beyond this size, the responses of the least recently used sessions are evicted. A session counts towards the limit only
 if it caches more than `SMALL_COMMAND_BYTES`.
@@ -54,8 +54,9 @@ class StateLimits:
     txn_operations_max: int = TXN_OPERATIONS_MAX
     """The most operations per branch of a transaction.
 
-    As in etcd, a nested transaction may use only what its parent leaves of this limit. For example, if the limit is 128
-    and the parent's longest list has 100 items, the nested transaction may have 28 operations per branch.
+    As in etcd, a nested transaction has a lower limit. Its parent has three lists (the compares and the two branches),
+    and the length of the longest list is subtracted from the limit. For example, if the limit is 128 and the parent's
+    longest list has 100 items, the nested transaction may have 28 operations per branch.
     """
 
     txn_depth_max: int = 16
@@ -72,7 +73,10 @@ class StateLimits:
     """The most responses that one session caches, and thus the most requests that a client may have in flight."""
 
     response_bytes_per_session_max: int = 4 * 1024 * 1024
-    """The limit on the logical size of one session's cached responses. The newest response is always cached."""
+    """The limit on the logical size (keys, values and a fixed overhead) of one session's cached responses.
+
+    The newest response is cached even if it exceeds this limit.
+    """
 
     @property
     def transient_sessions_max(self) -> int:

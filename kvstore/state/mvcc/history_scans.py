@@ -55,8 +55,9 @@ class ChangeReader:
         if from_revision > keyspace.revision:
             return []
 
-        # Garbage collection leaves gaps in the row ids before `first_intact_revision`, so a read that starts at that
-        # revision may begin in a gap. Any other gap is corruption.
+        # Garbage collection leaves gaps in the row ids before `first_intact_revision`. For a read that starts at
+        # exactly that revision, `start` may be an id in such a gap, so the first row found may have a higher id than
+        # `start`. Any other missing row means corruption.
         may_start_late = not from_row and from_revision == self._gc.first_intact_revision
         try:
             start = from_row or self._first_row_id(from_revision)
@@ -71,7 +72,11 @@ class ChangeReader:
         return self._keyspace.first_row_id_after(revision - 1)
 
     def _read_page(self, start: int, *, may_start_late: bool, rows_max: int, bytes_max: int) -> list[Change]:
-        """Read a page for `read` from row id `start`. With `may_start_late`, the first rows may have been deleted."""
+        """Read a page of changes for `read`, starting at the row id `start`.
+
+        A missing row raises `StateCorrupt`. If `may_start_late` is set, rows may be missing between `start` and the
+        first row that is found.
+        """
         end = self._keyspace.first_row_id_after(self._keyspace.revision)
         changes: list[Change] = []
         next_row = start
@@ -116,7 +121,8 @@ class ChangeReader:
         """
         row = last.row + 1
         try:
-            # `_next_row` is always the first row of a revision, so no lookup is needed if `row` equals it.
+            # Check whether `row` still belongs to the revision of `last`. `_next_row` is always the first row of a
+            # revision. If `row` equals `_next_row`, it therefore starts a new revision, and no lookup is needed.
             is_same_revision = self._next_row != row and row < self._keyspace.first_row_id_after(last.revision)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error
@@ -142,8 +148,9 @@ class ChangeReader:
 class KvHash:
     """A resumable computation of etcd's `Maintenance.HashKV`.
 
-    The hash covers the contents of all rows that survive garbage collection. Collection must therefore be complete
-    before hashing starts, and the caller must pin `compacted_revision` until hashing has finished.
+    The hash covers the contents of all rows that survive garbage collection, so collection must be complete before
+    hashing starts. The caller must also pin `compacted_revision` (see `Keyspace.pin`), and release the pin only when
+    hashing has finished.
 
     Two hashes are comparable if they have the same `hashed_revision` and the same `compacted_revision`.
 

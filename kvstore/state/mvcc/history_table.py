@@ -36,7 +36,8 @@ from kvstore.state.mvcc.encoding import encode_record, encode_tombstones, value_
 from kvstore.state.resumable import Resumable
 from kvstore.state.slots.state_hash import StateHash
 
-# The most rows of one key that a read of an old revision goes back in one step (see `RowHeader`).
+# To read an old revision, a read walks back through a key's rows. It can skip at most this many rows in one step (see
+# `RowHeader`).
 KEY_CHANGES_PER_SKIP_LINK = 64
 
 
@@ -44,8 +45,9 @@ class RowHeader(NamedTuple):
     """A row without its key and value. A `version` of 0 marks a tombstone.
 
     To read an old revision, a read walks back through the key's rows by following `previous`. As in a skip list, there
-    are shortcuts: every 64th row of a key is a target for `skip_link`, and each row links to the nearest earlier
-    target. Going back n changes therefore takes at most n/64 + 64 steps.
+    are shortcuts. Every 64th row of a key has a `skip_count` of 0, and the `skip_link` of each row points to the
+    nearest earlier such row. For example, the key's 200th row links to its 192nd row, which links to its 128th row.
+    Going back n changes therefore takes at most n/64 + 64 steps.
     """
 
     row: int  # id in the `revisions` table
@@ -166,8 +168,8 @@ class Change(NamedTuple):
     record: bytes
 
 
-# The header fields that are also stored in columns of their own, for SQL queries. Responses are not built from these
-# copies, so only `check_rows` verifies them.
+# The header fields that are also stored in separate columns, so that SQL queries can use them. Responses are built from
+# the packed header and never from these columns, so reads do not verify the columns. Only `check_rows` does.
 _SQL_FIELDS: Final = ("revision", "create_revision", "version", "lease", "previous", "value_length")
 # The record comes last, because SQLite has to pass over a long column to reach the columns after it.
 # The column `header` holds the packed `RowHeader`.
@@ -199,8 +201,9 @@ _ROWS_PER_FETCH = 128
 _HEADERS = "SELECT t.id, header_checksum, header, t.key"
 _RECORDS = "SELECT t.id, record_checksum, record"
 _CHANGES = f"{_HEADERS}, record_checksum, record"
-# True if the id and the `_SQL_FIELDS` columns equal their copies in the first 52 bytes of the packed header. The
-# comparison with '' checks that the columns are numbers, because SQLite sorts numbers before any text.
+# An SQL condition that is true if a row's id and its `_SQL_FIELDS` columns match the same fields of its packed header,
+# which take the header's first 52 bytes. The comparison with '' checks that all the columns hold numbers: in SQLite,
+# every number is less than any text.
 _COPIES_MATCH = (
     f"max({', '.join(_SQL_FIELDS)}) < '' AND"
     f" hex(substr(header, 1, 52)) = printf('{'%016X' * 6}%08X', t.id, {', '.join(_SQL_FIELDS)})"
@@ -513,7 +516,9 @@ class HistoryTable:
                     if not version:
                         headers[position] = b""
                 elif version == 1 and previous < row_id_end:
-                    # This row created the key. Its predecessor, if any, is a tombstone that may have been collected.
+                    # This row created the key, and the key's preceding row, if any, is old enough for the read. That
+                    # preceding row can only be a tombstone, so the key did not exist. Do not read the tombstone,
+                    # because garbage collection may have deleted it.
                     headers[position] = b""
                 else:
                     next_rows[position] = skip_link if skip_link >= row_id_end else previous
@@ -528,7 +533,7 @@ class HistoryTable:
     def value_lengths(self, rows: list[int]) -> dict[int, int]:
         """Return the value length of each given row that still exists. No checksums are verified."""
         self.flush()
-        # The SQL expression yields a length even if corruption has changed the column's type.
+        # If corruption has changed the column's type, `&` and `ifnull` still turn its content into an integer.
         return dict(self._select("SELECT t.id, ifnull(value_length & 0xffffffff, 0)", rows))
 
     def _select(self, columns: str, rows: list[int]) -> sqlite3.Cursor:
@@ -629,8 +634,8 @@ def check_row_count(connection: sqlite3.Connection, *, count: int, last: int, ne
 
 def check_rows(connection: sqlite3.Connection, clause: str, parameters: dict[str, Any]) -> None:
     """Verify all columns of the rows selected by `clause`, which starts with `FROM revisions t`."""
-    # A node that sends a snapshot spends most of its time here. The header's fields are therefore compared with their
-    # columns in SQL, which is faster than in Python.
+    # A node that sends a snapshot spends most of its time in this function. For speed, SQL rather than Python checks
+    # that the columns such as `revision` match their copies in the packed header.
     query = f"{_CHANGES}, {_COPIES_MATCH} AND {_STAMP_MATCHES} {clause}"
     for columns in connection.execute(query, parameters):
         row, header_checksum, header, key, record_checksum, record, copies_match = columns

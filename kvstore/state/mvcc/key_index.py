@@ -60,9 +60,9 @@ class KeyIndex:
         last_tombstone_row: Id of the newest tombstone row, or an upper bound on that id.
         detached_leases: The ids of the leases that have lost a key, as an ordered set. `Executor` empties the set after
             each command.
-        live_bytes: The size in the database of the newest rows of the live keys.
-        history_in_database: The size in the database of the history: all tombstones, and all rows that a newer row of
-            their key has superseded.
+        live_bytes: The bytes that the newest rows of the live keys take in the database.
+        history_in_database: The bytes that the history takes in the database. The history consists of all tombstones,
+            and all rows that have been superseded by a newer row of the same key.
         history_in_index: The part of `memory_bytes` that deleted keys take. A deleted key is still counted here after
             it has been created again.
     """
@@ -79,8 +79,9 @@ class KeyIndex:
         self._deleted: SortedList[bytes] = SortedList()
         # One entry per key with a lease: the packed lease id, then the key.
         self._leased: SortedList[bytes] = SortedList()
-        # The *journal* lists the keys that were created (+1) or deleted (-1) from row `_journal_start` on, in three
-        # parallel lists. To count a range at an older revision, the later deltas are subtracted from its current count.
+        # The *journal* lists each creation and deletion of a key from the row `_journal_start` on. It consists of three
+        # parallel lists: the row id, the key, and a delta of +1 for a creation or -1 for a deletion. The number of keys
+        # that a range had at an older revision is its current number minus the deltas since that revision.
         self._journal_rows: list[int] = []
         self._journal_keys: list[bytes] = []
         self._journal_deltas: list[int] = []
@@ -96,7 +97,8 @@ class KeyIndex:
             deleted_or_leased: The header of each key that is deleted or has a lease.
             newest: The header of the last row.
         """
-        self.last_tombstone_row = int.from_bytes(newest[_ROW])  # the newest row of any kind is an upper bound
+        # The id of the newest tombstone is not known here. An upper bound is enough, so use the id of the newest row.
+        self.last_tombstone_row = int.from_bytes(newest[_ROW])
         self._journal_start = self.last_tombstone_row + 1
         leased = [header[_LEASE] + key for key, header in deleted_or_leased.items() if header[_LEASE] != _ZERO]
         deleted = {key for key, header in deleted_or_leased.items() if header[_VERSION] == _ZERO}
@@ -106,8 +108,8 @@ class KeyIndex:
         live_key_bytes = key_bytes - sum(map(len, deleted))
         self.live_bytes += live_count * ROW_OVERHEAD_BYTES + 2 * live_key_bytes
         self.memory_bytes = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES
-        # Each entry of `leased` starts with a lease id. `_LEASE_OVERHEAD_BYTES` already includes the id's bytes, so
-        # subtract them once.
+        # Each entry of `leased` is an 8-byte lease id followed by a key. The id is included both in the entry's length
+        # and in `_LEASE_OVERHEAD_BYTES`, so subtract its length to count it only once.
         self.memory_bytes += sum(map(len, leased)) + len(leased) * (_LEASE_OVERHEAD_BYTES - len(_ZERO))
 
         self._leased.update(leased)
@@ -206,7 +208,9 @@ class KeyIndex:
         return self._deleted_bytes.get(revision, 0)
 
     def count_live_before_row(self, keys: Interval, row_id_end: int) -> tuple[int, int] | None:
-        """Use the journal to count the keys of an interval that were live before row `row_id_end` was written.
+        """Count the keys of an interval that were live before the row `row_id_end` was written.
+
+        This corrects the current count with the *journal*, the index's list of recent creations and deletions of keys.
 
         Returns:
             The count and the number of journal entries that were scanned. None if the journal does not reach back to
@@ -229,7 +233,8 @@ class KeyIndex:
     def lease_page(self, lease_id: int, start: bytes, size: int) -> list[bytes]:
         """Return up to `size` keys of a lease, in order from `start`."""
         prefix = lease_id.to_bytes(len(_ZERO), signed=True)
-        # The lease id -1 packs to the highest possible prefix, so its interval has no upper bound.
+        # The lease's entries end where the next higher prefix begins. The lease id -1 is encoded as eight 0xff bytes,
+        # so it has no higher prefix, and its interval has no upper bound.
         end = None if lease_id == -1 else (int.from_bytes(prefix) + 1).to_bytes(len(_ZERO))
         page = _first(self._leased, Interval(prefix + start, end), size)
         return [entry[len(prefix) :] for entry in page[: _count_fitting(page)]]
@@ -246,7 +251,7 @@ class KeyIndex:
             packed = entry[: len(_ZERO)]
             lease_id = int.from_bytes(packed, signed=True)
             yield lease_id
-            if lease_id == -1:  # this id packs to the highest possible prefix, so no lease follows
+            if lease_id == -1:  # -1 is encoded as eight 0xff bytes, so no other lease sorts after it
                 return
             start = (int.from_bytes(packed) + 1).to_bytes(len(_ZERO))
 
@@ -266,8 +271,9 @@ class KeyIndex:
         is_live = version != 0
         row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
 
-        # A key's first row supersedes nothing, so it adds nothing to the history's size. It is not counted even if it
-        # is a tombstone, because a tombstone without a predecessor belongs to a compacted revision.
+        # If the key has no earlier row, the new row supersedes nothing, so the size of the history does not grow.
+        # Normally a tombstone counts as history itself. A tombstone without an earlier row is not counted, because it
+        # belongs to a revision that has already been compacted.
         if old_header is not None:
             self._count_history(key, old_header, header)
             if old_header[_VERSION] == _ZERO:
@@ -290,7 +296,9 @@ class KeyIndex:
             source, target = (self._deleted, self._live) if is_live else (self._live, self._deleted)
             source.remove(key)
             target.add(key)
-            del shard[key]  # Remove the dict's old key object, so that the dict and the list share one copy of the key.
+            # Assigning to an existing dict entry would keep the old bytes object of the key. Delete the entry first, so
+            # that the dict and the sorted list share one copy of the key in memory.
+            del shard[key]
             self._add_to_journal(header, key, 1 if is_live else -1)
         shard[key] = header
 
@@ -383,9 +391,10 @@ class KeyIndex:
                 del sizes[revision]
 
     def _extend_journal(self, first_header: bytes, keys: list[bytes], delta: int) -> None:
-        """Record in the journal that `keys` were created (`delta` is 1) or deleted (`delta` is -1).
+        """Record in the journal, the list of recent creations and deletions, that `keys` were created or deleted.
 
-        The changes are in consecutive rows, the first of which has the header `first_header`.
+        `delta` is 1 for creations and -1 for deletions. The changes are in consecutive rows, the first of which has the
+        header `first_header`.
         """
         first_row = int.from_bytes(first_header[_ROW])
         self._journal_rows += range(first_row, first_row + len(keys))
@@ -423,7 +432,7 @@ class KeyIndex:
             self.discard_journal_before(row + 1)
 
     def discard_journal_before(self, row_id_end: int) -> None:
-        """Discard the journal's entries for the rows before `row_id_end`."""
+        """Forget the recorded creations and deletions of keys (the journal) for the rows before `row_id_end`."""
         count = bisect_left(self._journal_rows, row_id_end)
         if not count:
             return

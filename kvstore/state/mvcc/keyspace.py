@@ -229,17 +229,18 @@ class Keyspace:
     # Scanning
 
     def page(self, span: Interval, row_id_end: int, size: int, *, descending: bool = False) -> Resumable[KeyPage]:
-        """Examine up to `size` keys of an interval, and return those that were live before row `row_id_end`.
+        """Examine up to `size` keys of an interval, and return the keys that were live before row `row_id_end`.
 
-        The caller must `pin` the revision that it reads.
+        The caller must `pin` the revision that is being read, so that garbage collection keeps its rows.
         """
         # A key that was deleted at or after `row_id_end` may have been live before, so it must be examined too.
         with_deleted = self.index.last_tombstone_row >= row_id_end
         keys, rest = self.index.page(span, size, descending=descending, with_deleted=with_deleted)
         headers = self.index.headers(keys)
         yield work_units.index_page(len(keys))
-        # Walk back only if some key may have changed from `row_id_end` on. Packed headers sort in the order of their
-        # row ids, so `max` finds the newest.
+        # The index has each key's newest header. Older headers are needed only if some key may have changed in row
+        # `row_id_end` or later. Packed headers sort in the order of their row ids, so `max` finds the page's most
+        # recently changed key.
         if headers and (with_deleted or row_id_of(max(headers)) >= row_id_end):
             headers = yield from self.rows.walk_back(headers, row_id_end)
             keys = list(compress(keys, headers))
@@ -249,7 +250,7 @@ class Keyspace:
     def count(self, span: Interval, row_id_end: int) -> Resumable[int]:
         """Count the keys of an interval that were live before row `row_id_end`.
 
-        The caller must `pin` the revision that it reads.
+        The caller must `pin` the revision that is being read, so that garbage collection keeps its rows.
         """
         # The index can often derive the count from its list of recent changes. Otherwise, scan the interval.
         index_result = self.index.count_live_before_row(span, row_id_end)
@@ -294,8 +295,8 @@ class Keyspace:
                         keys[key] = None
                     yield work_units.for_rows(1, len(key))
 
-            # Then look at the keys that have changed. `replaced` maps the id of each key's last row from before the
-            # scan to that key.
+            # Next, look at the keys that have changed since the scan began. Each of them has a last row from before the
+            # scan, which shows the lease that the key had at the start. `replaced` maps the id of that row to the key.
             for page in self.pages_by_id(range(row_id_end, self.rows.next_row_id)):
                 replaced = {
                     header.previous: key for key, header in page if header.version != 1 and header.previous < row_id_end
@@ -371,8 +372,9 @@ class Keyspace:
             raise FutureRevision
         self.compacted_revision = revision
         self._hash.add_event("compacted", revision)
-        # The history's size is normally recorded only now and then. Record it now, so that a compaction at the current
-        # revision leaves a reported size of exactly 0.
+        # The index records the size of the history only at some revisions, and uses an earlier record for the revisions
+        # in between. Record the size now, so that after a compaction at the current revision the remaining history is
+        # reported as exactly 0 bytes.
         self.index.history_in_database.mark(self.revision)
 
     @contextmanager

@@ -65,8 +65,9 @@ class RangeScan:
         request: A validated request.
         current_revision: The newest revision that the scan may see. If None, the scan also sees the writes of the
             command that is being applied.
-        bytes_max: Once `response_bytes` exceeds this size, the scan stops early and sets `more`. If None, the scan
-            never stops early, but raises `LimitExceeded` once it holds more than `RANGE_BYTES_MAX`.
+        bytes_max: Once `response_bytes` exceeds this size, the scan stops early and sets `more` in the response. If
+            `bytes_max` is None, the scan reads the whole range, and raises `LimitExceeded` if its result grows beyond
+            `RANGE_BYTES_MAX`.
 
     Attributes:
         parts: The key-value pairs that were read, as encoded `RangeResponse` messages in which only `kvs` is set.
@@ -185,13 +186,15 @@ class RangeScan:
                     size = _SORTED_ROW_BYTES + value_length
                 rows.append(_RowToSort(sort_value, key, header, size))
                 held_bytes += size
-                # Sort only once half of the rows can be dropped, which keeps the number of sorts low.
+                # Each sort drops the rows that are beyond the request's limit. To keep the number of sorts low, wait
+                # until a sort would drop at least half of the rows.
                 if len(rows) > 2 * self._remaining + 2:
                     held_bytes -= sort()
                 if held_bytes > RANGE_BYTES_MAX and self._bytes_max is None:
                     held_bytes -= sort()
-                    # Fail unless the rows can still grow by an eighth within the limit. If they stayed just below the
-                    # limit, every further row could cause another sort.
+                    # Fail if the rows that remain after the sort are still close to `RANGE_BYTES_MAX`, that is, if an
+                    # eighth more would exceed it. Otherwise each further row could exceed the limit again and cause
+                    # another sort.
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
                     yield work_units.for_rows(1, size)

@@ -4,10 +4,11 @@ Each *row* of the history (one change of a key) stores a stamp. The time comes f
 each batch (see `ClusterClock`). A later revision never has an earlier time, so the revision for a given time is found
 by binary search.
 
-Because the time in the stamps never goes back, there is a problem if most of the cluster's clocks were once far ahead,
-say by years. After the clocks are corrected, new stamps would keep the wrong time until the real time caught up with
-it. A leader that detects this situation orders a *reset* to the correct time. Rows never change, so the reset is
-recorded in a separate table. When a row from before the reset is read, its time is capped at the time of the reset.
+That rule causes a problem if most of the cluster's clocks were once far ahead, say by years. After the clocks are
+corrected, new stamps would keep the wrong time until the real time caught up with it. A leader that detects this
+situation therefore orders a *reset*, which sets the time of new stamps back to the correct time. The existing rows
+cannot be corrected, because rows never change. Instead, the reset is recorded in a separate table, and a row from
+before the reset is reported with at most the time of the reset.
 """
 
 from bisect import bisect_left
@@ -70,7 +71,10 @@ class Stamps:
         self.time_ms = time_ms
 
     def _capped(self, revision: int, time_ms: int) -> int:
-        """Return `time_ms`, the stored time of `revision`, capped by the first reset at or after that revision."""
+        """Return the time to report for `revision`, whose rows store the time `time_ms`.
+
+        If the time was reset (set back) after that revision, the result is at most the time of the first such reset.
+        """
         index = bisect_left(self._resets, revision, key=lambda reset: reset.revision)
         if index == len(self._resets):
             return time_ms
@@ -95,7 +99,8 @@ class Stamps:
         """Return the id of the first row at or after the compacted revision. No row from there on is garbage."""
         keyspace = self._keyspace
         start = keyspace.first_row_id_after(keyspace.compacted_revision - 1)
-        # If the rows just before the compacted revision have been collected, `start` is the first id of that gap.
+        # Garbage collection may have deleted the rows just before the compacted revision. In that case, `start` is the
+        # id of a deleted row, so look for the first row that exists.
         header = keyspace.rows.first_header_from(start)
         return start if header is None else header.row
 
@@ -148,9 +153,9 @@ class Stamps:
     def _step_back(self, header: RowHeader, revision: int, *, first_row: int, compacted: int) -> RowHeader | None:
         """Return the header of an earlier row of the same key, one step closer to `revision`.
 
-        The step follows the row's skip link, unless the link leads to a row before `revision`. Return None if the key
-        has no earlier row that is still readable. `first_row` is the result of `_first_readable_row`, and `compacted`
-        is the compacted revision.
+        The step follows `header.skip_link`, a shortcut over several rows, unless the shortcut leads to a row before
+        `revision`. Return None if the key has no earlier row that is still readable. `first_row` is the id of the first
+        row at or after the compacted revision, and `compacted` is that revision.
         """
         if header.skip_link >= first_row:
             skip_target = self._header(header.skip_link)
@@ -158,7 +163,8 @@ class Stamps:
                 return skip_target
         if header.revision <= compacted:
             return None
-        # This row created the key. Its predecessor, if any, is a tombstone that may have been collected.
+        # A row with version 1 created the key, so the key's preceding row, if any, is a tombstone. If that tombstone is
+        # from before the compacted revision, garbage collection may have deleted it.
         if header.version == 1 and header.previous < first_row:
             return None
         return self._header(header.previous)

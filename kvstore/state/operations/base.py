@@ -2,17 +2,17 @@
 
 The methods of the class are called the extension's *rules*. They are all abstract, so that none can be forgotten.
 
-A transaction runs in two phases, so that a rejection needs no rollback: *planning* checks it without writing, and
-*execution* writes. An extension's writes depend on the stored data, so the extension runs during planning and collects
-its writes in a `WriteSet`. Execution then applies those writes to the key space.
+A transaction runs in two phases, so that a rejection needs no rollback: *planning* checks the transaction without
+writing, and *execution* writes. An extension's writes depend on the stored data, so the extension runs during planning
+and collects its writes in a `WriteSet`. The execution phase applies those writes to the key space.
 
-An extension sees the state before the transaction. No other operation of the transaction may write a key that the
-extension writes. An extension's request and response must be small. Large values belong in etcd's operations, for which
-the node reserves memory.
+An extension sees the state before the transaction. If an extension writes a key, no other operation of the transaction
+may write that key. An extension's request and response must be small, because the node reserves memory for large values
+only in etcd's own operations.
 
 All replicas must get the same answers from these rules, even when they replay a log that an earlier release wrote. This
-is the invariant *Determinism* in `docs/internals/protocol.md`. It does not apply to `required_version`, which is called
-only on the node that receives a request.
+is the invariant *Determinism* in `docs/internals/protocol.md`. The only exception is `required_version`, which is
+called only on the node that receives a request.
 """
 
 from abc import ABC, abstractmethod
@@ -69,8 +69,8 @@ class Extension(ABC, Generic[RequestT, ResponseT]):
     def plan(self, write_set: WriteSet, request: RequestT) -> ResponseT:
         """Add the operation's writes to `write_set` and return the response, or raise `RequestRejected`.
 
-        Call `write_set.budget.charge_access` for each key that the operation reads. Puts need no such call, because
-        `WriteSet.put` makes it.
+        Call `write_set.budget.charge_access` for each key that the operation reads. Do not call it for puts, because
+        `WriteSet.put` already charges for them.
         """
 
     @abstractmethod

@@ -1,8 +1,8 @@
 """Counters: keys whose value is a signed 64-bit integer in decimal text, which the state machine adds to.
 
-An increment has two forms. `IncrementOp` is an operation of a transaction. `Increment` is a command of its own, which
-can also attach a lease to a counter that it creates. The command exists for speed: for a counter that many clients
-increment at once, it takes a fifth less of the node's time than a transaction.
+An increment has two forms. `IncrementOp` is an operation of a transaction. `Increment` is a separate command, which can
+also attach a lease to the counter if the counter does not exist yet. The separate command exists for speed: if many
+clients increment one counter at once, the command takes a fifth less of the node's time than a transaction does.
 """
 
 import re

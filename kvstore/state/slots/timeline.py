@@ -5,10 +5,12 @@ directory was restored from an old copy, for example. When two nodes connect, th
 such a divergence: state hashes are comparable only at the same slot, and one node may be ahead.
 
 A *proposer* here means one process in one ballot. A *run* is a maximal series of consecutive slots with the same
-proposer. Consecutive no-ops also form a run, and a slot with a configuration is a run of its own. A proposer proposes
-only one value per slot. Two nodes have therefore applied the same values up to a slot if their runs start at the same
-slots and have the same proposers. Each run's digest covers all runs before it, so comparing one digest is enough,
-however far apart the nodes are. Raft's log matching and Kafka's leader epochs rest on the same argument.
+proposer. Consecutive no-ops also form a run, and a slot with a configuration is a run of its own.
+
+A proposer proposes only one value per slot. If the runs of two nodes start at the same slots and have the same
+proposers, the nodes have therefore applied the same values. Each run has a digest that also covers all earlier runs. So
+it is enough to compare one digest: the digest of the run that contains the last slot that both nodes have applied.
+Raft's log matching and Kafka's leader epochs rest on the same argument.
 """
 
 import sqlite3
@@ -92,9 +94,10 @@ class Timeline:
         """Compare a peer's timeline with this node's timeline.
 
         Returns:
-            A slot such that the two histories differ at or before it, or None if no difference is found. The result is
-            also None if the peer is more than `TAIL_RUNS_MAX` runs ahead. In that case, the peer finds any divergence
-            when it receives this node's tail.
+            None if no difference is found. Otherwise a slot number: the two nodes have applied different values in that
+            slot or in an earlier slot. The result is also None if the peer is more than `TAIL_RUNS_MAX` runs ahead,
+            because `peer` holds only the peer's newest runs. In that case, the peer finds any divergence when it makes
+            the same comparison with this node's runs.
         """
         end = min(self._applied_end, peer.applied_end)
         our_run = last_run_below(self._runs, end)

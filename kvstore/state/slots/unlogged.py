@@ -1,18 +1,19 @@
 """Unlogged records: the log records of applied slots that this node's acceptor log does not have on disk yet.
 
 A node applies the slots that its peers have decided without waiting for its own log to be synced. Suppose that the
-state reaches the disk, and the node crashes before the log does. After a restart, the node would report slots as
-decided that its log lacks. It could not send those slots to a peer, and the peer would need a snapshot instead. Each
-commit of the state therefore includes the unlogged records, and recovery appends them to the log. With a healthy disk
-there are few or no such records.
+state reaches the disk, and the node crashes before the log has been synced. After a restart, the state would include
+slots that the log lacks. The node could not send those slots to a lagging peer, and the peer would need a snapshot
+instead. Each commit of the state therefore includes the unlogged records, and recovery appends them to the log. With a
+healthy disk there are few or no such records.
 
 `docs/internals/protocol.md` calls this invariant *Whole log*.
 
 The records are local to this node: they are not hashed, no quota counts them, and no snapshot or restore keeps them.
 
-Their size is bounded. They are copies of the records in `LogQueue`, which are either being synced or waiting for the
-next sync. The node takes in no further slots once the waiting records reach `backlog_bytes_max`. The records that are
-being synced have waited under the same limit, so the unlogged records take at most about twice that size.
+The total size of the unlogged records is bounded. They are copies of records in `LogQueue`, which holds two groups: the
+records that are being synced, and the records that wait for the next sync. The node accepts no further slots once the
+waiting group reaches `backlog_bytes_max`. The group that is being synced was the waiting group before, and had the same
+limit. The unlogged records therefore take at most about twice `backlog_bytes_max`.
 """
 
 import sqlite3

@@ -1,15 +1,17 @@
 """Puts, deletes and transactions, with the semantics of etcd's KV service.
 
 As in etcd, a transaction is fully checked before it writes, so a rejection needs no rollback. `plan_txn` first
-evaluates the compares, nested ones included, against the state before the transaction. It then checks the operations of
+evaluates the compares, nested ones included, against the state before the transaction. Next it checks the operations of
 the selected branches. `execute_txn` runs those operations. Ranges see the transaction's earlier writes, and all writes
-share one revision. `kvstore.state.operations.base` explains how extensions take part.
+share one revision. `kvstore.state.operations.base` explains how extensions, such as increments, are planned and
+executed.
 
 A *record* is a stored key-value pair, encoded so that it can be merged straight into a `PutResponse` as `prev_kv`.
-`as_prev_kv` renumbers a record for `DeleteRangeResponse.prev_kvs`.
+`as_prev_kv` changes a record's protobuf field number, so that it can be merged into `DeleteRangeResponse.prev_kvs`.
 
-`keyspace.visible_revision`, unlike `keyspace.revision`, counts the write in progress. `keyspace.live_header` returns
-the header of a key's newest row, or None if the key is absent or deleted.
+Once the current command has written something, `keyspace.visible_revision` is the command's new revision, whereas
+`keyspace.revision` is still the previous revision. `keyspace.live_header` returns the header of a key's newest row, or
+None if the key is absent or deleted.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -132,8 +134,9 @@ def plan_txn(
     """
     plan = yield from _choose_branches(keyspace, request, budget, pinned_revision)
     operations = list(_operations(plan)) if plan.nested else plan.operations
-    # A plain put, which does not read the existing key, adds only a fixed overhead to the response. A transaction of
-    # plain puts is not charged to `budget`, provided that its response is small enough to be exempt from the limits.
+    # A *plain* put is a put that does not read the existing key. Its only cost to `budget` is a fixed number of
+    # response bytes. A transaction that has only plain puts therefore need not be charged at all, provided that these
+    # bytes add up to at most `SMALL_COMMAND_BYTES`. No limit can reject a command that small.
     has_small_response = 0 < len(operations) * ITEM_OVERHEAD_BYTES <= SMALL_COMMAND_BYTES
     plan.only_puts = has_small_response and _are_plain_puts(operations)
 

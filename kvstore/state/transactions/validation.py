@@ -1,8 +1,9 @@
 """Request checks that do not depend on the stored data.
 
-The API runs the checks before proposing, so an invalid request never enters the log. The checks run again when the
-entry is applied, because a release with different checks may have proposed it. Their order follows etcd, so a request
-with several defects gets the same error as in etcd. Every `check_` function raises a subclass of `RequestRejected`.
+The API runs the checks before it proposes a request, so an invalid request never enters the log. The checks run again
+when the log entry is applied, because the node that proposed the entry may run another release, with different checks.
+The order of the checks follows etcd, so a request with several defects gets the same error as in etcd. Every `check_`
+function raises a subclass of `RequestRejected`.
 """
 
 from collections.abc import Iterable, Sequence
@@ -199,14 +200,16 @@ def _check_and_parse(
                 written.append(None)
                 parsed.append(("request_delete_range", delete))
             case "request_txn":
-                # As in etcd, the longest list of the parent counts against the limit of a nested transaction.
+                # As in etcd, a nested transaction's limit is the parent's limit minus the length of the parent's
+                # longest list.
                 nested = _check_and_parse(
                     operation.request_txn, written, operations_max - longest_list, depth_max - 1, remaining - total
                 )
                 total += nested.total
                 parsed.append(("request_txn", nested))
             case None:
-                # `KeyNotFound` is the error that etcd returns for an empty operation.
+                # An operation that has content but no known field comes from a newer client. An operation that is
+                # really empty gets `KeyNotFound`, as in etcd.
                 raise UnknownOperation if operation.ByteSize() else KeyNotFound
             case kind:
                 extension = getattr(operation, kind)
@@ -232,8 +235,9 @@ def check_cluster_version(parsed: ParsedTxn, version: int) -> None:
 
 def check_planned_writes(operations: list[Operation], keys: list[bytes]) -> None:
     """Raise `DuplicateKey` if a put or delete among `operations` writes one of the `keys` that extensions write."""
-    # Reuse `_check_overlaps`, which checks puts against deletes. Pass all ordinary puts and deletes as if they were
-    # deletes at position 0, and the extensions' keys as puts at position 1.
+    # `_check_overlaps` raises `DuplicateKey` if one operation puts a key that another operation deletes, and it
+    # identifies operations by number. To reuse it, present all ordinary puts and deletes as deletes by operation 0, and
+    # the extensions' keys as puts by operation 1.
     written = [
         (interval(request.key, getattr(request, "range_end", b"")), 0)
         for kind, request in operations
@@ -279,10 +283,13 @@ def _check_overlaps(puts: dict[bytes, int], deletes: list[tuple[Interval, int]])
         DuplicateKey: If one operation puts a key that another deletes.
     """
     later_deletes = sorted(deletes, key=lambda delete: delete[0].start, reverse=True)
-    # For each key, consider the deletes that start at or before it. `furthest_end` is their highest end, and
-    # `furthest_position` is the position in the branch of the operation with that delete. A nested transaction is one
-    # operation that can both put and delete, and it does not conflict with itself. Its puts are therefore checked
-    # against `runner_up_end`, the highest end among the deletes of all other operations.
+    # The loop goes through the keys of the puts in order, and tracks the deletes that start at or before the current
+    # key. `furthest_end` is the highest end of those deletes, so the key is deleted if it is below `furthest_end`.
+    # `furthest_position` identifies the operation that has the delete with that end.
+    #
+    # A nested transaction counts as one operation, and its own puts and deletes must not be reported as a conflict
+    # here. If the put belongs to the operation at `furthest_position`, it is therefore checked against `runner_up_end`,
+    # the highest end among the deletes of all other operations.
     furthest_end = _end_sort_key(b"")
     furthest_position = -1
     runner_up_end = furthest_end

@@ -43,7 +43,8 @@ class ClusterLayout:
         if base_port < 1 or last_port > 65535:
             raise ClusterError(f"ports {base_port} to {last_port} are not all between 1 and 65535")
         self.data_dir = data_dir.absolute()
-        # A port from `free_base_port` is an object that keeps its ports reserved for as long as it is referenced.
+        # If `base_port` comes from `free_base_port`, it is not a plain int, but an object that reserves a block of
+        # ports. The reservation lasts only as long as the object is referenced, so store the object itself.
         self._base_port = base_port
         self._is_secure = secure
         self._partitions: Partitions | None = None
@@ -239,11 +240,14 @@ class Cluster(ClusterLayout, ABC):
 
     def remove(self, node_id: int) -> None:
         """Remove a running or dead node from the cluster, and delete its data. The last voter cannot be removed."""
-        # Send the request to the other nodes first, because the node exits when it is removed.
+        # The client tries the other nodes first, because the node that is being removed exits once the removal takes
+        # effect.
         others = [i for i in self.node_ids if i != node_id]
 
         def try_to_remove() -> bool:
-            with suppress(Unavailable):  # the leader has not heard from enough of the remaining voters
+            # The leader refuses the removal with `Unavailable` if it has not heard from enough of the voters that would
+            # remain.
+            with suppress(Unavailable):
                 client.cluster.remove_member(node_id)
                 return True
             return False
@@ -305,8 +309,8 @@ class Cluster(ClusterLayout, ABC):
             leader = self._find_leader()
             if leader is None:
                 return False
-            # A linearizable read shows that the node's leader has a majority, and that the node has applied all decided
-            # slots.
+            # If a node can serve a linearizable read, its leader has the support of a majority, and the node has
+            # applied all slots that were decided before the read.
             behind = tuple(i for i in node_ids if not self._serves_linearizable_reads(i))
             return not behind and self._leads_majority(leader)
 
@@ -383,7 +387,9 @@ class Cluster(ClusterLayout, ABC):
 
     def _check_running(self, node_ids: Iterable[int]) -> None:
         dead = [i for i in node_ids if not self.is_alive(i)]
-        self._check_nodes()  # check after listing the dead nodes, so that a fatal error of any of them is reported
+        # Call `_check_nodes` only after listing the dead nodes. In the opposite order, a node could fail in between,
+        # and would be reported as merely dead, without its fatal error.
+        self._check_nodes()
         if dead:
             raise ClusterError(self._describe(dead[0], None))
 

@@ -172,9 +172,10 @@ class LocalCluster(Cluster):
                 self._start_node(node_id, {})
 
     def _check_stored_ports(self) -> None:
-        """Raise `ClusterError` if the directory holds data of nodes that were started by hand with other peer ports.
+        """Raise `ClusterError` if the nodes' existing data records other peer ports than this cluster would use.
 
-        The new nodes would dial each other at the stored ports, and never elect a leader.
+        That can happen if the nodes were first started by hand. They would now listen on the new ports, but call each
+        other at the recorded ports, and so would never elect a leader.
         """
         if any(flag.startswith("--peer-addresses") for flag in self._state.server_flags):
             return
@@ -287,8 +288,9 @@ class LocalCluster(Cluster):
         def claims_to_lead() -> bool:
             return "\netcd_server_is_leader 1" in self._get(node_id, "/metrics")
 
-        # A linearizable read succeeds only if a majority confirms the leader. But a follower serves such a read too, so
-        # check afterwards that the node still claims to lead.
+        # A linearizable read succeeds only if a majority confirms the leader. But the node may have become a follower
+        # since the first check, and a follower serves such a read too. So check again afterwards that the node claims
+        # to lead.
         return claims_to_lead() and self._get(node_id, "/readyz/linearizable_read") == "ok\n" and claims_to_lead()
 
     def _describe(self, node_id: int, problem: str | None) -> str:

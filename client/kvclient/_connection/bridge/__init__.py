@@ -4,11 +4,11 @@
 - `waiter` blocks a caller, which may be a thread or a gevent greenlet, until its result has arrived.
 - `speed` contains optimizations that reduce the CPU time of a call.
 
-Most calls are coroutines, which the loop runs as asyncio tasks (`Bridge.run_as_task`). A put or another key-value call
-takes three steps instead:
+Most calls are coroutines, which the loop runs as asyncio tasks (`Bridge.run_as_task`). Key-value calls, such as a put,
+get no task. They take these three steps instead:
 
 1. The caller adds the call to the `Inbox`, wakes the loop, and blocks on a `Waiter` (`Bridge.run_on_stream`).
 2. The loop passes all calls in the inbox to the `SessionDriver`, which sends them in a batch (`Inbox.drain`).
-3. The driver sets the waiter's result. Just before the loop next waits for I/O, it wakes the caller
-   (`WakeupChain.start`).
+3. When the response arrives, the driver sets the waiter's result. The loop wakes the caller a little later, just before
+   the loop next waits for I/O (`WakeupChain.start`).
 """

@@ -1,12 +1,12 @@
 """Starts and stops the background thread of a blocking client, and hands the client's calls to that thread.
 
-The thread starts with the client's first call, and again with its first call in a forked child. A caller may be a
+The thread starts with the client's first call, and again with the first call in a forked child. A caller may be a
 thread or a gevent greenlet.
 
-The garbage collector runs finalizers on any thread and between any two lines, and a finalizer may call the client. If
-the finalizer has interrupted the client's own work, for example on the event loop's thread, waiting for the loop would
-deadlock. `Bridge.can_wait` detects this. A `close`, or the release of a lock or lease, then runs in the background, and
-any other call raises RuntimeError.
+The garbage collector runs finalizers on any thread and between any two lines, and a finalizer may call the client. Such
+a call can interrupt the client's own work, for example on the event loop's thread, where waiting for the loop would
+deadlock. `Bridge.can_wait` detects this situation. If the call is a `close`, or the release of a lock or lease, it runs
+in the background instead. Any other call raises RuntimeError.
 """
 
 import asyncio
@@ -103,7 +103,9 @@ class Bridge:
         self._main_thread = threading.main_thread().ident
         self._lock = _new_reentrant_lock()  # a signal handler or finalizer may re-enter while the lock is held
         self._loop: NotifiableLoop | None = None
-        self._fork_lock = _new_reentrant_lock()  # see `_ForkSafeSelector`
+        # The loop's thread holds this lock except while it waits for I/O, and a fork waits for the lock. See
+        # `_ForkSafeSelector`.
+        self._fork_lock = _new_reentrant_lock()
 
         # Calls in progress.
         self._tasks: dict[Waiter, asyncio.Task[Any]] = {}
@@ -113,15 +115,16 @@ class Bridge:
         return inherited
 
     def can_wait(self) -> bool:
-        """Return whether the current thread can block on a call without keeping the loop from answering it."""
+        """Return whether the current thread can wait for a call without deadlocking with this client's event loop."""
         reset_clients_if_forked()
-        # A background thread may wait only if it runs the loop of another client. This client's loop would wait for
-        # itself. A helper thread, such as a name lookup, must not wait either, because this client's loop may be
-        # waiting for that thread.
+        # The threads that this library starts are of three kinds. The thread of this client's loop must not wait,
+        # because it would wait for itself. A helper thread, such as a name lookup, must not wait, because this client's
+        # loop may be waiting for that helper. Only the thread of another client's loop may wait.
         if process.is_background_thread():
             return asyncio._get_running_loop() not in (None, self._loop)  # noqa: SLF001
         if self._loop is None:
-            # If this thread holds `_lock`, it was interrupted while it was starting the loop.
+            # If this thread holds `_lock`, a finalizer or signal handler has interrupted it while it was starting the
+            # loop, and is making the present call.
             return not _is_held_by_this_thread(self._lock)
         return not _is_held_by_this_thread(self._fork_lock) or process.is_another_greenlet_forking()
 
@@ -136,7 +139,9 @@ class Bridge:
         thread = threading.get_ident()
         is_nested = self._chain.skip_interrupted_call()
         waiter = Waiter(self.pid, self._chain.finished, wakes_next=thread != self._main_thread and not is_nested)
-        is_chained = waiter.wakes_next  # a copy, because a nested call from a finalizer can clear `wakes_next`
+        # Remember the original value for the cleanup below. If a finalizer interrupts this call and uses the client,
+        # `skip_interrupted_call` clears `waiter.wakes_next`.
+        is_chained = waiter.wakes_next
         call.future = waiter
         try:
             if is_chained:
@@ -144,9 +149,13 @@ class Bridge:
             with self._lock:
                 loop = self._ensure_loop()
                 self._inbox.calls.append(call)
-            if not waiter.wakes_next:  # the main thread, a greenlet or a nested call
+            # The main thread, a greenlet and a nested call from a finalizer do not pass on wakeups in the
+            # `WakeupChain`, so they wake the loop directly.
+            if not waiter.wakes_next:
                 loop.notify()
-            elif not self._chain.callers_to_wake:  # otherwise the last thread in the chain wakes the loop
+            # If other callers are still to be woken, do not wake the loop yet. The last of those callers will wake it,
+            # so that their next calls can share a batch with this call.
+            elif not self._chain.callers_to_wake:
                 self._inbox.schedule_drain()
             waiter.wait()
         except BaseException:  # interrupted, for example by KeyboardInterrupt
@@ -238,8 +247,9 @@ class Bridge:
         if sys.is_finalizing():
             return
         interrupts_client = not self.can_wait() or _is_held_by_this_thread(self._lock)
-        # If this call has interrupted the client's own work, close from a new thread. The new thread gets `_lock` only
-        # after the interrupted call has been completely handed to the loop.
+        # A finalizer or signal handler may have interrupted the client's own work to call `close`. Waiting here could
+        # deadlock, so close from a new thread. That thread must acquire `_lock` first, so it cannot close the client
+        # while an interrupted call is only partly handed to the loop.
         if wait and interrupts_client:
             process.start_thread(lambda: self.close(wait=False))
             return

@@ -82,8 +82,9 @@ class Inbox:
 
     def drain(self) -> None:
         """Submit the calls to the session driver, and send them. Runs on the loop's thread."""
-        # Release the GIL while the inbox keeps growing, so that concurrent calls share a batch (4% less CPU time).
-        queue_length = 0 if self.has_concurrent_callers else 1  # with a single caller, skip the wait below
+        # Release the GIL for as long as other threads keep adding calls, so that their calls share this batch. This
+        # saves 4% of the CPU time. With a single caller, `queue_length` starts at 1, which skips the loop.
+        queue_length = 0 if self.has_concurrent_callers else 1
         while len(self.calls) > queue_length:
             queue_length = len(self.calls)
             _sleep(0)
@@ -107,13 +108,14 @@ class WakeupChain:
     """Wakes the callers whose results have arrived, one after another.
 
     Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
-    arrive one at a time. Instead the loop wakes one thread, each thread wakes the next, and the last wakes the loop,
-    which sends their new calls as one batch. With 32 threads, waking each thread directly takes 1.4 times the CPU time.
+    arrive one at a time. Instead the loop wakes one thread, and each thread wakes the next. The last thread wakes the
+    loop, which sends the threads' new calls as one batch. With 32 threads, waking each thread directly would take 1.4
+    times the CPU time.
 
-    The chain never relies on the main thread or on a greenlet to wake the next caller, because KeyboardInterrupt can
-    stop the main thread at any point, and a greenlet can be killed. Such a caller has `wakes_next` set to False.
-    Whichever thread wakes that caller also wakes the next one. When such a caller makes a call, it wakes the loop
-    directly.
+    The chain would break if a woken caller stopped before it had woken the next caller. That can happen to the main
+    thread, through KeyboardInterrupt, and to a greenlet, which can be killed. These callers therefore have `wakes_next`
+    set to False, which has two effects. The thread that wakes such a caller goes on to wake the next caller too. And
+    when such a caller submits a call, it wakes the loop directly.
 
     Attributes:
         finished: The callers that got their result in this iteration of the loop.
@@ -129,9 +131,10 @@ class WakeupChain:
         self.waiters_by_thread: dict[int, Waiter] = {}
 
     def start(self) -> None:
-        """Start the chain of wakeups. This is called just before the loop waits for I/O.
+        """Start waking the callers whose results have arrived.
 
-        A caller that was woken earlier would only block on the GIL.
+        This is called just before the loop waits for I/O, which releases the GIL. Waking a caller any earlier would
+        gain nothing, because the caller would block on the GIL.
         """
         if self.finished:
             self.callers_to_wake += self.finished
@@ -140,7 +143,10 @@ class WakeupChain:
             self.wake_next_caller()
 
     def wake_next_caller(self) -> None:
-        """Wake callers until one of them will continue the chain. At the end of the chain, wake the loop."""
+        """Wake callers, up to and including the first with `wakes_next`, which will wake the rest.
+
+        If no such caller is left, wake the loop to send the calls that are in the inbox.
+        """
         while self.callers_to_wake:
             try:
                 waiter = self.callers_to_wake.popleft()

@@ -1,14 +1,14 @@
 """Connects a `SessionEngine` (batching and exactly-once retries) to gRPC streams.
 
-A batch is sent after the other tasks of the current loop iteration have run, so that their calls share it. Calls have
-no task or timer of their own: one timer tracks the earliest deadline.
+A batch is sent only after the other tasks of the current loop iteration have run, so that their calls can join the
+batch. Calls have no task or timer of their own: one timer tracks the earliest deadline.
 
 The driver connects on the first call. To switch to the leader it opens a second stream, drains the first (waits for its
 calls in flight) and then closes it. If the leader is unreachable, it keeps the current stream.
 
-Opening a session is a write. If the nodes are far apart or their disks are slow, it is slow on every server, so
-starting over elsewhere would not help. An attempt that has timed out (a *slow open*) therefore keeps running while the
-next endpoint is tried. The driver uses the first attempt that succeeds.
+Opening a session is a write, which needs a quorum. If the nodes are far apart or their disks are slow, opening takes
+long on every server, so giving up and starting over elsewhere would not help. An attempt that has timed out (a *slow
+open*) therefore keeps running while the next endpoint is tried. The driver uses the first attempt that succeeds.
 """
 
 import asyncio
@@ -60,15 +60,19 @@ class SessionDriver:
         )
 
         self._stream: _SessionStream | None = None  # active, or still opening
-        self._leader_stream: _SessionStream | None = None  # takes over once `_stream` has drained
-        self._slow_opens: dict[str, _SessionStream] = {}  # earlier attempts to open a new session, by endpoint
+        # A stream to the leader. It replaces `_stream` once the calls in flight on `_stream` have been answered.
+        self._leader_stream: _SessionStream | None = None
+        # Attempts to open a new session that have timed out but are still running, by endpoint.
+        self._slow_opens: dict[str, _SessionStream] = {}
 
         self._reconnect: asyncio.TimerHandle | None = None  # set during the backoff after a stream has failed
         self._timer: asyncio.TimerHandle | None = None  # fires at the engine's next deadline
         self._timer_at = math.inf  # when `_timer` fires
 
         self._closing_tasks: set[asyncio.Task[None]] = set()  # the tasks of stopped streams, which `close` awaits
-        self._stalls = 0  # streams that timed out since a call last succeeded
+        # How many streams have timed out since a call last succeeded. A higher count gives the next stream a longer
+        # timeout.
+        self._stalls = 0
         self._has_connected = False
         self._flush_scheduled = False
         self.is_supported = True  # becomes False if the server has no session API, as with etcd
@@ -106,7 +110,9 @@ class SessionDriver:
                     break
                 stream.send(batch)
             if engine.has_queued_calls and engine.disconnect_reason(self.loop.time()):
-                self._advance()  # a session that may have expired while idle must be replaced first
+                # The queued calls cannot be sent on this stream, for example because the session has been idle for so
+                # long that it may have expired. `_advance` replaces the stream.
+                self._advance()
         self._resolve_futures()
         self._arm_timer()
 
@@ -157,14 +163,14 @@ class SessionDriver:
             self._context.cluster.record_and_check_id(batch.header.cluster_id, endpoint=stream.endpoint)
             if stream is self._stream:  # False if the cluster id has just changed, which drops all streams
                 self._activate(stream, batch)
-                # Record the preferred endpoint here, but not after a switch to the leader. That way only the session
-                # moves to the leader, and the watches and lease renewals of different clients stay spread over the
-                # nodes.
+                # The client's other requests start at the preferred endpoint. Set it here, but not when the session
+                # later switches to the leader. If it followed the switch, all clients would send their watches and
+                # lease renewals to the leader too, instead of spreading them over the nodes.
                 self._context.preferred_endpoint = stream.endpoint
         self._advance()
 
     def on_batch(self, stream: "_SessionStream", batch: ServerBatch) -> None:
-        """Handle a batch of responses and any leader hint in it."""
+        """Handle a batch of responses. If the batch says which node leads, start switching to that node."""
         if stream is not self._stream:
             return
         self._engine.on_batch(batch, self.loop.time())
@@ -196,9 +202,10 @@ class SessionDriver:
             self._advance()
 
     def try_keep_opening(self, stream: "_SessionStream", failure: Failure) -> bool:
-        """Try the next endpoint, but let this slow attempt to open a new session continue.
+        """Handle a `stream` that has timed out while opening a new session: let it continue, and try the next endpoint.
 
-        Return False and do nothing if `stream` is not the current stream, or its endpoint already has a slow attempt.
+        Return False and do nothing if `stream` is not the current stream, or if an earlier attempt on the same endpoint
+        is still running in this way.
         """
         if stream is not self._stream or stream.endpoint in self._slow_opens:
             return False
@@ -233,7 +240,8 @@ class SessionDriver:
     def _activate(self, stream: "_SessionStream", first_batch: ServerBatch) -> None:
         """Make a newly opened stream the stream on which calls are sent."""
         self._drop_slow_opens()
-        if self._reconnect is not None:  # a slow attempt has succeeded during the backoff
+        # An earlier attempt that had timed out has succeeded after all, so the scheduled reconnection is not needed.
+        if self._reconnect is not None:
             self._reconnect.cancel()
         self._stream = stream
         self._reconnect = None
@@ -281,7 +289,10 @@ class SessionDriver:
             self._drop(stream)
 
     def _switch_to(self, stream: "_SessionStream") -> None:
-        """Replace the current stream, which has drained, with the open `stream` to the leader."""
+        """Replace the current stream with the open `stream` to the leader.
+
+        Call this only after the calls in flight have been answered, or the wait for them has timed out.
+        """
         old_stream = self._stream
         self._leader_stream = None
         assert old_stream is not None, "no stream to switch from"
@@ -293,9 +304,9 @@ class SessionDriver:
     def _fail_over(self, failure: Failure) -> None:
         """Close the streams and move on to the next endpoint. If no other server could help, fail all calls."""
         self._drop_streams()
-        # The engine remembers the failure, and reports it when a call times out. Do not give it the failure of a
-        # leader's advertised address: that address is not tried again, so the failure would be out of date by the time
-        # it was reported.
+        # The engine remembers the failure, and reports it when a call times out. If the failure came from a leader's
+        # advertised address, which is not among the endpoints, do not pass it on. The client does not retry that
+        # address, so the failure would be out of date by the time it was reported.
         is_tried_again = failure.endpoint in self._context.endpoints
         self._engine.on_stream_lost(failure if is_tried_again else None, self.loop.time())
         try:

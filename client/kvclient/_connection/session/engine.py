@@ -74,7 +74,9 @@ class SessionEngine:
 
     def __init__(self, *, endpoint: str, rng: Random, can_log_in: bool = False) -> None:
         self._can_log_in = can_log_in
-        self._needs_login = False  # the token was rejected, so the stream is draining before a new login
+        # Whether the server has rejected the auth token. If so, the client waits for the outstanding responses, and
+        # then logs in again.
+        self._needs_login = False
         self.endpoint = endpoint
         # Limits the requests and bytes in flight on the stream.
         self._window = SendWindow()
@@ -225,16 +227,16 @@ class SessionEngine:
         self._reset_session(failure.message)
 
     def pause(self, now: float) -> None:
-        """Stop sending so that the stream drains before a switch to another server."""
+        """Stop sending, so that the outstanding responses can arrive before a switch to another server."""
         self._window.pause(now)
 
     def resume(self) -> None:
-        """Undo `pause`, unless the stream is also draining to replace the session or to log in."""
+        """Undo `pause`, unless sending must stay paused to replace the session or to log in again."""
         if not (self._writes.needs_new_session or self._needs_login):
             self._window.resume()
 
     def is_drained(self, now: float) -> bool:
-        """Return whether a paused stream has no unfinished call in flight or has exceeded the drain timeout."""
+        """Return whether a paused stream can be closed, because no response is awaited or the wait has timed out."""
         if not self._window.is_paused:
             return False
         in_flight = (*self._writes.by_sequence.values(), *self._reads.by_sequence.values())
@@ -264,7 +266,8 @@ class SessionEngine:
             for call in self._backoff.pop_all():
                 queue = writes.retries if call.state is _RETRY else self._queue
                 queue.append(call)
-        # A retry just before the deadline could go unanswered, and turn a definite failure into an unknown outcome.
+        # Do not retry a rejected write just before its deadline. The caller can now be told that the write was not
+        # applied, but if a retry timed out in flight, the outcome would be unknown.
         writes.drop_retries_near_deadline(now)
 
         if not window.is_open or not (writes.retries or self._queue):
@@ -403,12 +406,16 @@ class SessionEngine:
             self._schedule_session_replacement(now)
 
     def _schedule_session_replacement(self, now: float) -> None:
-        """Start draining the stream. `disconnect_reason` then asks for a new stream, which opens a new session."""
+        """Stop sending, in order to replace the session.
+
+        Once the outstanding responses have arrived, `disconnect_reason` asks for a new stream, which opens a new
+        session.
+        """
         self._writes.needs_new_session = True
         self._window.pause(now)
 
     def _reset_session(self, message: str) -> None:
-        """Discard the session and fail its in-doubt writes with `message`."""
+        """Discard the session. Fail the writes that may have been applied with `message`, as they cannot be retried."""
         in_doubt = self._writes.reset_session()
         self._errors += [(call, pending.session_expired_error(message, self.endpoint)) for call in in_doubt]
 
@@ -428,13 +435,14 @@ class SessionEngine:
             if call is None:
                 continue
             state = call.state
-            # A call that is waiting to be resent can still take this result, but it is not counted in the window, so
-            # there is nothing to subtract.
+            # A call that is waiting to be resent can still take this result. But such a call does not count as in
+            # flight, so it must not be subtracted from the send window.
             if state is not _RETRY:
                 requests -= 1
                 size_bytes -= call.size_bytes
             if state is not _DONE:
-                # This test matches every put. Testing for `Kind.PUT` would miss puts with a lease.
+                # Recognize a put by its parser. Testing for `Kind.PUT` would miss puts with a lease, which have
+                # `Kind.WRITE`.
                 if call.parse is parse_put:
                     call.state = _DONE
                     results.append((call, PutResult(revision)))
@@ -480,8 +488,9 @@ class SessionEngine:
         if rejection.session_expired and not call.is_read:
             self._on_session_expired(call, rejection.message, now)
         elif self._can_log_in and is_stale_token(failure):
-            # Log in again and retry. If the call is a write, no attempt of it was applied. The server has cached this
-            # rejection under the write's sequence number, so the retry needs a new number.
+            # Log in again and retry. If the call is a write, none of its attempts was applied, because the server would
+            # otherwise have returned the cached result. The server has now cached this rejection under the write's
+            # sequence number, so the retry needs a new number.
             self._finish(call)
             call.sequence = 0
             call.in_doubt = False
@@ -520,7 +529,7 @@ class SessionEngine:
                     yield call
 
     def _fail(self, call: PendingCall, error: KvError, *, in_flight: bool = False) -> None:
-        """Fail a call. An `in_flight` call stays in the send window until the server responds."""
+        """Fail a call. If it is `in_flight`, it keeps counting against the send window until the server responds."""
         if not in_flight:
             self._finish(call)
         call.state = _DONE

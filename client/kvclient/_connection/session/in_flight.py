@@ -21,7 +21,8 @@ from kvclient._connection.failover import WRITE_RETRY_MARGIN_S
 from kvclient._connection.session.pending import Kind, PendingCall, State
 from kvclient.model.results import KeyValue
 
-# Limits the requests in flight and the span of unacknowledged sequence numbers, even if the server allows more.
+# The most requests in flight, even if the server allows more. It also limits how far the sequence number of a new write
+# may be ahead of the oldest unanswered write.
 REQUESTS_MAX: Final = 4096
 DEFAULT_WINDOW_BYTES: Final = 3 * 512 * 1024  # used if the server announces no limit
 DRAIN_TIMEOUT_S: Final = 0.5  # how long a stream that is about to be replaced waits for outstanding responses
@@ -65,8 +66,8 @@ class SendWindow:
         assert not self.is_open, "a stream is already open"
         assert not self.requests_in_flight, "requests are in flight without a stream"
         self.is_open = True
-        # Extend the timeouts by two round trips, because even a healthy server is silent while a request travels to the
-        # leader, and from there to a quorum.
+        # Extend the timeouts by two round trips. Even a healthy server is silent while it waits for the leader (one
+        # round trip), and the leader in turn waits for a quorum (another round trip).
         travel_s = 2 * opened.round_trip_timeout_ms / 1000
         self._stall_timeout_s = stall_timeout_s + travel_s
         self._drain_timeout_s = DRAIN_TIMEOUT_S + travel_s
@@ -87,12 +88,16 @@ class SendWindow:
         self.bytes_in_flight -= call.size_bytes
 
     def pause(self, now: float) -> None:
-        """Block new requests and start the drain timeout, unless already paused."""
+        """Block new requests, and start the time limit for the outstanding responses. Do nothing if already paused."""
         if self.drain_deadline == math.inf:
             self.drain_deadline = now + self._drain_timeout_s
 
     def note_progress(self, at: float) -> None:
-        """Record that a large message made progress at time `at`, which postpones the stall and drain deadlines."""
+        """Record that a large message made progress at time `at`.
+
+        This postpones two deadlines: when the server counts as unresponsive, and when a paused stream stops waiting for
+        responses.
+        """
         self.last_activity_at = max(self.last_activity_at, at)
         self.drain_deadline = max(self.drain_deadline, at + self._stall_timeout_s)
 
@@ -176,15 +181,16 @@ class InFlightWrites:
 
     Whether a write can be retried depends on its earlier attempts:
 
-    - A write is in doubt if it was in flight when its stream was lost, or if the server rejected it with
-      `outcome_unknown`. Such a write may still be applied at any time, even if a server refuses a later attempt. It is
-      retried in its original session, until a response reveals the outcome or its deadline passes.
+    - A write is *in doubt* if it was in flight when its stream was lost, or if the server rejected it with
+      `outcome_unknown`. That earlier attempt may still be applied at any time, even if a server refuses a later
+      attempt. The write is therefore retried only in its original session, until a response reveals the outcome or the
+      write's deadline passes.
     - A rejected write that is not in doubt was never applied. It may be retried even in a new session.
 
     Attributes:
         session: The session id, or 0 until a server has opened one.
-        by_sequence: The writes in sequence order, including abandoned ones that are still in flight.
-        retries: The writes to resend. Finished ones are removed lazily.
+        by_sequence: The writes in sequence order. This includes writes in flight whose callers have stopped waiting.
+        retries: The writes to resend. Finished writes are removed lazily.
     """
 
     __slots__ = ("by_sequence", "last_write_at", "needs_new_session", "next_sequence", "retries", "session")
@@ -229,17 +235,20 @@ class InFlightWrites:
         self.retries = deque(self.by_sequence.values())
 
     def drop_retries_near_deadline(self, now: float) -> None:
-        """Stop retrying writes that are near their deadline and not in doubt.
+        """Stop retrying the writes that are near their deadline and are known not to have been applied.
 
-        At their deadline, these writes then fail with an error that says they were not applied. If they were retried
-        and timed out in flight, their outcome would be unknown.
+        When the deadline passes, each of these writes fails with an error that says that it was not applied. If it were
+        retried and timed out in flight, its outcome would be unknown.
         """
         if self.retries:
             min_deadline = now + WRITE_RETRY_MARGIN_S
             self.retries = deque(call for call in self.retries if call.in_doubt or call.deadline >= min_deadline)
 
     def reset_session(self) -> list[PendingCall]:
-        """Renumber the unapplied writes for a new session, and return the in-doubt ones, which must fail."""
+        """Prepare for a new session, and return the writes that must fail because they may have been applied.
+
+        The writes that were certainly not applied get new sequence numbers, to be sent in the new session.
+        """
         calls = [call for call in self.by_sequence.values() if call.state is not State.DONE]
         in_doubt = [call for call in calls if call.in_doubt]
         unapplied = [call for call in calls if not call.in_doubt]

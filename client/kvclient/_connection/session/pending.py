@@ -27,7 +27,7 @@ from kvclient.errors import Code, KvError
 OVERHEAD_BYTES: Final = 64  # upper bound on the encoding overhead per request
 # Larger requests use unary RPCs instead of being pipelined on the stream. 1.5 MiB is the server's default limit.
 STREAM_REQUEST_BYTES_MAX: Final = 3 * 512 * 1024 - OVERHEAD_BYTES
-PUT_BATCH_MAX: Final = 512  # the most puts that the server accepts in one entry
+PUT_BATCH_MAX: Final = 512  # The most puts that the server accepts in one put batch, a command that holds several puts.
 
 
 class Kind(enum.Enum):
@@ -247,7 +247,10 @@ def timeout_error(call: PendingCall, *, stream_failure: Failure | None, endpoint
 
 
 def abort_error(call: PendingCall, failure: Failure, override: KvError | None) -> KvError:
-    """Return the error for a call at shutdown. `override` is used unless the call may have been applied."""
+    """Return the error for a call that is aborted because of `failure`, for example when the client closes.
+
+    A write that may have been applied gets `UnknownOutcome`. Any other call gets `override`, if that is not None.
+    """
     in_doubt = may_be_applied(call)
     if override is not None and not in_doubt:
         return override

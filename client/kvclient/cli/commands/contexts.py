@@ -76,7 +76,8 @@ def add(settings: Settings, name: str) -> None:
         if not value:
             raise click.UsageError(f"--{setting.replace('_', '-')} is empty; give it a value, or leave it out")
         if setting in PATH_SETTINGS:
-            if not os.path.isfile(value):  # the error leaves out the value, which may be a secret
+            # The error does not quote the value, because the user may have passed a secret instead of a path.
+            if not os.path.isfile(value):
                 raise click.UsageError(f"--{setting.replace('_', '-')} must be the path of an existing file")
             options[setting] = os.path.abspath(value)
 

@@ -64,7 +64,8 @@ def _swap(
     """Write `new` if the key's value is `old`. An `old` of None requires that the key is absent.
 
     Returns:
-        The transaction's result with only its last operation, and the key as it was before, or None if it was absent.
+        A pair. The first item is the transaction's result, whose `results` are cut down to the result of the last
+        operation. The second item is the key as it was before the transaction, or None if it was absent.
     """
     lease = 0  # first assume that the key has no lease
     while True:
@@ -167,7 +168,8 @@ def _run_editor(path: Path) -> bool:
     if sys.platform == "win32":
         command = f'call {editor or "notepad"} "{path}"'
     else:
-        # Leave Ctrl-C to the editor: `system` ignores it in this process, and the trap ignores it in the shell.
+        # Only the editor should react to Ctrl-C. `os.system` ignores the signal in this process, and `trap` keeps the
+        # signal from terminating the shell that runs the editor.
         command = f"trap : INT QUIT; {editor or 'vi'} {shlex.quote(str(path))}"
     return os.system(command) == 0  # noqa: S605  # the user's own command
 

@@ -24,8 +24,9 @@ from kvclient.cli.common import (
 from kvclient.cli.processes.runner import replace_process
 from kvclient.model.results import KeyValue
 
-# Keys never set these variables, so that a key such as `app/path` cannot break the command by accident. This is no
-# defense against a hostile writer, who could use many other variables.
+# A key is not allowed to set any of these variables, so that a key such as `app/path` cannot break the command by
+# accident. This is no defense against an attacker who can write keys, because many other variables are just as
+# dangerous.
 _PROTECTED: Final = ("PATH", "LD_PRELOAD", "LD_LIBRARY_PATH", "DYLD_INSERT_LIBRARIES", "DYLD_LIBRARY_PATH")
 # The most bytes that a variable's name and value may have together: Linux's MAX_ARG_STRLEN, minus "=" and the final
 # NUL.
@@ -135,8 +136,8 @@ def _read_variables(
 
     if empty_folders:
         problem = f"no usable key begins with {' or '.join(empty_folders)}"
-        # An empty folder is an error by default. Its name may be a typo, and the command would then run with only the
-        # other folders' settings.
+        # By default, a single empty folder is an error, even if the other folders have keys. The folder's name may be a
+        # typo, and the command would run without some of its settings.
         if not allow_empty:
             advice = "check the name, or pass --allow-empty"
             fail(ExitCode.NEGATIVE_RESULT, f"{problem}, so the command was not run; {advice}")

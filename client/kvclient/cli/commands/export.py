@@ -47,8 +47,8 @@ from kvclient.model.results import KeyValue
 
 
 def _single_document(_context: click.Context, _option: click.Parameter, numbers: tuple[int, ...]) -> int | None:
-    # If the option is repeated, click would use only its last value. --prune would then delete the settings of the
-    # other documents.
+    # Refuse a repeated --document. Click would silently use only the last number, so a user who expected the documents
+    # to be merged could lose settings: --prune would delete the keys of the other documents.
     if len(numbers) > 1:
         raise click.UsageError("--document can be given only once; to merge documents, put each in a file of its own")
     return numbers[0] if numbers else None
@@ -117,8 +117,8 @@ def export(
     paths = list(arguments)
     if prefix is None:
         prefix = os.fsencode(paths.pop(0)) if paths else b""
-    # In `get`, --prefix is a flag that may follow the key. A user who writes `export app/ --prefix app.yaml` in the
-    # same way has passed the file's name as the folder.
+    # Catch the mistake `export app/ --prefix app.yaml`. In `get`, --prefix is a flag without a value, so a user may
+    # write it after the folder here too. But here it takes a value, and would take the file's name as the folder.
     elif prefix.endswith((b".yaml", b".yml", b".json", b".jsonl")):
         raise click.UsageError(
             f"--prefix must be followed by the folder, but {preview(prefix)} looks like a file name; "
@@ -160,10 +160,10 @@ def export(
 
 
 def _choose_output_format(file: str) -> str:
-    """Return the format that the file's name implies, which by default is JSON Lines.
+    """Return the format that the file's name implies, or JSON Lines if the name implies no format.
 
-    Exit if the name implies no format and the file already holds something other than JSON Lines, so that the export
-    does not overwrite it.
+    If the name implies no format and the file already holds something other than JSON Lines, exit with an error, so
+    that the export does not overwrite the file.
     """
     file_format = formats.format_of(file)
     is_default = file_format == "jsonl" and not file.endswith((".jsonl", ".ndjson"))
@@ -184,8 +184,8 @@ def _check_document(document: int | None, name: str, file_format: str) -> None:
 def _scan(client: Client, prefix: bytes, moment: Moment) -> Generator[KeyValue, None, None]:
     """Yield all keys under `prefix`, and show a progress bar.
 
-    Keys with a lease are yielded too, but the caller must not export them: at the end, this function tells the user
-    that they were left out.
+    Keys with a lease are yielded too, and the caller must skip them. When the scan ends, this function tells the user
+    that those keys were left out of the export.
     """
     revision = moment if isinstance(moment, int) else client.revision_at(moment)
     summary = client.get(prefix, prefix=True, revision=revision, count_only=True)
@@ -221,7 +221,8 @@ def _export_lines(kvs: Iterator[KeyValue], prefix: bytes, file: str) -> None:
                     output.write(formats.encode_line(kv.key, kv.value))
                     is_empty = False
         except (KvError, KeyboardInterrupt):
-            # Lines that went into a pipe cannot be taken back, so append a line that makes `import` reject the output.
+            # The export has failed halfway. If the output is a pipe, the lines written so far cannot be taken back. So
+            # append an error line, which makes `import` reject the incomplete output.
             if not is_empty:
                 output.write(formats.INCOMPLETE_LINE)
             raise
@@ -485,11 +486,16 @@ def _import_at_once(
 
 
 def _only_deletes_filled_mappings(plan: Plan, values: dict[bytes, bytes]) -> bool:
-    """Return whether the plan only deletes keys that hold `{}` for a mapping that now has entries.
+    """Return whether the plan does nothing but delete leftover keys with the value `{}`.
 
-    For example, importing `features: {}` creates the key `features` with the value `{}`. If someone then puts
-    `features/dark`, the key `features` remains. An export cannot write that key to the file, where `features` now has
-    an entry. Importing the freshly exported file with `--prune` would then report the key's deletion as a change.
+    Such a key is left over when an empty mapping gets entries:
+
+    1. Importing `features: {}` creates the key `features` with the value `{}`.
+    2. Someone puts `features/dark`. The key `features` stays in the store.
+    3. An export writes `features: {dark: ...}`, so the file no longer represents the key `features`.
+
+    Importing the freshly exported file with `--prune` would delete the key `features`, although nobody has changed a
+    setting. The caller therefore treats such a plan as empty.
     """
     if not all(item.new is None and item.old and item.old.value == b"{}" for item in plan.differences):
         return False
@@ -522,13 +528,15 @@ def _reread_lines(source: _Source, folder: bytes, expected_count: int) -> Iterat
 def _import_stream(
     settings: Settings, pairs: Iterator[tuple[bytes, bytes]], count: int, *, dry_run: bool, show_values: bool
 ) -> "_Tally":
-    """Import `count` keys and values, with a separate plan for each step, so that memory use is bounded."""
+    """Import the `count` keys and values in `pairs`, a few thousand at a time, so that memory use is bounded."""
     client = settings.connect()
     tally = _Tally()
     with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
         task = progress.add_task("import", total=count, note="")
         if dry_run or settings.output == "json":
-            progress.live.stop()  # a live progress bar would divert standard output to the terminal
+            # Stop the progress bar before printing results. While a bar is shown, rich redirects standard output to the
+            # terminal.
+            progress.live.stop()
 
         try:
             for step in split_into_steps(pairs, lambda pair: pair):

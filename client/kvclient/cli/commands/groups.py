@@ -70,8 +70,8 @@ def join(
     with until_interrupted(), interrupt_on_termination():
         with named_group.join(data, member_id=member_id) as member:
             if command:
-                # Leave the group as if the `with` block had been interrupted. If the cluster is unreachable, that gives
-                # up sooner than `release` would.
+                # `leave` leaves the group by calling `__exit__` as if Ctrl-C had interrupted the `with` block. Unlike
+                # `member.release`, that call waits only briefly if the cluster is unreachable.
                 leave = partial(member.__exit__, KeyboardInterrupt)
                 exit_code = run_while_held(
                     command, {"KV_MEMBER_ID": member.member_id.encode()}, member, on_ending=leave

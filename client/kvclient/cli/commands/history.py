@@ -127,8 +127,8 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
 
 
 def _warn_if_compacted(client: Client, key: bytes, since: Moment) -> None:
-    # `revision_at` reads the first key of its namespace. Use `key` as the namespace, because the user may have no
-    # permission for other keys.
+    # To check that a revision is still available, `revision_at` reads the first key of the client's namespace. The user
+    # may have no permission to read other keys, so use `key` itself as the namespace.
     try:
         client.namespace(key).revision_at(since)
     except Compacted as error:
@@ -268,12 +268,14 @@ def rollback(
 
 
 def _check_already_restored(client: Client, key: bytes, plan: Plan, *, prefix: bool, has_target: bool) -> None:
-    """Handle a rollback that has nothing to write.
+    """Exit with an error unless a rollback that has nothing to write counts as a success.
 
-    Return if the keys already have the values that `--to` or `--change` asks for, which is a success. Otherwise exit
-    with an error: either the key is unknown, or it was left alone because it has a lease.
+    It is a success if the keys already have the values that `--to` or `--change` asks for. It is an error if no such
+    key can be found, or if the key was skipped because it has a lease. `has_target` says whether `--to` or `--change`
+    was given.
     """
-    # `plan.to` is None with --change. The key is then known to be in the history, or the dry run would have failed.
+    # Check that KEY is not a typo. With --change, `plan.to` is None and no check is needed, because the dry run would
+    # have failed if the given revisions had not changed KEY.
     is_name_known = plan.to is None or _exists(client, key, prefix=prefix)
     # The keys may be absent because an earlier run of the same rollback deleted them, so search the history too.
     if has_target and not is_name_known:

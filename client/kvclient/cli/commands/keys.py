@@ -277,7 +277,8 @@ def watch(
       kv-client watch --prefix config/ -- sh -c 'echo "$KV_EVENT_KEY changed"'
     """
     check_key(key, prefix=prefix)
-    # etcdctl's watch takes a range end in the position of COMMAND, so this check also catches that mistake.
+    # Check that COMMAND exists. This also catches a user who writes `watch KEY RANGE_END` as in etcdctl, because
+    # RANGE_END is taken for COMMAND here.
     check_command(command)
     if per_revision and not command:
         raise click.UsageError("--per-revision needs a COMMAND after --")

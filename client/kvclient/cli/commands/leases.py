@@ -38,8 +38,9 @@ from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termin
 from kvclient.errors import ClusterChanged, DeadlineExceeded, LeaseLost, Unavailable, UnknownOutcome
 from kvclient.model.arguments import to_wait_s
 
-# How long `lock` and `elect` wait before they print who holds the lock, with and without a terminal. The second delay
-# is longer because cron mails any output, and a short wait should not cause a mail.
+# How long `lock` and `elect` wait before they print who holds the lock. `_QUIET_S` applies on a terminal, and
+# `_UNATTENDED_QUIET_S` otherwise. The unattended delay is longer because cron sends an email whenever a job prints
+# anything, and a short wait does not deserve an email.
 _QUIET_S: Final = 1.0
 _UNATTENDED_QUIET_S: Final = 60.0
 
@@ -290,14 +291,16 @@ def _wait_for_turn(
 ) -> Lock:
     """Acquire a lock or a leadership within `wait_s`, and tell the user about any holder or outage that delays it.
 
-    With `wait_s`, connection errors are retried until the time is up. Without `wait_s`, they are raised at first,
-    because the endpoints may be wrong. But if an attempt loses its lease, it must have reached the cluster, so later
+    If `wait_s` is given, connection errors are retried until the time is up.
+
+    If `wait_s` is None, a connection error is normally raised, because the endpoints may be wrong. That changes once an
+    attempt has obtained a lease and lost it again. The lease proves that the endpoints are right, so all later
     connection errors are retried.
 
     Args:
         acquire: Makes one attempt. Its argument is the remaining time in seconds, or None for no limit.
         is_standby: Whether to try again after any loss of the lease, such as a revocation or a restore of the cluster.
-            Otherwise only a loss that an outage caused is retried.
+            If false, try again only if the lease was lost because of an outage.
     """
     load_helpers()
     context = client._inner._context  # noqa: SLF001
@@ -331,7 +334,8 @@ def _wait_for_turn(
             return holder
         time.sleep(min(restart_delay_s(SystemRandom()), remaining_s(deadline, clock())))
         context.first_contact_s = 0  # only the first attempt gets extra time to connect to the cluster
-        # The user has been told about the failure, so report the recovery promptly too, even without a terminal.
+        # The user has just seen a warning about the failure. If the next attempt has to wait for a holder, report that
+        # after the short delay even without a terminal, so that the user sees that the failure is over.
         context.lock_wait_quiet_s = _QUIET_S
         if wait_s is not None:
             left_s = max(0.1, round(deadline - clock(), 1))

@@ -61,7 +61,7 @@ def locks(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
 
 
 def _lease(kv: KeyValue) -> str:
-    """Return a contender's lease id in hex, which is the last part of its key.
+    """Return the lease id of a lock's holder or waiter. The id is the last part of the key's name, in hex.
 
     `kv.lease` is not used, because a key that someone has overwritten may no longer be attached to the lease.
     """

@@ -22,13 +22,14 @@ from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.errors import DeadlineExceeded, KvError
 
-# The most times that `hashkv` asks for the hashes. A compaction between two nodes' answers makes their hashes
-# incomparable, and a busy store at its quota compacts several times a second.
+# The maximum number of times that `hashkv` asks for the hashes. If a compaction happens between the answers of two
+# nodes, their hashes cannot be compared, and `hashkv` must ask again. That can happen repeatedly, because a busy store
+# that has reached its storage quota compacts several times a second.
 _HASH_ATTEMPTS: Final = 5
 
 
 def _advise_on_timeout(settings: Settings, error: KvError | None) -> str:
-    """Return advice to append to a scan's error, or "" unless the scan ran into a timeout that the user set."""
+    """Return advice to append to the error if a database scan exceeded a timeout that the user set, or else ""."""
     if isinstance(error, DeadlineExceeded) and not settings.has_default_timeout:
         return f"; a large database needs more than {settings.timeout_s:g} s, so leave out --timeout and KV_TIMEOUT"
     return ""

@@ -50,7 +50,8 @@ class Export(NamedTuple):
     """The contents of an exported file, and the side effects to tell the user about."""
 
     data: bytes
-    respelled_keys: list[bytes]  # keys whose values the file spells differently, such as `[1, 2]` for `[1,2]`
+    # Keys whose value is spelled differently in the file than in the store, such as `[1, 2]` instead of `[1,2]`.
+    respelled_keys: list[bytes]
     removed_mappings: list[bytes]  # mappings that were removed because none of their keys is left
 
 
@@ -145,7 +146,8 @@ def _check_round_trip(wanted: dict[bytes, bytes], imported: dict[bytes, bytes]) 
                 f"{preview(key)} conflicts with the names that the file already has; export to a new file"
             )
     filled_mappings = folders_of(imported) - imported.keys() if differing_keys else set()
-    # Do not report a key that holds `{}` for a mapping that now has entries. An import does not count it as a change.
+    # The store may still have a key `a` with the value `{}`, although the mapping `a` in the file now has entries. Do
+    # not report such a key, because an import does not count it as a change.
     return [key for key in differing_keys if key not in filled_mappings]
 
 
@@ -167,7 +169,8 @@ def _removed_mappings(old: Table, new: Table, folder: bytes) -> Iterator[bytes]:
 def _means_the_same(stored: bytes | None, imported: bytes | None) -> bool:
     """Return whether two unequal values of a key differ only in spelling. None means that the key is absent."""
     if stored is None or imported is None:
-        # The store may still hold `{}` for a mapping that now has entries. Importing the file creates no such key.
+        # A key that exists on only one side is acceptable in one case. The store may still have a key `a` with the
+        # value `{}`, although the mapping `a` in the file now has entries. Importing that file creates no key `a`.
         return stored == b"{}"
     if imported in (b"true", b"false"):
         return stored.lower() == imported
@@ -205,9 +208,10 @@ def _edit(
         if result.table == target:
             return edited, result
 
-    # The first attempt gave the wrong result. One possible cause is that a new block scalar (`|`) has absorbed the
-    # comment below it, so try again with quoted strings. The other is that an alias has the wrong value. Aliases are
-    # replaced by explicit values only in the last pass, because editing an anchor may already correct its aliases.
+    # The first attempt failed or gave the wrong result. Start again from the original text, and handle the two possible
+    # causes in two passes. First, a new multi-line string after `|` may have absorbed the comment below it, so write
+    # such strings in quotes. Second, a YAML alias may have the wrong value, so replace the alias by an explicit value.
+    # That pass comes last because the first pass may change the anchor, and thereby correct the alias.
     text, parsed = edit_once(text, parsed, quote_lines=True)
     text, parsed = edit_once(text, parsed, quote_lines=True, overrides_aliases=True)
     if parsed.table != target:

@@ -59,7 +59,9 @@ class Editor:
     def _apply(self, edits: list[_Edit]) -> str:
         """Return the text with all edits applied. New lines get the file's style of line break."""
         line_break = "\r\n" if "\r\n" in self.text else "\n"
-        sections: list[list[str]] = [[]]  # the pieces of the result; a new section begins after each `closes_up` edit
+        # The pieces of the result. A new section begins after each edit with `closes_up`, so that the white space at
+        # the start of that section can be stripped below.
+        sections: list[list[str]] = [[]]
         position = 0
         for edit in sorted(edits, key=lambda edit: (edit.start, edit.end)):
             sections[-1] += [self.text[position : edit.start], edit.replacement.replace("\n", line_break)]
@@ -104,7 +106,8 @@ class Editor:
             yield from _align_by_name(old, new)
             return
 
-        # Keep each `<<`, and do not repeat the entries that it supplies.
+        # The mapping uses YAML's merge key `<<` to include the entries of other mappings. Keep each `<<`, and do not
+        # write out the entries that it includes.
         unwritten = dict(new.entries)
         for entry in old.written:
             if entry.is_merge:
@@ -136,7 +139,8 @@ class Editor:
         if self.is_json:
             return _Edit(place.value_start, place.end, padding + self._write_json(parent, new))
 
-        # Write a whole entry under a dummy name, to get the right layout. Then cut off the name or the dash.
+        # To get the right YAML layout for the value, format a whole entry with the dummy name "name". Then cut off the
+        # leading `name:` or, for a list item, the leading dash.
         text = self._write_entry(parent, Entry("name", new))
         if isinstance(parent, Table):
             text = text.removeprefix("name:")
@@ -176,16 +180,17 @@ class Editor:
                 yield _Edit(first.start, first.start, self._write_entry(parent, after) + new_line)
 
     def _remove_lines(self, place: Place) -> _Edit:
-        """Return the edit that removes an entry of a block collection.
+        """Return the edit that removes an entry from a YAML list or mapping that is written without brackets.
 
-        The edit removes the line break before the entry, and keeps the line break after it. Another edit can then still
-        insert a new entry at the end of the removed line.
+        The edit removes the line break before the entry, and keeps the line break after the entry. Another edit may
+        insert a new entry at the end of the removed line, and the two edits must not overlap.
         """
         line_end = self._line_end(place.end)
         before = self._line_before(place.start)
         line_start = place.start - len(before)
-        # If the entry follows a list's dash on the same line, or is on the file's first line, there is no line break to
-        # remove before it. The next entry moves up into its place instead.
+        # There is no line break to remove before the entry if it is on the file's first line, or if it shares its line
+        # with a list's dash, as in `- name: web`. In these cases, remove the white space after the entry, so that the
+        # next entry moves up into its place.
         if before.strip() or line_start == 0:
             return _Edit(place.start, line_end, "", closes_up=True)
         line_break = "\r\n" if self.text.endswith("\r\n", 0, line_start) else "\n"
@@ -195,8 +200,8 @@ class Editor:
         """Yield the edits that add and remove entries and their commas between `[]` or `{}`."""
         separator = ",\n" + self._indentation(parent) if self._has_line_per_entry(parent) else ", "
         places = [_place(entry) for entry in parent.written]
-        # Between the end of an entry and the start of the next are the entry's comma and comment. They are kept or
-        # removed together with the entry.
+        # The text between the end of one entry and the start of the next holds the first entry's comma and comment.
+        # That text is kept or removed together with the first entry.
         next_starts = {place: following.start for place, following in pairwise(places)}
         remaining = sum(after is not None for _, after in pairs)  # entries of the result that are still to come
         position = places[0].start
@@ -266,8 +271,8 @@ class Editor:
 def _align_by_name(old: Table, new: Table) -> Iterator[Pair]:
     """Pair the entries of two mappings by name, in the order of `new`.
 
-    An entry that has moved is removed and added again. Order matters because a mapping inside a list is stored as JSON
-    text.
+    An entry that has moved is removed at its old position, and added at its new position. The order must be exact
+    because a mapping inside a list is stored as JSON text, where a different order would be a different value.
     """
     positions = {name: position for position, name in enumerate(new.entries)}
     entries = list(new.entries.values())

@@ -59,8 +59,8 @@ def merge_trees(trees: Iterable[Table], prefix: bytes = b"") -> dict[bytes, byte
 def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, str]) -> Table:
     """Return a copy of `last`, changed so that importing `bases` and then the copy gives exactly `values`.
 
-    A setting is not added to the copy if `bases` already give it the right value. A setting that is added to override
-    `bases` gets the same type and nesting as it has there.
+    A setting is not added to the copy if `bases` already give it the right value. If a setting is added in order to
+    override a value in `bases`, it gets the type and nesting that it has in `bases`.
     """
     if not bases:
         return update_tree(last, values)
@@ -70,8 +70,9 @@ def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, 
     own_paths = {path for path, entry in leaves(last) if entry.value != NULL}
     own_values = {path: text for path, text in values.items() if path in own_paths}
     imported = merge_trees([*bases, last])
-    # If `last` has `db: {}` and a base has entries under `db`, an import creates no key `db`. The absence of that key
-    # from `values` therefore does not mean that it was deleted, so keep the `{}` in the file.
+    # Keep an empty mapping that creates no key. For example, if `last` has `db: {}` and a base has entries under `db`,
+    # an import creates no key `db`. So `db` is missing from `values` even though nobody has deleted it, and its `{}`
+    # must stay in the file.
     empty_mappings = {path: "{}" for path in own_paths if path.encode() not in imported}
     updated = update_tree(last, empty_mappings | own_values)
 
@@ -90,8 +91,8 @@ def update_last_layer(bases: Sequence[Table], last: Table, values: Mapping[str, 
 def _combine(earlier: Table, later: Table) -> Table:
     """Merge two trees by name, with `later` overriding `earlier`.
 
-    Unlike in an import, a null does not remove an earlier setting. The caller may need that setting's type to write a
-    new value for it.
+    A null in `later` does not remove a setting of `earlier`, although it would in an import. The setting is kept
+    because the caller may have to write a new value for it, and needs its type for that.
     """
     entries = dict(earlier.entries)
     for name, entry in later.entries.items():

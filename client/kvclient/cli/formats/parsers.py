@@ -123,9 +123,9 @@ def parse_env(text: str) -> Document:
 
     python-dotenv's own `dotenv_values` would skip malformed lines, hide repeated names, and read the environment.
     """
-    # This package's requirements allow older versions of python-dotenv, so that it can be installed beside an
-    # application that pins an older version. But those versions parse some lines differently, such as `NAME= # comment`
-    # or a quoted value that ends with a backslash. So refuse to use them.
+    # Versions of python-dotenv before 1.2.5 parse some lines differently, such as `NAME= # comment` or a quoted value
+    # that ends with a backslash, so refuse to use them. The version is checked here rather than in this package's
+    # requirements, so that the package can be installed beside an application that pins an older python-dotenv.
     if [int(number) for number in re.findall(r"\d+", dotenv_version)] < [1, 2, 5]:
         raise FormatError(
             f"reading a .env file needs python-dotenv 1.2.5 or later, but {dotenv_version} is installed; "

@@ -40,8 +40,8 @@ def warn_of_losses(trees: Mapping[str, Table]) -> str | None:
 
     These are names whose value is null, and names that contain a slash. Return None if nothing would be lost.
 
-    A lost type causes no warning. Otherwise every import would warn about a correctly quoted version such as `"1.2"`,
-    which a new file would have as a number.
+    A value can also lose its type. For example, the string `"1.2"` would be exported to a new file as the number 1.2.
+    That causes no warning, because otherwise every import of a correctly quoted version number would warn.
 
     Args:
         trees: The tree of each file, by the file's name, in the order of the import.
@@ -67,7 +67,7 @@ def warn_of_losses(trees: Mapping[str, Table]) -> str | None:
 
 
 def _find_losses(original: Table, exported: Table, folder: str) -> Iterator[tuple[_Loss, str]]:
-    """Yield the reason and a description of the setting for each name of `original` that `exported` lacks."""
+    """Yield a pair for each name in `original` that `exported` lacks: why it was lost, and its line and path."""
     for name, entry in original.entries.items():
         path = folder + name
         copy = exported.entries.get(name, Entry(name, Table({}))).value

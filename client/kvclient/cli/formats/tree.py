@@ -40,7 +40,8 @@ class Kind(Enum):
     NUMBER = auto()
     BOOLEAN = auto()
     NULL = auto()
-    # An unquoted YAML scalar whose type depends on the parser, such as `no`, or whose type JSON lacks, such as a date.
+    # An unquoted YAML scalar whose type is unclear. Either YAML parsers disagree about its type, as with `no`, or JSON
+    # has no such type, as with a date.
     AMBIGUOUS = auto()
 
 
@@ -109,7 +110,7 @@ class Table:
 
     @cached_property
     def name_prefixes(self) -> set[str]:
-        """The first parts of the written names that contain a slash, such as `a` for the name `a/b/c`."""
+        """For each name in the file's text that contains a slash, the part before the first slash: `a` for `a/b/c`."""
         return {entry.name.partition("/")[0] for entry in self.written if "/" in entry.name}
 
 

@@ -32,12 +32,12 @@ from kvclient.cli.formats.tree import (
 )
 from kvclient.cli.formats.yaml_syntax import JSON_NUMBER, implied_type, is_loadable, read_unquoted
 
-# The deepest nesting that an export creates. Deeper folders stay part of a name, and a deeper list is written as a
-# string.
+# The deepest nesting that an export creates. If a key has more levels, the rest of its path becomes a single name with
+# slashes in it. If a list is nested more deeply, it is written as a string.
 _DEPTH_MAX: Final = 32
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,19}")  # up to 20 digits, enough for any 64-bit integer
-# The node for a key whose stored value is `{}`. It is recognized with `is`. An empty mapping that was parsed from the
-# file may get new entries, but this node never does.
+# The node for a key whose stored value is `{}`. No entries are ever added to this node, whereas an empty mapping that
+# was parsed from the file may get new entries. The two compare as equal, so use `is` to tell them apart.
 _EMPTY_VALUE: Final = Table({})
 
 
@@ -120,9 +120,10 @@ def _choose_parent(table: Table, path: str) -> str | None:
             value = table.entries[name].value
             is_folder = value is NULL or (isinstance(value, Table) and value is not _EMPTY_VALUE)
             return name if is_folder else None
-    # No existing mapping fits. Normally, `a/b` then gets a new mapping `a`. But to follow the file's style, it stays a
-    # single name if the table already has a name such as `a/c`. It also stays a single name if both it and an existing
-    # name look like Kubernetes labels, which have a dot before the slash, as in example.org/tier.
+    # No existing mapping fits, so the path `a/b` would normally go into a new mapping `a`. In two cases, `a/b` stays a
+    # single name instead, to follow the file's style. One is that the table already has a name such as `a/c`. The other
+    # is that the path and an existing name both look like Kubernetes labels, which have a dot before the slash, as in
+    # example.org/tier.
     is_label = "." in name and any("." in prefix for prefix in table.name_prefixes)
     return None if is_label or name in table.name_prefixes else name
 
@@ -161,13 +162,20 @@ def _is_number_like(old: Scalar, text: str) -> bool:
 
 
 def _is_ambiguous_like(old: Scalar, text: str) -> bool:
-    """Return whether `text` is ambiguous too, with the same YAML 1.1 type as `old`, like `no` and `yes`."""
+    """Return whether `text` is an ambiguous scalar with the same YAML 1.1 type as `old`.
+
+    A scalar is ambiguous if YAML parsers disagree about its type, or JSON lacks its type. For example, `no` and `yes`
+    are both ambiguous, and both are booleans in YAML 1.1.
+    """
     is_ambiguous = text.isprintable() and read_unquoted(text).kind is Kind.AMBIGUOUS
     return is_ambiguous and implied_type(text) == implied_type(old.text) and is_loadable(text)
 
 
 def _keep_item_types(old: Node, new: Node) -> Node:
-    """Return the changed list `new` with the quoting of `old`. The JSON in the store does not record quoting."""
+    """Return the list `new`, with each item quoted as the corresponding item of `old` is quoted in the file.
+
+    `new` comes from the JSON text in the store, which does not record how the YAML file quoted the items.
+    """
 
     def keep(before: Entry | None, after: Entry) -> Entry:
         return replace(before, value=_keep_item_types(before.value, after.value)) if before else after
@@ -188,7 +196,8 @@ def _keep_item_types(old: Node, new: Node) -> Node:
 def _trace_items(old: Array, new: Array) -> Iterator[tuple[Entry | None, Entry]]:
     """Pair each new item with the old item that it most likely came from, even if it has both moved and changed.
 
-    Items are recognized by their *parts*: the settings of an item that is a mapping, or else the item's whole value.
+    Items are matched by the *parts* that they have in common. If an item is a mapping, each of its settings is a part,
+    such as `name: web`. Any other item has a single part, which is its whole value.
     """
     positions_by_part: dict[tuple[str, str], list[int]] = {}  # which old items have each part; see `_parts`
     for position, item in enumerate(old.written):
@@ -202,7 +211,8 @@ def _trace_items(old: Array, new: Array) -> Iterator[tuple[Entry | None, Entry]]
             yield before, after
             continue
         matches = [positions_by_part[part] for part in _parts(after.value) if part in positions_by_part]
-        # A part that only one old item has, such as `name: web`, is a vote for that item.
+        # If the new item shares a part, such as `name: web`, with exactly one old item, count a vote for that old item.
+        # The old item with the most votes is chosen.
         votes = Counter(positions[0] for positions in matches if len(positions) == 1)
         if votes:
             position, _ = votes.most_common(1)[0]

@@ -80,7 +80,8 @@ def is_loadable(text: str) -> bool:
 
 def _read_scalar(text: str, type_name: str) -> Scalar:
     """Convert a scalar of the given YAML type to its JSON spelling, or else mark it as ambiguous."""
-    # Python raises ValueError for numbers such as 010 and 22:22. YAML parsers disagree on these, so they are ambiguous.
+    # `int` and `float` raise ValueError for some YAML numbers, such as 010 and 22:22. YAML parsers disagree about what
+    # these mean, so they are marked as ambiguous at the end of this function.
     with suppress(ValueError):
         match type_name:
             case "str":
@@ -120,9 +121,10 @@ def parse_yaml(text: str, number: int | None) -> Document:
 
 
 def warn_of_ambiguous_lists(root: Table) -> Iterator[str]:
-    """Yield a warning for each list that contains an ambiguous scalar.
+    """Yield a warning for each list that contains a scalar of unclear type, such as an unquoted `no`.
 
-    A list is stored as JSON, which forces a type on each item. A scalar outside a list is stored as untyped text.
+    A list is stored as JSON, so the import must choose a type for each item. A scalar outside a list needs no warning,
+    because it is stored as plain text without a type.
     """
     for path, entry in leaves(root):
         item = next(_ambiguous_entries(entry.value), None)
@@ -143,7 +145,11 @@ def _ambiguous_entries(node: Node) -> Iterator[Entry]:
 
 
 class _Composer:
-    """Builds a tree from PyYAML's events. PyYAML's own composer forgets where aliases are, and sets no limits."""
+    """Builds a tree from the events of PyYAML's parser.
+
+    PyYAML's own composer is not used, because it does not record the positions of aliases, and does not limit the
+    nesting depth or the expansion of aliases.
+    """
 
     def __init__(self, text: str) -> None:
         self._text = text
@@ -281,7 +287,10 @@ class _Composer:
         return Entry(name, value, event.start_mark.line + 1, place, has_plain_name=name_node.kind is not Kind.STRING)
 
     def _skip(self, pattern: re.Pattern[str]) -> int:
-        """Return the offset after the dash or colon that follows the last node. The parser has no events for these."""
+        """Return the offset just after the dash or colon that `pattern` finds after the last node.
+
+        The text must be searched because the parser reports no events for dashes and colons.
+        """
         match = pattern.match(self._text, self._end)
         return match.end() if match else self._end
 
@@ -337,8 +346,9 @@ def to_yaml(node: Array | Table, *, inline: bool = False, quote_lines: bool = Fa
         return yaml.serialize(represent(node), Dumper=dumper, allow_unicode=True, width=_WIDTH_MAX)
 
     text = serialize(getattr(yaml, "CSafeDumper", yaml.SafeDumper))
-    # Libyaml is much faster, but it escapes emoji, and it writes an ambiguous item such as the one in [22:22] without
-    # its type. In these cases, use PyYAML's pure Python emitter instead.
+    # The C emitter (libyaml) is much faster, but has two flaws. It writes emoji as escapes, and it drops the type of
+    # some list items, so that the number in `[22:22]` becomes `! '22:22'`. If the text shows either flaw, write it
+    # again with PyYAML's pure Python emitter.
     if "\\U" in text or "! '" in text:
         text = serialize(yaml.SafeDumper)
     return text.removesuffix("\n")
@@ -356,8 +366,8 @@ def _represent_scalar(scalar: Scalar, *, quote_lines: bool) -> yaml.ScalarNode:
     if not text.replace("\n", "").isprintable():
         style = '"'
     elif "\n" in text:
-        # A string that ends with a blank line is quoted. Written after `|`, it would absorb any blank lines that follow
-        # it in the file.
+        # Quote a string that ends with a blank line. If it were written as a block after `|`, any blank lines that
+        # follow it in the file would become part of its value.
         ends_with_blank_line = not text.splitlines()[-1]
         style = '"' if quote_lines or ends_with_blank_line else "|"
     elif text.lower() in ("y", "n") or _YAML_1_2_NUMBER.fullmatch(text):

@@ -18,7 +18,8 @@ from kvclient.model.keys import to_printable
 from kvclient.model.results import KeyValue
 
 _COLORS: Final = {"+": "green", "-": "red", "@": "cyan"}  # by the first character of a diff's line
-# A value with more lines than this is shown as wholly replaced, because difflib takes quadratic time.
+# If a value has more lines than this, the diff shows all its old lines as removed and all its new lines as added.
+# Finding the lines that are unchanged would be too slow, because difflib takes quadratic time.
 _MATCHED_LINES_MAX: Final = 5000
 _NAMED_KEYS_MAX: Final = 10  # how many keys are listed in the message about keys that were left out
 
@@ -192,7 +193,7 @@ def _name_keys(first: Iterable[bytes], count: int) -> str:
 
 
 def _confirm(question: str) -> bool:
-    """Ask on stderr. Unlike `click.confirm`, take the end of the input as a no rather than as an interrupt."""
+    """Ask a yes-or-no question on stderr. End of input means no, whereas `click.confirm` treats it as an interrupt."""
     click.echo(f"{question} [y/N] ", nl=False, err=True)
     if sys.stdin is None:
         return False

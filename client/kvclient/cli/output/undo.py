@@ -13,8 +13,8 @@ from kvclient.model.keys import to_printable
 def undo_command(settings: Settings, key: bytes, revisions: Sequence[int], *, prefix: bool) -> str:
     """Return the shell command that undoes the changes of `revisions` to a key or prefix, in the same cluster."""
     if prefix:
-        # A shell argument cannot hold a zero byte, so cut the prefix there. The shorter prefix undoes nothing extra,
-        # because --change undoes only what these revisions wrote.
+        # A shell argument cannot hold a zero byte, so cut the prefix at the first zero byte. The shorter prefix may
+        # match more keys, but that is harmless, because --change undoes only what these revisions wrote.
         key = key.partition(b"\0")[0]
         if to_folder(key) != key:
             key += b"*"  # without the star, rollback would append a slash to the prefix

@@ -104,8 +104,8 @@ class CredentialOptions:
     def public_arguments(self) -> list[str]:
         """Return these options as arguments for a suggested command line, with absolute paths and without a password.
 
-        Settings that came from environment variables are left out. Someone else may run the suggested command, and
-        options would override that person's own variables.
+        Settings that came from environment variables are left out. The suggested command may be run by someone else,
+        whose own environment variables should apply. Explicit options would override those variables.
         """
         arguments = []
         files = {"cacert": self.cacert}
@@ -114,11 +114,13 @@ class CredentialOptions:
         if self.user and "user" in self.on_command_line:
             arguments += ["--user", self.user.partition(":")[0]]
             files["password_file"] = self.password_file
-        # With a context, --key and --password-file can be given alone, for the context's own certificate and user.
+        # With a context, the user may pass --key without --cert, or --password-file without --user, because the context
+        # supplies the certificate or the user name. So include these two options in that case too.
         if self.context_name:
             files |= {"key": self.key, "password_file": self.password_file}
         for name, path in files.items():
-            # Leave out a path that is not a regular file, such as a pipe, since it cannot be read a second time.
+            # Leave out a path that is not a regular file. A pipe, for example, has already been read, and the suggested
+            # command could not read it again.
             if name in self.on_command_line and path and os.path.isfile(path):
                 arguments += [_flag_of(name), os.path.abspath(path)]
         return arguments
@@ -160,8 +162,8 @@ def credential_options(command: Callable[..., None]) -> Callable[..., None]:
         metavar = "NAME" if name == "user" else "FILE"
         variable = _variable_of(name)
         click.option(flag, envvar=variable, show_envvar=True, metavar=metavar, callback=_check, help=help_text)(wrapper)
-    # KV_CONTEXT is not declared as the option's `envvar`, because click would ignore an empty value, which must be an
-    # error. `choose_context` reads the variable instead.
+    # KV_CONTEXT is not declared as the option's `envvar`. An empty KV_CONTEXT must be an error, but click would treat
+    # it as unset. `choose_context` reads the variable instead.
     help_text = "Saved endpoints and credentials to use; see kv-client context.  [env var: KV_CONTEXT]"
     click.option("--context", metavar="NAME", help=help_text)(wrapper)
     return wrapper
@@ -173,7 +175,9 @@ def _check(_ctx: click.Context, option: click.Parameter, value: str | None) -> s
     One is the text of a key or certificate in place of a file's path. The other is an empty path for a TLS file, which
     would turn off TLS. etcdctl rejects an empty path too.
     """
-    is_split_key = value == "-----BEGIN"  # the first word of a key, if the shell has split an unquoted variable
+    # With an unquoted `--key $KEY`, the shell splits the text of a PEM key into words, and the option gets only the
+    # first word.
+    is_split_key = value == "-----BEGIN"
     if option.name != "user" and (is_split_key or has_key_text(value)):
         raise click.BadParameter(f"it {KEY_TEXT_PROBLEM}")
     if option.name in ("cacert", "cert", "key") and value == "":

@@ -64,7 +64,8 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
         elif _takes_value(root, flag):
             option = _with_value(word, words)
             if option == [flag]:
-                # Let click report the missing value. If the option were moved, the command's name would become its
+                # The option is the last word, and its value is missing. Return only the option, so that click reports
+                # the missing value. If the option were moved to the front, click would take the command's name as its
                 # value.
                 return option
             global_options += option
@@ -99,9 +100,14 @@ def _is_program(command: click.Command, position: int) -> bool:
 
 
 def _check_arguments_before_program(command: click.Command, position: int, rest: list[str]) -> None:
-    """Refuse `elect NAME -- ./server`, which click would read as the VALUE ./server and no program."""
+    """Raise a usage error if an argument is missing before the `--` that introduces the user's program.
+
+    For example, VALUE is missing in `elect NAME -- ./server`. Click would take `./server` as the VALUE, and would run
+    no program.
+    """
     names = _argument_names(command)[position:]
-    # If `--` comes before all arguments, it only keeps arguments that begin with a dash from being read as options.
+    # If `--` comes before all positional arguments (`position` is 0), it does not introduce a program. It only keeps
+    # arguments that begin with a dash from being read as options.
     if "command" not in names or position == 0:
         return
     missing_names = names[: names.index("command")]

@@ -10,8 +10,8 @@ from kvclient._secrets import is_surely_path
 
 _DELETE: Final = ("del", "delete", "remove", "revoke")
 _LIST: Final = ("list", "get --prefix --keys-only", "get --prefix --keys-only ''", "status")
-# Maps a name from another tool to candidate commands. The first candidate that exists in the click group and accepts
-# the user's other arguments is suggested.
+# Maps a command name from another tool to the commands that may replace it. The suggestion is the first of these
+# commands that exists in the click group and that accepts the user's other arguments.
 _REPLACEMENTS: Final = {
     **dict.fromkeys(("set", "write", "store", "insert"), ("put",)),
     **dict.fromkeys(("read", "cat", "show"), ("get",)),

@@ -47,8 +47,9 @@ def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, p
                 has_run = True
                 failed_calls = 0
                 if exit_code:
-                    # Let the pause grow to the backoff's maximum of about 20 s. Nobody waits for the result, and
-                    # running the command costs far more than retrying a request.
+                    # With unlimited patience, the pause grows to the backoff's maximum of about 20 s. A long pause is
+                    # fine here, because no caller is waiting for the result, and running the command costs far more
+                    # than retrying a request.
                     pause_s = backoff_delay_s(rng, failed_runs, patience_s=math.inf)
                     failed_runs += 1
                     print_error(f"{preview(command[0])} exited with {exit_code}; running it again in {pause_s:.2f} s")
@@ -65,11 +66,12 @@ def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, p
 
 
 def _wait_for_change(events: Watch, digest: bytes, read_state: Callable[[], tuple[int, bytes]]) -> None:
-    """Return at the next event, or if the watch has resumed on a cluster that went back to an earlier state.
+    """Wait for the next event. Also return if the watch reconnects to a cluster that went back to an earlier state.
 
-    A cluster can go back without the watch noticing. A restored etcd usually keeps its cluster id and reuses revision
-    numbers, and the same happens if a cluster's disks are rolled back. So after each reconnection, read the keys and
-    compare them with `digest`. After an ordinary failover they are unchanged, and the wait continues.
+    A watch does not always notice that the cluster went back. An etcd cluster that is restored from a backup usually
+    keeps its cluster id and reuses revision numbers, and so does a cluster whose disks are rolled back. So after each
+    reconnection, this function hashes the watched keys again, and compares the hash with `digest`, their hash before
+    the command's last run. After an ordinary failover the hashes are equal, and the wait continues.
     """
     checked_streams = 1
     while events.next(timeout=BACKGROUND_PATIENCE_S) is None:

@@ -53,7 +53,9 @@ from kvclient.cli.processes.supervisor import Event
 # default.
 _GRACE_S: Final = 30.0
 
-# If the lease is running out, the command is stopped on this schedule:
+# If the lease is running out, the command is stopped on the following schedule. The *notice* is the time that the
+# command gets to exit cleanly, and the *margin* is a safety gap.
+#
 #     SIGTERM --notice--> SIGKILL --margin--> the earliest time at which the lease can expire
 _NOTICE_SHARE: Final = 0.1  # the notice, as a fraction of the TTL
 _NOTICE_MAX_S: Final = 5.0
@@ -73,9 +75,11 @@ def _signals(*names: str) -> set[int]:
 
 _TERMINATIONS: Final = _signals("SIGTERM", "SIGHUP")
 _KEYSTROKES: Final = _signals("SIGINT", "SIGQUIT")
-# These signals are not caught, and suspend or resume `kv-client` itself. A suspended job thus stops renewing its lease.
+# These signals are neither caught nor forwarded, so they suspend or resume `kv-client` itself. While `kv-client` is
+# suspended, it does not renew the lease.
 _JOB_CONTROL: Final = _signals("SIGSTOP", "SIGTSTP", "SIGTTIN", "SIGTTOU", "SIGCONT")
-# SIGKILL cannot be caught. SIGCHLD, SIGSEGV and the other signals listed here report events in this process itself.
+# The signals that are not forwarded to the command. SIGKILL cannot be caught. SIGCHLD, SIGSEGV, SIGBUS, SIGFPE and
+# SIGILL report events in `kv-client` itself, so they are not meant for the command.
 _NOT_FORWARDED: Final = _JOB_CONTROL | _signals("SIGKILL", "SIGCHLD", "SIGSEGV", "SIGBUS", "SIGFPE", "SIGILL")
 
 
@@ -93,7 +97,8 @@ def replace_process(command: Sequence[bytes], variables: Mapping[str, str]) -> N
     inherited = _inherited_environment()
     for name in os.environ.keys() - inherited.keys():
         del os.environ[name]
-    # Set only the variables that differ. Setting all of them again would undo the change that `restore_locale` made.
+    # Set only the variables that differ. `restore_locale` has changed LC_CTYPE in the real environment without updating
+    # `os.environ`, so setting every variable again would undo that change.
     os.environ.update(inherited.items() - os.environ.items())
     os.environ.update(variables)
     error_number = supervisor.execute(list(command))
@@ -198,14 +203,16 @@ class _StopSchedule:
     def __init__(self, holder: LeaseHolder) -> None:
         self._holder = holder._inner
         self._stop_at = 0.0
-        # The description of the holder for messages. Only a group member's lease has no `subject`.
+        # How messages refer to the lock, leadership or group membership. The lease of a group membership is the only
+        # kind that has no `subject`.
         self.subject = self._holder._require_keep_alive().subject or "the membership"
         self.notice_s = min(_NOTICE_MAX_S, _NOTICE_SHARE * self._holder._ttl_s)
 
     def stop_at(self) -> float:
         """Return when to send SIGTERM, as a time on `clock`.
 
-        Each renewal of the lease postpones that time. Once the holder is lost, the time is now or in the past.
+        Each renewal of the lease postpones that time. Once the lock, leadership or membership is lost, the result is
+        the current time or earlier.
         """
         if held_until := self._holder._held_until():
             kill_at = held_until - _MARGIN_SHARE * self._holder._ttl_s
@@ -240,15 +247,18 @@ def run_while_held(
 ) -> int:
     """Run a command, pass signals on to it, and then release `holder`. Stop the command if `holder` may be lost.
 
-    `kvclient.cli.processes.supervisor` says which of the command's processes are waited for, stopped or left running.
+    The process that executes the command is its *first process*, and may start further processes.
+    `kvclient.cli.processes.supervisor` says which of those processes are waited for, stopped or left running.
 
     Args:
+        holder: The lock, leadership or group membership under which the command runs.
         on_ending: Called before SIGTERM is passed on to the command. Also called if the command's first process exits
             while other processes remain.
 
     Returns:
         The exit code of the command's first process, or minus N if signal N killed it. The result is also minus N if
-        the first process exited with 0, and signal N then stopped the remaining processes. See `exit_like_command`.
+        the first process exited with 0 and left other processes running, and signal N later stopped those processes.
+        See `exit_like_command`.
 
     Raises:
         click.UsageError: If the command cannot be started.
@@ -264,8 +274,8 @@ def run_while_held(
         with _reporting_failure_to_start(command):
             code = run(command, _child_environment(environment), _StopSchedule(holder), signals, on_ending)
         if code is not None:
-            # Release while signals are still caught, so that a signal meant for the command cannot interrupt the
-            # release.
+            # Release the holder inside this block, where signals are still caught. Outside the block, a late signal
+            # that was meant for the command would interrupt the release.
             holder.release()
     if code is None:
         loss = holder._inner.loss_error()
@@ -339,9 +349,11 @@ class _SupervisorLink:
                 self.channel.send(supervisor.SIGNAL.pack(number, was_sent_to_group))
 
     def send_end_of_signals(self) -> None:
-        """Tell the supervisor that all signals so far have been forwarded, in answer to `Event.FIRST_ENDED`.
+        """Tell the supervisor that every signal that `kv-client` has received so far has been forwarded.
 
-        The message takes the same route as those signals, so that it does not overtake them.
+        The supervisor asks for this with `Event.FIRST_ENDED`, when the command's first process has exited. The message
+        is sent in the same way as a signal, normally through the relay process, so that it cannot overtake the
+        forwarded signals.
         """
         self.forward_signal(supervisor.END_OF_SIGNALS)
 
@@ -349,7 +361,9 @@ class _SupervisorLink:
         """Return the next report's event, value and text. If the supervisor has died, kill the command and fail."""
         try:
             report = self.channel.recv(supervisor.REPORT.size)
-        # This is raised once if the supervisor exited without reading all its messages. Its reports can still be read.
+        # If the supervisor exited without reading all the messages that were sent to it, the first `recv` afterwards
+        # raises this error. The reports that the supervisor sent before it exited are still in the socket, so read
+        # again.
         except ConnectionResetError:
             report = self.channel.recv(supervisor.REPORT.size)
         if not report:
@@ -362,9 +376,9 @@ class _SupervisorLink:
 class _Outcome:
     """Decides a command's exit code, which is normally the exit code of its first process.
 
-    There is one exception. Suppose that the first process exits with 0, and leaves work running in the background. If
-    `kv-client` gets its first SIGINT or SIGTERM only after that, the signal interrupts the background work. The command
-    then counts as killed by that signal.
+    There is one exception. Suppose that the first process exits with 0 without having been told to stop, and leaves
+    other processes running in the background. If `kv-client` later gets SIGINT or SIGTERM, that signal interrupts the
+    background processes. In that case, the command counts as killed by the signal.
     """
 
     def __init__(self) -> None:
@@ -397,9 +411,10 @@ def _run_supervised(
     Returns:
         The exit code as `run_while_held` defines it, or None if `schedule` stopped the command.
     """
-    # Start the supervisor before `_signal_handler` installs handlers for the signals that this process ignores. The
-    # supervisor, and through it the command, thus inherits them as ignored. From then on, these signals are forwarded
-    # like all others, because the command may install handlers for them.
+    # The order matters for signals that this process ignores, such as SIGHUP under `nohup`. The supervisor is started
+    # first, while they are still ignored, so that the supervisor and the command ignore them too. Only afterwards does
+    # `_signal_handler` catch them. They are caught and forwarded like all other signals, because the command may
+    # install its own handlers for them.
     with (
         _start_supervisor(command, variables, schedule.notice_s) as link,
         _signal_handler(signal.valid_signals() - _NOT_FORWARDED, lambda *_: None),
@@ -458,13 +473,13 @@ class _Helpers(NamedTuple):
 
 @cache
 def load_helpers() -> _Helpers:
-    """Read and cache the source code of the supervisor and the relay.
+    """Read and cache the source code of the two helper processes, the supervisor and the relay.
 
-    Call this before a long wait for a lock. An upgrade of the package during the wait could replace or delete the
-    files.
+    Call this before a long wait for a lock. If the package is upgraded during the wait, the source files may have been
+    replaced or deleted by the time that the helpers are started.
     """
-    # `sys.executable` may be a symbolic link in a virtual environment, which an upgrade may also delete. So resolve the
-    # link.
+    # Resolve `sys.executable` now. It may be a symbolic link inside a virtual environment, and an upgrade during the
+    # wait for the lock may delete that environment.
     python = os.path.realpath(sys.executable)
     return _Helpers(python, Path(supervisor.__file__).read_bytes(), Path(relay.__file__).read_bytes())
 
@@ -485,7 +500,8 @@ def _start_supervisor(
     """Start the supervisor and the relay. Leaving the block stops the command, if it is still running."""
     helpers = load_helpers()
     with ExitStack() as stack:
-        supervisor.adopt_orphans(is_enabled=True)  # if the supervisor is killed, this process inherits its children
+        # If the supervisor is killed, its children become children of this process, which can then kill them.
+        supervisor.adopt_orphans(is_enabled=True)
         stack.callback(supervisor.adopt_orphans, is_enabled=False)
         channel, other_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         stack.enter_context(channel)

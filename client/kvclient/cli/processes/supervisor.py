@@ -63,8 +63,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 """The signals that ask a job to stop. SIGHUP and SIGQUIT are left out, because servers give them other meanings."""
 
 _PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
-# The longest timeout for `poll`. The timeout does not advance while the machine is suspended, so the deadline must be
-# checked against the clock this often.
+# The longest timeout for `poll`. While the machine is suspended, the timeout of `poll` does not advance, but the lease
+# keeps running out. So the supervisor wakes up at least this often to compare the deadline with the clock.
 _CLOCK_CHECK_S = 0.1
 _KILL_INTERVAL_S = 0.01  # the time between checks of whether signaled processes have exited
 _SETTLE_S = 1.0  # see `_Phase.SETTLING`
@@ -88,9 +88,13 @@ class _Phase(Enum):
     RUNNING = auto()
     """The first process is running."""
     COLLECTING_SIGNALS = auto()
-    """The first process has exited. Signals that `kv-client` got before that exit may still be on their way here."""
+    """The first process has exited. The supervisor waits for `kv-client` to forward any signals that it got earlier."""
     SETTLING = auto()
-    """A pause before orphans are handled, so that a new daemon can call setsid(2) and a `tee` can finish."""
+    """A short pause before the remaining processes are waited for or stopped.
+
+    The pause gives a daemon that was just started the time to call setsid(2), and lets a process such as `tee` finish
+    its output.
+    """
     HANDLING_ORPHANS = auto()
     """The remaining processes are waited for or stopped."""
 
@@ -158,7 +162,8 @@ def kill_descendants() -> None:
 def _signal_descendants(*signal_numbers: int) -> None:
     """Send the signals to all descendants.
 
-    Parents come before their children. Otherwise a script could see its child die, and start its next line.
+    Parents are signaled before their children. Otherwise a shell script could see its child die, and start its next
+    line before its own signal arrives.
     """
     for process in _descendants():
         for number in signal_numbers:
@@ -166,7 +171,8 @@ def _signal_descendants(*signal_numbers: int) -> None:
 
 
 def _signal(pid: int, number: int) -> None:
-    with suppress(ProcessLookupError, PermissionError):  # a process of another user can only be waited for
+    # A process that belongs to another user cannot be signaled. The supervisor can only wait for it to exit.
+    with suppress(ProcessLookupError, PermissionError):
         os.kill(pid, number)
 
 
@@ -254,13 +260,14 @@ class _Job:
         self.exit_code: int | None = None  # the first process's exit code, once known; minus N for signal N
         self._settling_ends_at = 0.0  # used only in SETTLING
 
-        # For recognizing daemons. A process in one of these sessions is not a daemon. `first_pid` is included because
-        # the first process may start a session of its own, whose id is then its pid.
+        # The Unix sessions (see setsid(2)) that belong to the job. A process in any other session is a daemon.
+        # `first_pid` is included because the first process may start a new session, and the id of that session would be
+        # `first_pid`.
         self._job_sessions = {os.getsid(0), first_pid}
         # When each child was first seen, by pid. This is updated only in the phase RUNNING.
         self._adopted_at: dict[int, float] = {}
-        # For each signal that `kv-client` got: the sessions of the daemons to leave running if the first process dies
-        # of that signal.
+        # Maps each signal that `kv-client` got to the session ids that the supervisor's children had before that
+        # signal. If the first process dies of the signal, the daemons in these sessions are left running.
         self._spared_sessions: dict[int, set[int]] = {}
 
         # For stopping orphans.
@@ -283,7 +290,8 @@ class _Job:
         if self._phase is _Phase.RUNNING:
             targets = {self._first_pid}
         elif self._phase is _Phase.COLLECTING_SIGNALS and was_sent_to_group:
-            # The signal was meant for the first process, which got it directly and may have died of it.
+            # Forward nothing. The signal was meant for the first process, which got it directly as a member of the
+            # process group, and may have died of it.
             targets = set()
         else:
             targets = {child.pid for child in _children() if self._belongs_to_job(child)}
@@ -295,25 +303,27 @@ class _Job:
         if number in STOP_SIGNALS:
             self._was_told_to_stop = True
             recipients = _look_up([*targets, *already_signaled])
-            # Remember who has been told to stop. A process that ignores the signal does not count, and will still get
-            # SIGTERM. For example, a script's background processes ignore Ctrl-C.
+            # Remember which processes have been told to stop, so that `_stop_orphans` does not signal them a second
+            # time. Leave out a process that ignores this signal, because it still needs a SIGTERM. For example, the
+            # background processes of a shell script ignore Ctrl-C.
             self._stopping_pids.update(process.pid for process in recipients if not process.ignores(number))
         for pid in targets - already_signaled:
             _signal(pid, number)
 
         if number in STOP_SIGNALS:
-            # A suspended process cannot act on the signal. If it has suspended only itself, as the REPL of Node.js
-            # does, the shell does not know that and will never resume it. So resume it here, but only if the signal is
-            # still pending. A process that has already handled the signal was suspended afterwards, as by Ctrl-Z right
-            # after Ctrl-C, and must stay suspended.
+            # Resume each suspended process for which the signal is still pending, because a suspended process cannot
+            # act on a signal. Nobody else may resume it: if a process suspends only itself, as the REPL of Node.js
+            # does, the shell does not notice. If the signal is no longer pending, the process handled it and was
+            # suspended afterwards, as by Ctrl-Z right after Ctrl-C. Such a process must stay suspended.
             for process in _look_up([*targets, *already_signaled]):
                 if process.is_suspended and process.has_deliverable(number):
                     _signal(process.pid, signal.SIGCONT)
 
     def on_end_of_signals(self) -> None:
-        """Move on from the phase COLLECTING_SIGNALS.
+        """Handle the `END_OF_SIGNALS` message, which ends the phase COLLECTING_SIGNALS.
 
-        All earlier signals have now arrived, so it is known which orphans have already been told to stop.
+        Every signal that `kv-client` got before the first process exited has now been forwarded. So the supervisor
+        knows which orphans have already been told to stop, and can handle them without signaling any of them twice.
         """
         if self._died_of_signal:
             self._phase = _Phase.HANDLING_ORPHANS
@@ -323,8 +333,10 @@ class _Job:
 
     def advance(self) -> bool:
         """Reap the processes that have ended, act on the orphans, and return whether the job goes on."""
-        # List the children before reaping. If the reaping then shows that the first process still runs, the list cannot
-        # include processes that its exit has orphaned. Those must never get into `_adopted_at`.
+        # `_adopted_at` must list only processes that became children while the first process was still running. So list
+        # the children first, and reap afterwards. If the first process turns out to be still running, it was also
+        # running when the list was made. In the opposite order, it could exit between the two calls, and its orphans
+        # would get into the list.
         child_pids = _child_pids()
         exit_codes, has_children = _reap()
         if self._phase is _Phase.RUNNING:
@@ -369,19 +381,24 @@ class _Job:
         return process.session not in self._spared_sessions.get(fatal_signal, ())
 
     def _sessions_before_signal(self, *, was_sent_to_group: bool) -> set[int]:
-        """Return the sessions of the supervisor's children, as they were before the signal that is being forwarded."""
+        """Return the session ids of the supervisor's children, as they were before the signal that is being forwarded.
+
+        If the first process dies of that signal, the daemons in these sessions are left running.
+        """
         if self._phase is _Phase.RUNNING and not was_sent_to_group:
             return {child.session for child in _children()}
-        # The job got the signal before the supervisor learned of it. The newest orphans may exist only because that
-        # signal killed their parents, so leave them out.
+        # The signal may have reached the job before `kv-client` forwarded it here. It may already have killed some
+        # parents, and so turned their children into orphans. Such orphans did not exist before the signal, so leave out
+        # the children that were adopted most recently.
         pids = [pid for pid, adopted_at in self._adopted_at.items() if adopted_at < _now() - _CLOCK_CHECK_S]
         return {child.session for child in _look_up(pids)}
 
     def _are_only_daemons_left(self) -> bool:
         """Update `_orphans`, and return whether all remaining children may be left running.
 
-        If an orphan forks and exits while /proc is being scanned, the scan may miss the new process. The result is
-        still False, because the orphan itself stays in /proc until it is reaped.
+        If an orphan forks and exits while /proc is being scanned, the scan may miss the new process. That cannot cause
+        a wrong result of True, because the scan still finds the orphan that exited: it stays in /proc as a zombie until
+        it is reaped.
         """
         is_waiting = bool(self._announced_action) and not self._must_stop_orphans
         if is_waiting:
@@ -392,8 +409,8 @@ class _Job:
                 return False
         children = _children()
         self._orphans = [child for child in children if self._belongs_to_job(child)]
-        # The caller knows that a child exists. If `children` is empty anyway, the child belongs to another user and
-        # /proc hides it. It may not be a daemon, so return False.
+        # This method is called only if a child exists. If `children` is empty anyway, the child belongs to another
+        # user, and /proc hides it. There is no way to tell whether that child is a daemon, so return False.
         return bool(children) and not self._orphans
 
     def _stop_orphans(self) -> None:
@@ -428,7 +445,8 @@ class _Job:
 def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: float) -> _Job:
     """Start the command in the process group of `kv-client`, with `blocked` as its signal mask.
 
-    The supervisor then leaves that group, so that a SIGSTOP or SIGKILL for the group does not reach it.
+    The supervisor itself leaves that process group, so that a SIGSTOP or SIGKILL that is sent to the group does not
+    reach the supervisor.
     """
     adopt_orphans(is_enabled=True)
     gate, gate_opener = os.pipe()
@@ -446,7 +464,8 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
 
     job = _Job(channel, first_pid=child, grace_s=grace_s)
     os.setsid()
-    # A signal that is pending here was sent to the process group, perhaps before the child existed. Pass it on.
+    # The supervisor has all signals blocked, so any signal that was sent to the process group while the supervisor was
+    # still in it is pending here. The child may not have existed yet at that time, so pass the signal on.
     for number in signal.sigpending():
         os.kill(child, number)
     signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler wakes up `_supervise`
@@ -561,8 +580,8 @@ def _main() -> None:
             _report(channel, Event.WARNING, text=f"the command has ended; left running: {_list_names(_children())}")
         _report(channel, Event.EXITED, job.exit_code)
     else:
-        # Report before stopping the job, because stopping can take hours. A process of another user, as under sudo,
-        # cannot be signaled, and is only waited for.
+        # Report before stopping the job, because stopping can take hours. If a process of the job belongs to another
+        # user, as under sudo, the supervisor cannot signal it, and must wait until it exits by itself.
         _report(channel, Event.STOPPING)
         stop_descendants(due_at + notice_s - _now())
         _report(channel, Event.CUT_SHORT)

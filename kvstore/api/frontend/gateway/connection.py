@@ -177,7 +177,11 @@ class HttpConnection(asyncio.Protocol):
         self._closed: asyncio.Future[None] = self._loop.create_future()
 
     def drain(self) -> None:
-        """Do nothing. A gRPC connection stops its streams' input here, but a JSON stream already has all its input."""
+        """Do nothing.
+
+        At shutdown, `drain` tells a connection to accept no more requests on its streams. A JSON stream has already
+        received all its requests, in the body of its POST.
+        """
 
     def close(self) -> None:
         """Close the connection for shutdown if it is idle. A busy connection closes itself after its response."""
@@ -215,7 +219,8 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport and identify the client."""
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's transports do not subclass it
+        # The cast is needed because uvloop's transports do not subclass `asyncio.Transport`.
+        self._transport = cast("asyncio.Transport", transport)
         self._caller = identify_caller(transport)
         self._scheduled = scheduled_transport(transport)
         self.account = self._scheduled.account
@@ -309,7 +314,8 @@ class HttpConnection(asyncio.Protocol):
                         self._reject_and_close(_BODY_TOO_LARGE)
                         return
                     if self.account.is_slice_over():
-                        # Reduce the reservation for the body, or the bytes received so far would be counted twice.
+                        # Update the memory that is reserved for the missing part of the body. The bytes that have just
+                        # arrived are already counted as buffered, and must not be counted as reserved too.
                         self._expect_rest_of_body()
                         self._scheduled.defer(self._parse_request)
                         return
@@ -351,8 +357,8 @@ class HttpConnection(asyncio.Protocol):
         target = self._request.target
         is_health_check = target.startswith(HEALTH_PATHS) and len(target) <= _HEALTH_URL_BYTES_MAX
         # On a busy node, a health check would wait for several turns of other callers. So if the first request of a
-        # connection is a health check, it runs immediately and is not charged. The caller has already been charged for
-        # opening the connection.
+        # connection is a health check, it runs immediately and is not charged. Such checks are still not free: each
+        # needs a new connection, and the caller is charged for opening that connection.
         account = UNMETERED if is_health_check and self._is_new else self.account
         self._is_new = False
         self._handler_task = account.spawn(self._handle_request(self._request, bytes(self._body)))
@@ -540,8 +546,8 @@ class HttpConnection(asyncio.Protocol):
         for item in items:
             with closing(Reservation(self.account)) as reservation:
                 self._send(h11.Data(data=await self._encode_result(method, item, reservation)))
-                # The JSON line is now charged as part of the socket's buffer. Keep charging only for the message, which
-                # the handler still holds.
+                # The JSON line has moved to the socket's buffer, which `_count_buffers` charges to the account. So
+                # reduce this reservation to the size of the protobuf message, which the handler still holds.
                 reservation.set(item.ByteSize() if isinstance(item, Message) else 0)
                 await self._can_write.wait()
 
@@ -550,7 +556,8 @@ class HttpConnection(asyncio.Protocol):
     ) -> bytes:
         response = method.response_class.FromString(item) if isinstance(item, bytes) else item
         pieces = await run_in_slices(encode_in_steps(response, reservation), self.account)
-        line = b"".join((b'{"result":', *pieces, b"}\n"))  # one chunk, as some of etcd's clients expect
+        # Send the whole line as one HTTP chunk, as some of etcd's clients expect.
+        line = b"".join((b'{"result":', *pieces, b"}\n"))
         self._dispatcher.bytes_sent += len(line)
         return line
 

@@ -12,8 +12,9 @@ from typing import Final
 from kvstore.api.frontend.gateway.probes import HttpResponse
 
 _CONTENT_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
-# The console shows keys and values, which are untrusted. This policy makes the browser require Trusted Types, and
-# allows no way of creating them. So the console's scripts cannot insert a string into the page as HTML.
+# The console shows keys and values, which are untrusted, so its scripts must never insert a string into the page as
+# HTML. This Content Security Policy makes the browser enforce that. The browser accepts HTML from a script only as a
+# Trusted Types object, and the policy forbids creating any such object.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
     "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"

@@ -70,8 +70,8 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
     """
     pieces: list[bytes] = []
     size = sum(map(len, response)) if isinstance(response, list) else response.ByteSize()
-    # Reserve memory for the JSON text before producing it. Otherwise many responses could start to be encoded, and
-    # later exceed the memory limit together.
+    # Reserve memory for the JSON text before producing it. Otherwise the encoding of many responses could begin while
+    # memory still seems free, and their texts together could exceed the memory limit.
     text_bytes = size * 4 // 3  # base64 takes 4 bytes for every 3
     reservation.add(size + text_bytes)
 

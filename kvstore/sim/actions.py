@@ -106,8 +106,8 @@ def action_of(entry: Entry) -> Action | EndLease | NoKeyChange:
             return Put(entry.put.key, entry.put.value, entry.put.lease)
         case "delete_range":
             return Delete(entry.delete_range.key, entry.delete_range.range_end)
-        # A transaction without a comparison has exactly one put. It is either the lock service's transaction, which
-        # also reads the key, or a transaction that also grants a lease.
+        # The simulator has two kinds of transaction without a comparison, and each has exactly one put. The lock
+        # service puts a key and reads it back. The lease workload grants a lease and puts a key.
         case "txn" if not entry.txn.compare:
             (put,) = (operation.request_put for operation in entry.txn.success if operation.HasField("request_put"))
             return Put(put.key, put.value, put.lease)
@@ -137,9 +137,9 @@ def _compare_and_swap(request: TxnRequest) -> CompareAndSwap:
     (change,) = request.success
     name = _TARGET_NAMES[compare.target]
     value = change.request_put.value if change.HasField("request_put") else None
-    # Only the lock service nests a transaction. The nested transaction deletes a waiter's key, unless that key is the
-    # oldest in the lock's queue. To test this, it compares all keys under the queue's prefix, so the key of its
-    # comparison is that prefix.
+    # Only the lock service puts one transaction inside another. The inner transaction deletes a waiter's key, unless
+    # that key is the oldest in the lock's queue. The inner comparison covers all keys under the queue's prefix, so the
+    # `key` field of that comparison is the prefix. Without an inner transaction, `queue` is empty.
     queue = b"".join(inner.key for inner in change.request_txn.compare)
     return CompareAndSwap(compare.key, name, getattr(compare, name), value, queue)  # type: ignore[arg-type]
 

@@ -31,7 +31,8 @@ class Administrator:
         self._replacing: set[AcceptorId] = set()
         """The acceptors that are being replaced.
 
-        Their logs already count as lost, because peers reject a replaced acceptor even before the change takes effect.
+        `quorum_survives_log_loss` counts their logs as lost already, because peers stop accepting such an acceptor even
+        before the replacement takes effect.
         """
 
     def change_membership(self, target: Machine, rng: Random) -> bool:
@@ -47,8 +48,8 @@ class Administrator:
         if member is None or member not in configuration.members or rng.random() < 0.2:
             member = rng.choice(configuration.members)
         spares = self._spare_machines()
-        # The leader promotes the learners in `promoting` once they have caught up. All other learners stay learners
-        # until the administrator promotes them.
+        # The leader automatically promotes each learner in `promoting` once that learner has caught up. The other
+        # learners are read replicas, which are promoted only at the administrator's request.
         read_replicas = [learner for learner in configuration.learners if learner not in configuration.promoting]
         # "join" starts a new node, whereas "add" only registers the address of a new node. The further the cluster has
         # grown beyond three members, the likelier a removal is.
@@ -91,9 +92,9 @@ class Administrator:
         """Update the `--join` flag of each removed node that has no other way to learn of its removal.
 
         A node can be removed while it is still starting for the first time. No member dials a removed node, so the node
-        learns of its removal only by asking a member. If the node was never told the address of any current member,
-        this method lists the current members in its `--join` flag, as an operator would. The node must then exit
-        without further help.
+        learns of its removal only by asking a member. But the node may never have been told the address of any current
+        member. This method then lists the current members in the node's `--join` flag, as an operator would. After
+        that, the node is expected to discover its removal and exit by itself.
         """
         world = self._world
         for machine in world.machines.values():
@@ -103,9 +104,9 @@ class Administrator:
             log = machine.disk.log
             if log.cluster_info is None or log.acceptor_id in world.consensus_checker.newest_configuration.members:
                 continue
-            # Work out which machines the node should know, from its `--join` flag and the newest configuration that it
-            # was sent. Do not use the node's own list of peers, because that would hide a bug that makes the node
-            # forget a peer.
+            # Work out which machines the node should know: the machines in its `--join` flag, and the members of the
+            # newest configuration that was sent to it. Do not use the node's own list of peers. If a bug made the node
+            # forget a peer, updating the flag would rescue the node and so hide the bug.
             epoch = max(log.cluster_info.configuration.epoch, machine.reported_epoch)
             known = {*machine.join_flag, *self._started_machines(epoch)}
             members = world.members()
@@ -129,14 +130,15 @@ class Administrator:
         if not machine.is_up or self._has_undetected_rollback():
             return False
         lost = consensus.acceptor_log_checker.acceptors_with_lost_log | self._replacing | {machine.acceptor_id}
-        # Until the newest configuration is durably in effect, a power loss can bring back the previous configuration.
-        # In that case both configurations need a quorum.
+        # Until a majority of the new voters have synced the newest configuration to disk, a power loss can bring back
+        # the previous configuration. Until then, a quorum must remain in both configurations.
         is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)
         needing_quorum = consensus.configurations[-1:] if is_settled else consensus.configurations[-2:]
         for entry in needing_quorum:
             staying = {voter for voter in entry.configuration.voters if node_id_of(voter) not in self._removing}
-            # The voters with intact logs must outnumber the members with lost logs. A learner with a lost log is
-            # counted too, because it may still be promoted to a voter.
+            # A quorum remains if the voters that keep their logs and are not being removed outnumber the members with
+            # lost logs. The members with lost logs include learners, because a learner may still be promoted to a
+            # voter.
             if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
                 return False
         return True
@@ -144,8 +146,9 @@ class Administrator:
     def _has_undetected_rollback(self) -> bool:
         """Return whether a node's data directory was restored from an old copy, and no peer has noticed yet.
 
-        A peer notices such a rollback because it remembers the number of the last record in that node's log. A newly
-        joined node would not know that number, so no node may join until the rollback is detected.
+        Each peer remembers the number of the last record in the node's log, and notices the rollback when the node
+        reports a lower number. A peer that joined after the rollback would not know the earlier number. The
+        administrator therefore lets no node join until the rollback is detected.
         """
         return any(machine.disk.is_rolled_back for machine in self._world.machines.values() if machine.is_in_service)
 

@@ -44,7 +44,7 @@ MachineId = int
 
 A node also has a node id (its `--id`) and an acceptor id (the node id combined with a count of disk replacements). For
 an initial member, all three ids are equal. A node that joins later may have a node id that differs from its machine id.
-An old node and its replacement, which share a node id, can therefore run at the same time on different machines.
+For example, a replacement for node 2 can run on machine 4 while the old node 2 still runs on machine 2.
 """
 
 AnyMessage = Message | ReplicaMessage
@@ -59,9 +59,10 @@ later.
 
 
 def grant_in(entry: Entry) -> LeaseGrantRequest:
-    """Return the lease grant in an entry. It is either the entry's command or the first operation of its transaction.
+    """Return the request to grant a lease that `entry` contains.
 
-    For an entry that grants no lease, the result is an empty request, whose lease id is 0.
+    The grant is either the entry's own command, or the first operation of the entry's transaction. For an entry that
+    grants no lease, the result is an empty request, whose lease id is 0.
     """
     return entry.txn.success[0].request_lease_grant if entry.txn.success else entry.lease_grant
 

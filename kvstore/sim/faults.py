@@ -94,9 +94,10 @@ MEMBERSHIP_FAULTS: Final = (FaultKind.MEMBERSHIP, FaultKind.REPLACEMENT)
 """Faults that change the membership and need spare machines."""
 
 IMPAIRMENT_FAULTS: Final = (FaultKind.DISK_FULL, FaultKind.ACCEPT_LOSS, FaultKind.SLOW_LINK)
-"""Faults that are drawn with long durations.
+"""Faults that get long durations, because they need several election timeouts to have an effect.
 
-They need several election timeouts to have an effect: to make a node give up the leadership, or to fill a queue.
+A full disk or the loss of Accepts takes that long to make a node give up the leadership. A slow link takes that long to
+fill its queue.
 """
 
 CORRUPTION_FAULTS: Final = (
@@ -143,8 +144,9 @@ class Fault:
         id: Identifies the fault within its plan.
         at: The start time in simulated seconds.
         until: The end time in simulated seconds.
-        node: Selects the target machine. For example, 2 selects the second of the machines that are in service when the
-            fault begins. If `targets_leader` is set and there is a leader, the leader is the target instead.
+        node: Selects the target machine, among the machines that should be running a node when the fault begins. For
+            example, 2 selects the second of those machines. If `targets_leader` is set and there is a leader, the
+            leader is the target instead.
         links: The affected (sender, receiver) pairs. Empty means all links of the target.
         amount: The strength of the fault, in a unit that depends on `kind`. For loss, duplication and reordering, it is
             the probability that a message is affected. For a slow disk, it is the slowdown factor. For clock drift, it
@@ -188,8 +190,12 @@ def draw_plan(
     """Draw faults for the first `end_s` seconds, with durations scaled to the election timeout.
 
     Each plan uses only a random subset of `kinds`, because some faults hide the effects of other faults. This technique
-    is known as swarm testing. A nonzero `clock_drift` bounds the relative difference between two clocks' rates. The
-    plan's expected number of faults is one of `mean_fault_count_choices`, picked at random.
+    is known as swarm testing.
+
+    Args:
+        clock_drift: The largest relative difference that the faults may cause between the rates of two clocks, or 0 for
+            no limit.
+        mean_fault_count_choices: One of these values is picked at random as the plan's expected number of faults.
     """
     if not kinds:
         return ()
@@ -236,8 +242,8 @@ def draw_fixed_count(
     start_times = sorted(rng.uniform(election_timeout_s, 0.95 * end_s) for _ in range(count))
     for fault_id, at in enumerate(start_times, first_id):
         kind = rng.choices(kinds, [_WEIGHTS.get(kind, 1.0) for kind in kinds])[0]
-        # A replacement lasts longer than other faults, because a node can be replaced only after it has been silent for
-        # an election timeout.
+        # A replacement fault silences a node so that the node can be replaced. The leader replaces a node only after an
+        # election timeout of silence, so this fault needs a longer duration than the usual fraction of a timeout.
         length_in_timeouts = rng.uniform(0.5, 4.0) if kind is FaultKind.REPLACEMENT else rng.uniform(0.01, 0.5)
         length_s = election_timeout_s * length_in_timeouts
         if kind in IMPAIRMENT_FAULTS:
@@ -340,7 +346,8 @@ def _draw_cut(rng: Random, kind: FaultKind, pairs: list[tuple[MachineId, Machine
         case FaultKind.PARTIAL_PARTITION:
             count = rng.randint(1, len(undirected))
             return _both_ways(rng.sample(undirected, count))
-        case FaultKind.QUORUM_LOSS:  # order[0] is the center of the star.
+        # Cut every link that does not involve `order[0]`, which becomes the only node that can reach the others.
+        case FaultKind.QUORUM_LOSS:
             return _both_ways([link for link in undirected if order[0] not in link])
         case FaultKind.CHAIN_PARTITION:
             neighbours = {frozenset(pair) for pair in itertools.pairwise(order)}

@@ -114,8 +114,8 @@ class Nemesis:
             return
         leader = self._world.leader() if fault.targets_leader else None
         in_service = [machine_id for machine_id, machine in self._world.machines.items() if machine.is_in_service]
-        # `fault.node` is a position among the machines in service, counting from 1. The position wraps around, because
-        # the plan cannot know how many machines will be in service.
+        # `fault.node` is a position among the machines that should be running a node, counting from 1. The plan was
+        # drawn before the run, when the number of those machines was unknown, so a position past the end wraps around.
         target = leader or in_service[(fault.node - 1) % len(in_service)]
         undo = self._inject(fault, target)
         if undo is None:
@@ -249,15 +249,17 @@ class Nemesis:
     def _corrupt_log(self, fault: Fault, machine: Machine) -> _Undo | None:
         """Crash a node and corrupt its log.
 
-        Do nothing if the remaining nodes would lack a quorum, which they need to replace the node.
+        A node with a corrupt log must rejoin as a new acceptor, which requires a quorum of the other nodes. Do nothing
+        if the other nodes would not form a quorum.
         """
         if machine.acceptor_id is None or not self.administrator.quorum_survives_log_loss(machine):
             return None
 
         others = [other for other in self._world.machines.values() if other is not machine and other.is_in_service]
         lost = self._world.consensus_checker.acceptor_log_checker.acceptors_with_lost_log
-        # Each peer stores the highest record number that this node has reported for its log. A directory rollback must
-        # restore a log that ends before the lowest of those numbers, so that every peer can detect the rollback.
+        # Each peer stores the highest record number that this node has reported for its log. A peer detects a rollback
+        # only if the restored log ends before that number. Take the lowest of the peers' numbers, so that every peer
+        # can detect a `DIRECTORY_ROLLBACK`.
         last_record_known_to_peers = min(
             0 if other.acceptor_id in lost else other.disk.files.last_record_number_reported_by(machine.acceptor_id)
             for other in others

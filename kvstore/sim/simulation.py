@@ -82,13 +82,14 @@ class Simulation:
 
         self._recovery_timeout_s = self.config.world.recovery_timeout_s
         if any(fault.kind in MEMBERSHIP_FAULTS + CORRUPTION_FAULTS for fault in self.config.plan):
-            # Membership changes and log corruption need a longer recovery timeout. Double it, because removing the
-            # leader causes another election. Then add one RPC timeout, because a joining node may have to wait for a
-            # lost RPC to time out.
+            # Membership changes and log corruption need a longer recovery timeout. Double the timeout, because a change
+            # that removes the leader causes a second election. Also add the timeout of one RPC, because a joining node
+            # whose request was lost retries only after that request has timed out.
             self._recovery_timeout_s *= 2
             self._recovery_timeout_s += RPC_TIMEOUT_IN_ELECTION_TIMEOUTS * self.config.world.election_timeout_s
         self._healed_at = 0.0
-        # The time from which the recovery timeout counts. It is later than `_healed_at` if a disk was still busy then.
+        # The time from which the recovery timeout counts. This is normally `_healed_at`. If a disk still had syncs
+        # queued at `_healed_at`, this is the time at which those syncs end.
         self._faults_end_at = 0.0
         # The time that the cluster took to recover, or None until it has recovered.
         self._recovery_s: float | None = None
@@ -119,8 +120,9 @@ class Simulation:
         self._recovery_s = world.scheduler.now - self._healed_at
         world.invariant_tracker.checks["Liveness"] += 1
 
-        # Watchers keep reconnecting, to test that watches resume. From now on the run only waits for leases to expire.
-        # A few reconnects during that wait are enough, so limit the interval to a quarter of the TTL.
+        # Watchers keep reconnecting, to test that watches resume. The rest of the run only waits for leases to expire,
+        # and a few reconnects during that wait are enough. So let up to a quarter of the lease TTL pass between two
+        # reconnects.
         for watcher in world.watchers:
             watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
         yield from self._require_eventually(lambda: not self._awaits_lease_expiry() and self._has_recovered())
@@ -131,7 +133,8 @@ class Simulation:
         """Run until `condition` holds, yielding after each step. Fail if a deadline passes first."""
         while not condition():
             with self.world.errors_as_invariant_violations():
-                # Repeat this at every step, because a removal that is still in progress may complete at any time.
+                # A node that is removed while it starts may need to be told where the current members are. Check for
+                # such nodes at every step, because a removal that is in progress may complete at any time.
                 self.nemesis.administrator.update_join_flags()
                 self._check_deadlines()
             self.world.step()
@@ -150,8 +153,9 @@ class Simulation:
         if self._recovery_s is None:
             recovery_starts_at = self._faults_end_at
         else:
-            # The cluster has recovered, and the run waits for the leases to expire. Each election restarts that wait.
-            # The limit on how much elections may delay an expiry is checked separately, by `LeaseChecker`.
+            # The cluster has recovered, and the run waits for the leases to expire. An election may delay an expiry, so
+            # the deadline counts from the latest election or from the recovery, whichever is later. Repeated elections
+            # cannot hide a late expiry, because `LeaseChecker` limits the total delay that they may cause.
             recovered_at = self._healed_at + self._recovery_s
             idle_since = max(recovered_at, *self._elected_at.values())
             leases_deadline = idle_since + self.config.world.lease_expiry_timeout_s(LEASE_TTL_S)
@@ -160,7 +164,8 @@ class Simulation:
                 self.world.invariant_tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {idle_since:.6f} s"
                 )
-            # After the leases' deadline, the cluster gets another recovery timeout to satisfy `_has_recovered` again.
+            # The run ends only when the leases have expired and `_has_recovered` is true at the same time. Allow one
+            # more recovery timeout for that, counted from the deadline for the leases.
             recovery_starts_at = leases_deadline
 
         if next_event_at > recovery_starts_at + self._recovery_timeout_s:

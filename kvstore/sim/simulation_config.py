@@ -48,8 +48,9 @@ This is the most drift that client leases tolerate.
 """
 
 _LEASE_HOLDERS: Final = 2
-# The seeds that tests have recorded to reproduce particular runs are all below this number. Some features are enabled
-# only for seeds from this number on, so that the runs of the recorded seeds do not change.
+# Some tests record a seed in order to reproduce a particular run, and all such seeds are below this number. Enabling a
+# new feature for those seeds would change their runs. Some features are therefore enabled only for seeds from this
+# number on.
 _FIRST_UNSAVED_SEED: Final = 100
 
 
@@ -105,8 +106,8 @@ class SimulationConfig:
 
         size = rng.choice(list(nodes))
         world = _draw_world(rng, size, changes_members=changes_members, membership_profile=membership_profile)
-        # A run with bounded drift has no clock jumps. If clock jumps are the only kind in `allowed.common`, bounding
-        # the drift would leave that group empty, so do not bound it.
+        # Bounding the drift removes clock jumps from `allowed.common`, the kinds of fault that every run draws from. If
+        # clock jumps are the only such kind, none would be left, so do not bound the drift in that case.
         world = _draw_features(seed, world, may_bound_drift=allowed.common != (FaultKind.CLOCK_JUMP,))
         if world.clock_drift:
             allowed = allowed._replace(common=tuple(k for k in allowed.common if k is not FaultKind.CLOCK_JUMP))
@@ -129,7 +130,8 @@ class SimulationConfig:
             safety_phase_s=safety_phase_s,
             clients=clients,
             keys=rng.choice((2, 5, 12)),
-            # Choose the pause so that the workers together perform roughly 350, 500 or 750 operations.
+            # Choose the pause so that the clients other than the lease holders together perform roughly 350, 500 or 750
+            # operations.
             think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
             heal_majority_only=not changes_members and rng.random() < 0.3,
             uses_auth=not membership_profile and seeded_rng(seed, "auth").random() < _AUTH_CHANCE,
@@ -190,7 +192,8 @@ def _add_rare_faults(
     if allowed.corruption and (always_corrupts or rng.random() < _CORRUPTION_CHANCE):
         count = rng.randint(1, 4) if membership_profile else rng.randint(3, 9)
         plan += draw(kinds=allowed.corruption, count=count, first_id=len(plan) + 1)
-    # After a membership change or a corrupt log, the cluster may be unable to recover unless all nodes are healed.
+    # If membership changes or log corruptions were just added to the plan, end the faults of all nodes after the safety
+    # phase. After such faults, a mere majority of the machines may be unable to recover.
     heal_majority_only = config.heal_majority_only and plan == config.plan
 
     if allowed.impairment and (not allowed.common or rng.random() < _IMPAIRMENT_CHANCE):
@@ -200,9 +203,9 @@ def _add_rare_faults(
         links = tuple(permutations(range(1, config.world.nodes + 1), 2))
         overtaking = {FaultKind.REORDERING, FaultKind.MEMBERSHIP, FaultKind.LEADERSHIP_TRANSFER}
         if membership_profile and overtaking <= {*allowed.common, *allowed.membership}:
-            # Reorder messages on all links, and transfer the leadership at the same time as each membership change is
-            # requested. If the old leader refuses the change, the new leader's messages can then arrive before the
-            # refusal.
+            # Provoke late refusals of membership changes. Reorder the messages on all links, and transfer the
+            # leadership whenever a membership change is requested. If the old leader refuses the change, its refusal
+            # may be overtaken by the new leader's messages.
             (reordering,) = draw(kinds=(FaultKind.REORDERING,), count=1, first_id=len(plan) + 1)
             plan += (replace(reordering, at=0.0, until=config.safety_phase_s, links=links, amount=0.3),)
             changes = draw(kinds=(FaultKind.MEMBERSHIP,), count=60, first_id=len(plan) + 1)
@@ -210,8 +213,10 @@ def _add_rare_faults(
             for change in changes:
                 plan += (replace(change, id=len(plan) + 1, kind=FaultKind.LEADERSHIP_TRANSFER, targets_leader=True),)
         elif not membership_profile and FaultKind.LINK_STALL in allowed.common:
-            # Add lease holders, and stall all links to a node except the link from one peer. That node may then be
-            # asked to renew a lease again before the reply to its first renewal has arrived.
+            # Provoke late replies to lease renewals. Add lease holders, and repeatedly stall a node's incoming links,
+            # except the link from one peer. A stall can hold up the leader's reply to a renewal that the node has
+            # forwarded. A client may then ask the node to renew the same lease again while that reply is still on its
+            # way.
             config = replace(config, clients=config.clients + 8, lease_holders=config.lease_holders + 8)
             for stall in draw(kinds=(FaultKind.LINK_STALL,), count=8, first_id=len(plan) + 1):
                 inbound = [link for link in links if link[1] == stall.node]
@@ -244,9 +249,10 @@ def _draw_features(seed: int, world: WorldConfig, *, may_bound_drift: bool) -> W
             world, apply_work_max=limits_rng.choice((1, 4)), backlog_bytes_max=limits_rng.choice((4 << 10, 32 << 10))
         )
         if world.backlog_bytes_max == 4 << 10:
-            # Use the default page size for catch-up, because this backlog holds only four slots. If a page of catch-up
-            # entries arrives while the backlog is full, the node drops the page, and asks again only after a timeout.
-            # With pages of one or two entries, the node would not catch up within the time that the run allows.
+            # A backlog of 4 KiB holds only four slots that wait to be applied. A lagging node fetches decided slots in
+            # messages of up to `page_entries_max` slots. If such a message arrives while the backlog is full, the node
+            # drops the message, and asks again only after a timeout. With one or two slots per message, the node would
+            # not catch up within the time that the run allows. So use the default number of slots per message.
             world = replace(world, page_entries_max=WorldConfig().page_entries_max)
     monitors_hosts = seeded_rng(seed, "hosts").random() < _HOST_MONITOR_CHANCE
     thrifty_leader = seeded_rng(seed, "thrifty").random() < _THRIFTY_LEADER_CHANCE
@@ -282,8 +288,9 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         ),
     )
     if 1 in (world.page_entries_max, world.inflight_slots_max):
-        # These settings allow only one slot per Promise message, or one proposal at a time, which makes recovery slow.
-        # If all nodes lose their databases, about 200 slots are recovered and proposed again, and each slot takes up to
-        # two round trips. Cap the latency, so that this finishes within the time that the run allows for recovery.
+        # These settings allow only one slot per Promise message, or only one proposal at a time. Either setting makes
+        # recovery slow. If all nodes lose their state databases, the new leader must collect about 200 slots in phase 1
+        # and propose them again, and each slot takes up to two round trips. Cap the latency, so that the leader
+        # finishes within the time that the run allows for recovery.
         return replace(world, latency_s=min(world.latency_s, election_timeout_s / 300))
     return world

@@ -57,11 +57,11 @@ class WorldConfig:
         log_write_s: Mean latency of a log write.
         leader_priorities: The leader priorities of machines 1, 2 and so on. If there are more machines than values, the
             values repeat.
-        clock_drift: The largest relative difference between the rates of two clocks. Injected faults stay within this
-            bound too. The value 0 is special: clocks are normally exact, but an injected fault may change them by any
-            amount.
-        wall_clock_errors_s: How far ahead the wall clocks of machines 1, 2 and so on are. If there are more machines
-            than values, the values repeat. If there are no values, the nodes have no wall clocks.
+        clock_drift: The largest relative difference between the rates of two clocks. With 0.1, each clock's rate varies
+            between 0.95 and 1.05, and injected faults stay within that range too. The value 0 is special: clocks are
+            normally exact, but an injected fault may change them by any amount.
+        wall_clock_errors_s: How far the wall clocks of machines 1, 2 and so on are ahead of the true time. If there are
+            more machines than values, the values repeat. If there are no values, the nodes have no wall clocks.
         state_checkpoint_chance: Probability that SQLite syncs the state database after a transaction.
         compaction_retention_s: How long old revisions are kept before they are compacted, or None to keep all history.
         quota_bytes: The size limit of the state database, or None for no limit. When the database approaches this size,
@@ -103,9 +103,10 @@ class WorldConfig:
     def lease_expiry_timeout_s(self, ttl_s: int) -> float:
         """Return the time limit for deleting a lease, counted from its last renewal or from the last election.
 
-        The result is in seconds of the scheduler's time, and assumes that the leader has the slowest clock. In addition
-        to the lease's lifetime, it allows for one lost tick of the lease clock (`TICK_MS`), and for one election
-        timeout in which to replicate the deletion.
+        The result is in seconds of the scheduler's time, and is the sum of three parts. The first is the lease's
+        lifetime, which is its TTL plus a safety margin. The second is one tick of the lease clock (`TICK_MS`), in case
+        a tick is lost. Both are measured on the slowest clock that the leader may have. The third is one election
+        timeout, in which to replicate the deletion.
         """
         return (lifetime_ms(ttl_s) + TICK_MS) / 1000 / (1 - self.clock_drift / 2) + self.election_timeout_s
 
@@ -199,7 +200,8 @@ class World:
             state_checker=self.state_checker,
             trace=self.trace,
             rng=self.rng(f"process {machine_id}"),
-            # The label is arbitrary, but changing it would change the runs of the seeds that tests have saved.
+            # The text "watch desk" only seeds the generator. Changing it would change the runs of the seeds that tests
+            # have recorded.
             watch_rng=self.rng(f"watch desk {machine_id}"),
         )
 
@@ -349,11 +351,13 @@ class World:
     def _read_clocks(self) -> ClockReadings:
         """Return the time on two imaginary clocks, against which `LeaseChecker` measures the lifetimes of leases.
 
-        If clock drift is unbounded (`clock_drift` is 0), the slow clock is behind the scheduler's time by the sum of
-        what all nodes' clocks have lost. The fast clock is ahead by the sum of what they have gained.
+        If `clock_drift` is 0, faults may change the nodes' clocks by any amount. The slow clock is then behind the
+        scheduler's time by the total time that all nodes' clocks have lost. The fast clock is ahead by the total time
+        that they have gained.
 
-        If drift is bounded, the slow clock runs at the lowest rate allowed. The fast clock shows the scheduler's time,
-        because leases must then last their full TTL in that time.
+        Otherwise, `clock_drift` limits the drift, and the slow clock runs at the lowest rate allowed. Leases are
+        designed to tolerate this much drift, so they must last for their full TTL in the scheduler's time. The fast
+        clock therefore simply shows the scheduler's time.
         """
         now = self.scheduler.now
         clocks = [machine.clock for machine in self.machines.values()]
@@ -394,8 +398,8 @@ class World:
             if machine.state is ProcessState.STARTING:
                 remaining.append(f"node {machine_id} is starting")
             elif member is None:
-                # A removed node can learn of its removal only if it knows the address of a current member. A removed
-                # node that knows no such address is not expected to exit.
+                # A node that is no longer a member must exit. But it can learn of its removal only from a current
+                # member, so it is excused if it knows the address of no current member.
                 if machine.is_up and any(peer in members for peer in machine.process.peer_machines.values()):
                     remaining.append(f"node {machine_id} has not exited")
             elif member != machine.acceptor_id or member in acceptors_with_lost_log:

@@ -42,7 +42,7 @@ class _PromisePages:
     next_page_start: Slot | None
     accepted: dict[Slot, AcceptedEntry] = field(default_factory=dict)
     start_slot: Slot = Slot(0)
-    """The acceptor reported all slots below this slot as decided or truncated."""
+    """The acceptor reported that every slot below `start_slot` is decided, or has been truncated from its log."""
 
     def add_page(self, page: Promise) -> bool:
         """Add `page` unless it is a duplicate or out of order, and return whether it completes the promise."""
@@ -79,8 +79,9 @@ class _PendingRead(NamedTuple):
 
     arrival_round: _HeartbeatRound  # the leader's newest heartbeat round when the read arrived
     required: Slot  # the highest `decided_end` of any node when the read arrived
-    # The follower that requested the read index. Its request counts towards the quorum that confirms the leader. This
-    # is None if the read is the leader's own, or if the follower had promised a higher ballot.
+    # The follower that requested the read index. Before the leader returns the index, a quorum must confirm that it
+    # still leads, and the request counts as this follower's confirmation. `voucher` is None if the read came from the
+    # leader's own client, or if the follower had promised a higher ballot than the leader.
     voucher: AcceptorId | None
 
 
@@ -101,9 +102,10 @@ class _Node:
     """For each peer, the latest of this node's heartbeat rounds that the peer has acknowledged."""
     reads: dict[ReadId, _PendingRead] = field(default_factory=dict)
     requests_sent: dict[int, tuple[Ballot, Slot]] = field(default_factory=dict)
-    """The state at the time when this node sent each ReadIndex message, by message id.
+    """For each ReadIndex message that this node has sent, a pair of values as of the time of sending.
 
-    Each value holds the ballot that this node had promised, and the highest `decided_end` of any node.
+    The key is the message id. The pair holds the ballot that this node had promised, and the highest `decided_end` of
+    any node.
     """
     request_received: dict[AcceptorId, int] = field(default_factory=dict)
     """For each peer, the message id of the latest ReadIndex that this node has received from it."""
@@ -277,8 +279,9 @@ class ConsensusChecker:
     ) -> None:
         """Record that the leader `acceptor_id` has been asked for a read index.
 
-        The index must cover every slot that any node has decided by now. If the follower `asker` made the request, the
-        index need only cover the slots that were decided when the follower sent its ReadIndex message.
+        If the read came from the leader's own client, `asker` is None, and the index must cover every slot that any
+        node has decided by now. If the follower `asker` requested the index, the index need only cover the slots that
+        were decided when that follower sent its ReadIndex message.
         """
         node = self._nodes[acceptor_id]
         required = self.decided_end
@@ -289,10 +292,11 @@ class ConsensusChecker:
         node.reads[read_id] = _PendingRead(node.newest_round, required, voucher)
 
     def on_ballot_check_requested(self, acceptor_id: AcceptorId, read_id: ReadId) -> None:
-        """Record a call of `Paxos.confirm_ballot`.
+        """Record a call of `Paxos.confirm_ballot`, by which a leader checks that it still leads.
 
-        `on_read_ready` later checks that a quorum has confirmed the leader, as it does for a read. It accepts any index
-        in the result, because this call serves no read.
+        Paxos reports the result in the same way as the result of a read, so `on_read_ready` later checks that a quorum
+        has confirmed the leader. The result also contains a read index. No read uses that index, so `on_read_ready`
+        accepts any value.
         """
         node = self._nodes[acceptor_id]
         node.reads[read_id] = _PendingRead(node.newest_round, Slot(0), None)
@@ -306,13 +310,14 @@ class ConsensusChecker:
         that quorum:
 
         - A peer counts if it has replied to a heartbeat round that began after the read arrived.
-        - The follower that asked for the index counts without replying, unless it had promised a higher ballot than the
-          leader when it asked.
+        - The follower that asked for the index counts even without a reply to a heartbeat. It does not count in this
+          way if, at the time of its request, it had promised a higher ballot than the leader.
         - The leader's own acceptor counts, unless it has promised another node's ballot.
 
-        Paxos returns its output in batches. The batch that contains `ready` may also contain decisions that change the
-        voters. The check therefore accepts a quorum of any configuration that is in effect between the slot
-        `decided_end_before_paxos_output` and the node's current `decided_end`.
+        One call of `Paxos.take_effects` can return both `ready` and decisions that change the voters. The read may then
+        have been confirmed by either the old or the new voters. `decided_end_before_paxos_output` is the node's
+        `decided_end` before those decisions. The check accepts a quorum of any configuration that is in effect between
+        that slot and the node's current `decided_end`.
         """
         node = self._nodes[acceptor_id]
         arrival_round, required, voucher = node.reads.pop(ready.read_id)
@@ -389,7 +394,11 @@ class ConsensusChecker:
                         )
 
     def _check_ballot(self, node: _Node, ballot: Ballot) -> None:
-        """Check that a proposer's ballot is its own, was not used before its last restart, and is durable."""
+        """Check a ballot that `node` sends as a proposer.
+
+        The ballot must belong to that node, and must be higher than the ballot that the node had promised before its
+        last restart. The node's promise of this ballot, or of a higher ballot, must be on disk.
+        """
         self._checks["Unique ballots"] += 1
         if ballot.acceptor_id != node.id:
             self._fail("Unique ballots", f"{node} uses another node's ballot {ballot}")
@@ -445,10 +454,11 @@ class ConsensusChecker:
         self.proposals[slot, ballot] = value
 
     def _check_value_selection(self, node: _Node, accept: Accept) -> None:
-        """Check that the complete promises of some quorum permit the leader to propose this value in this slot.
+        """Check that the promises of some quorum permit the leader to propose this value in this slot.
 
-        The leader may have selected the value before the last promise arrived. The check therefore adds the promises
-        one by one in order of arrival, and passes as soon as the promises so far permit the proposal.
+        The leader may select its value as soon as a quorum has promised. A promise that arrives later can report a
+        different value, which does not make the proposal wrong. The check therefore adds the complete promises one by
+        one, in order of arrival. It passes as soon as the promises added so far permit the proposal.
         """
         self._checks["Value selection"] += 1
         slot = accept.slot
@@ -456,8 +466,9 @@ class ConsensusChecker:
         value = accept.value
         own_record = node.records.get(slot)
         if isinstance(own_record, LearnRecord):
-            # The node's log already holds the decided value of this slot. If the proposal has a different value, it is
-            # harmless, because no quorum can accept it in this ballot.
+            # The node has already copied the decided value of this slot from a peer, so skip the check. A correct
+            # leader can propose a different value only if the decided value was chosen in a higher ballot. Such a
+            # proposal is harmless: a quorum has promised the higher ballot, so no quorum can accept the proposal.
             return
 
         highest = (
@@ -493,9 +504,10 @@ class ConsensusChecker:
         )
 
     def _check_lower_ballots(self, accept: Accept) -> None:
-        """Check that if two ballots propose different values in a slot, the lower ballot can no longer win a quorum.
+        """Check that a new proposal cannot lead to two different values being chosen in its slot.
 
-        This is property P2b of "Paxos Made Simple".
+        If two ballots propose different values in the slot, the lower ballot must no longer be able to get the votes of
+        a quorum. This is property P2b of "Paxos Made Simple".
         """
         slot = accept.slot
         ballot = accept.ballot

@@ -108,7 +108,8 @@ class ReconfigurationChecker:
     def is_durably_in_effect(self, configuration: ClusterConfiguration) -> bool:
         """Return whether a chosen configuration would stay in effect after a power loss.
 
-        That is the case once a majority of its voters have durably applied all slots before it takes effect.
+        The configuration takes effect at a slot, `from_slot`. It survives a power loss once a majority of its voters
+        have applied all slots below `from_slot`, and have synced their databases.
         """
         durable_on = [voter for voter in configuration.voters if self._is_durable(configuration, voter)]
         return 2 * len(durable_on) > len(configuration.voters)
@@ -152,9 +153,10 @@ class ReconfigurationChecker:
             self.completed["promotions"] += 1
             if voter not in previous.learners or not self._is_durable(previous, voter):
                 self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
-        # A removal first demotes a voter to a learner (listed in `leaving`), so it never drops a voter directly. Only a
-        # replacement drops a voter directly. A replacement must also add a successor: a learner that awaits promotion
-        # (listed in `promoting`), with the same node id and a new acceptor id.
+        # A removal takes two steps: it demotes the voter to a learner (listed in `leaving`), and later drops the
+        # learner. So if a voter disappears in one step, the change must be a replacement. A replacement must also add a
+        # successor, which has the same node id and a new acceptor id. The successor starts as a learner that awaits
+        # promotion (listed in `promoting`).
         for voter in set(previous.voters) - set(chosen.members):
             if chosen.acceptor_id_of(node_id_of(voter)) not in chosen.promoting:
                 self._fail("Reconfiguration", f"{name} drops the voter {voter} without a successor")
@@ -168,7 +170,8 @@ class ReconfigurationChecker:
     def _check_acknowledgement(self, acceptor_id: AcceptorId, configuration: ClusterConfiguration) -> None:
         """Check that a change is complete and durably in effect when a node acknowledges it."""
         self._checks["Reconfiguration"] += 1
-        # A node that the change removes may answer early, because it is about to exit and has already stopped voting.
+        # If the change removes the answering node itself, that node may acknowledge the change before it is durably in
+        # effect. The node cannot wait for that, because it has stopped voting and is about to exit.
         if acceptor_id not in configuration.members:
             return
         if configuration.leaving or not self.is_durably_in_effect(configuration):

@@ -67,7 +67,7 @@ class PostRunChecker:
             self._tracker.fail("Linearizability", str(verdict))
 
     def check_serializable(self, reads: Sequence[SerializableRead]) -> None:
-        """Check that each serializable read matches the model at the revision that it returned."""
+        """Check that each serializable read returned what the model held at the revision in the read's response."""
         by_revision: dict[int, list[SerializableRead]] = {}
         for read in reads:
             by_revision.setdefault(read.response.revision, []).append(read)
@@ -102,12 +102,14 @@ class PostRunChecker:
     def _commands_of(self, slot: Slot, value: Value) -> tuple[Command, ...]:
         """Convert a decided value and its results to commands for the linearizability checker.
 
-        When a client writes without a session, the node sends the write through the node's own session. The clients'
-        histories do not mention that session. The first occurrence of such a write in the log therefore becomes a
-        command without a session. Any duplicate becomes `NoKeyChange`, which the model skips.
+        The linearizability checker matches each command with an operation that a client has recorded in the history.
+        Two kinds of log entry need special treatment:
 
-        The histories also omit lease grants, expiries, revocations and the lock service's writes. These commands get
-        `from_client=False`, so that the linearizability checker expects no matching operation.
+        - If a client writes without a session, the node sends the write through a session of its own, which the history
+          does not mention. The first occurrence of such a write in the log therefore becomes a command without a
+          session. Any duplicate becomes `NoKeyChange`, which the model skips.
+        - The history omits the grants, expiries and revocations of leases, and the lock service's writes. These
+          commands get `from_client=False`, so that the checker expects no matching operation.
 
         Returns:
             The commands in the order in which they were applied. A no-op or a configuration gives one `NoKeyChange`

@@ -61,16 +61,19 @@ class SessionModel:
         return None
 
     def must_know_outcome(self, session: int, sequence: int) -> bool:
-        """Return whether a node that still waits for this request must be able to learn its outcome.
+        """Return whether the store must still be able to answer a write that a node is waiting for.
 
-        The node submits writes through its own session, and so acts as the client of that session. It can learn the
-        outcome as long as the session exists and the response has not been evicted.
+        A node submits the writes of clients without a session through a session of its own. The node can learn the
+        outcome of such a write as long as that session exists and the write's response has not been evicted.
 
-        A response that the node still awaits can be evicted for only one reason: the session's cached responses exceed
-        the limit in bytes. The store has two other reasons to evict a response, but neither applies here:
+        The store evicts responses for three reasons, and only the first can affect a response that the node still
+        awaits:
 
-        - The number of cached responses is limited, but the node never has more pending requests than that limit.
-        - Acknowledged responses are evicted, but the node never acknowledges a response that it still awaits.
+        - The session's cached responses exceed the limit in bytes.
+        - The session has too many cached responses. But the node never has more pending writes than the store caches
+          responses.
+        - The session's owner has acknowledged the response. But the node acknowledges only responses that it no longer
+          awaits.
         """
         state = self._sessions.get(session)
         return state is not None and sequence > state.evicted_for_size_through
@@ -116,7 +119,8 @@ class SessionModel:
             return _Outcome.EXPIRED
         sequence = entry.sequence
         session.last_used_slot = slot
-        # The entry also acknowledges the responses that the client has received, which may then be evicted.
+        # In `acknowledged_below`, the client says which earlier responses it no longer needs. The store may evict those
+        # responses.
         session.evicted_through = max(session.evicted_through, min(entry.acknowledged_below, sequence) - 1)
         if sequence <= session.evicted_through:
             return _Outcome.EVICTED

@@ -40,12 +40,13 @@ class _Node:
     # The `applied_end` of the latest commit. A restart must find this commit on disk, unless the power was lost.
     sqlite_committed_end: int = 0
     reads: dict[object, tuple[Slot, int]] = field(default_factory=dict)
-    """For each pending read, the highest `decided_end` of any node and the value of `_confirmations_started`.
+    """For each pending read, a pair of values as of the read's arrival.
 
-    Both values are recorded when the read arrives.
+    The pair holds the highest `decided_end` of any node, and the number of leadership confirmations that had been
+    started in the whole cluster.
     """
     pending_confirmations: dict[ReadId, int] = field(default_factory=dict)
-    """For each pending leadership confirmation, its serial number. All nodes share one sequence of numbers."""
+    """The serial number of each pending leadership confirmation. The numbers count up across the whole cluster."""
 
 
 class StateChecker:
@@ -197,8 +198,8 @@ class StateChecker:
         # A put batch is one entry that holds several puts. Each put is checked as a request of its own.
         entries = expand_put_batches(batch.entries)
         for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
-            # `acceptor_id` identifies the node that requested the session, for itself or for a client. It is missing
-            # only in entries that a test has built by hand.
+            # Record each session that a node has requested, whether for itself or for a client. Such a request contains
+            # the node's `acceptor_id`. Only entries that a test has built by hand lack that field.
             if isinstance(result, RetrySessionOpened) and entry.open_session.acceptor_id:
                 self._opened_sessions.add(result.session)
             if (entry.session, entry.sequence) not in self._responses:
@@ -280,8 +281,9 @@ class StateChecker:
 
     def on_read_index_confirmed(self, machine_id: MachineId, read_id: ReadId) -> None:
         """Record a successful leadership confirmation, which `ConsensusChecker` validates."""
-        # A confirmation for a lease renewal is not in `pending_confirmations`. It gets the number 0, so that it never
-        # counts as the confirmation of a read.
+        # A leader also confirms its leadership for lease renewals, and those confirmations are not listed in
+        # `pending_confirmations`. Give such a confirmation the number 0. It then leaves
+        # `_latest_successful_confirmation` unchanged, and so cannot justify a read.
         number = self._nodes[machine_id].pending_confirmations.pop(read_id, 0)
         self._latest_successful_confirmation = max(self._latest_successful_confirmation, number)
 
@@ -298,7 +300,10 @@ class StateChecker:
             self._fail("Linearizable reads", f"node {machine_id} allows a read without confirming leadership")
 
     def on_unknown_outcome(self, machine_id: MachineId, entry: Entry) -> None:
-        """Check that a node reports an unknown outcome only if the write's session or cached response is gone."""
+        """Check that a node was right to tell a client that the outcome of a write is unknown.
+
+        The node may say so only if the store has dropped the write's session or its cached response.
+        """
         self._checks["Exactly once"] += 1
         if self._sessions.must_know_outcome(entry.session, entry.sequence):
             self._fail("Exactly once", f"node {machine_id} lost the outcome of request {entry.session, entry.sequence}")

@@ -248,7 +248,7 @@ def _run_job(job: _Job) -> tuple[Report | _Failure, float]:
 
 
 def _shrink(failure: _Failure) -> _Failure:
-    """Remove as many faults as possible while the run still violates the same invariant, and return that failure."""
+    """Return a failure of the same invariant, in a run from which as many faults as possible have been removed."""
     # Faults scheduled after the violation cannot have contributed to it.
     fault_ids = tuple(fault.id for fault in failure.job.draw_config().plan if fault.at <= failure.at)
     job = replace(failure.job, fault_ids=fault_ids)
@@ -264,9 +264,10 @@ def _shrink(failure: _Failure) -> _Failure:
 
 
 def minimize(fault_ids: Sequence[int], fails: Callable[[tuple[int, ...]], bool]) -> tuple[int, ...]:
-    """Return a subset of `fault_ids` that still fails, but passes if any single fault is removed from it.
+    """Return a minimal subset of `fault_ids` for which `fails` returns True.
 
-    This is delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002).
+    Minimal means that the run passes if any one fault is removed from the subset. The algorithm is delta debugging
+    (Zeller and Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", 2002).
     """
     if fails(()):
         return ()

@@ -74,9 +74,9 @@ class ScriptedCluster:
             self._open_session(node)
 
     def start_without_leader(self) -> None:
-        """Start the initial members, without electing a leader.
+        """Start the initial members without electing a leader, for a scenario that shows basic (single-value) Paxos.
 
-        The trace will omit heartbeats and changes of role, because basic Paxos has neither.
+        Basic Paxos has no heartbeats and no leader, so the trace will omit heartbeats and changes of role.
         """
         self._hides_leadership = True
         self._start_and_connect()
@@ -136,7 +136,10 @@ class ScriptedCluster:
         return self.world.consensus_checker.decided_end >= self._setup_slots + slots
 
     def campaign(self, node: int) -> None:
-        """Make `node` start phase 1 immediately, skipping the pre-vote, by faking a leadership transfer to it."""
+        """Make `node` start phase 1 immediately, without a pre-vote.
+
+        To do so, give the node a fake `Transfer`, the message by which a leader asks its successor to campaign.
+        """
         # A node ignores a transfer whose ballot is below its promise, so use a very high ballot.
         transfer = Transfer(Ballot(sys.maxsize, AcceptorId(node)))
         self.world.machines[node].run_on_replica(lambda replica, now: replica.receive(AcceptorId(node), transfer, now))
@@ -184,8 +187,9 @@ class ScriptedCluster:
         """Run until a new leader has decided the first `count` slots since `start_trace`.
 
         A correct leader proposes a value in each of these slots without being asked. A leader with a bug may overlook
-        the votes in a slot, and consider the slot free. This method then makes the leader propose a put of `own_value`
-        in that slot. The run thus ends with a visible conflict between two values, instead of with a timeout.
+        the earlier votes in a slot, consider the slot free, and propose nothing. The run would then end in a timeout
+        that explains little. To show the real harm of the bug, this method makes such a leader propose a put of
+        `own_value` in the slot, so that two values conflict.
         """
         self.wait_for("a new leader", lambda: self.world.leader() is not None)
         for slot in range(self._setup_slots, self._setup_slots + count):

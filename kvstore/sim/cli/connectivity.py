@@ -278,7 +278,8 @@ def _print_table(results: list[GraphResult]) -> None:
     columns = ("graph", "quorum-connected nodes", "graphs", "writable", "median wait", "max wait", "max elections")
     table = Table(*columns, title="Wait for the first write, in maximum election timeouts", title_justify="left")
     for row, group in sorted(groups.items()):
-        # Express each wait as a multiple of the maximum election timeout, which is a quarter of the recovery timeout.
+        # Express each wait as a multiple of the maximum election timeout. The recovery timeout is four maximum election
+        # timeouts, hence the factor 4.
         waits = [
             4 * result.time_to_first_write_s / result.recovery_timeout_s
             for result in group

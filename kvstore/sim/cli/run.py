@@ -105,7 +105,7 @@ def run_script(cluster: ScriptedCluster, script: Callable[[ScriptedCluster], Non
 def _log_rows(cluster: ScriptedCluster) -> Iterator[LogRow]:
     checker = cluster.world.consensus_checker
     for slot, value in sorted(checker.chosen.items()):
-        # A node gets a new acceptor id when its disk is replaced, so show the number of its simulated machine instead.
+        # Show machine numbers rather than acceptor ids, because a node's acceptor id changes when its disk is replaced.
         acceptors = [acceptor for acceptor, log in checker.logs.items() if slot in log]
         decided_by = {checker.acceptor_log_checker.machine_of(acceptor) for acceptor in acceptors}
         ballot = cluster.recording.chosen_ballots.get(slot, "")

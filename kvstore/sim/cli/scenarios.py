@@ -307,7 +307,7 @@ def _wait_for_record(
         if not isinstance(event, LogWritePersisted) or event.node not in nodes:
             return False
         ballots = [record.ballot for record in event.write.records if isinstance(record, kind)]
-        # Every proposer is also an acceptor, and puts its own acceptor id into its ballots.
+        # A ballot's `acceptor_id` identifies the node that proposes in that ballot.
         return any(ballot.acceptor_id == proposer for ballot in ballots)
 
     cluster.wait_for_event(f"one of the nodes {nodes} to persist a {kind.__name__}", persists_record)
@@ -326,7 +326,8 @@ def _restart_and_catch_up(cluster: ScriptedCluster, node: int) -> None:
 
 
 SCENARIOS: Final = {
-    # The heartbeat and election timers are so long that no node starts a ballot unless the script tells it to.
+    # In this scenario, the heartbeat interval and the election timeout are long, so that a node starts a ballot only
+    # when the script tells it to.
     "single-value": Scenario(_run_single_value, config=replace(_THREE_NODES, heartbeat_s=1.0, election_timeout_s=5.0)),
     "clean": Scenario(_run_clean),
     "duel": Scenario(_run_duel, seed=15),

@@ -160,7 +160,10 @@ class Layout:
         return y + min(elapsed_px, _IDLE_MAX_PX)
 
     def _find_arrow_start(self, arrow: Arrow, y: float) -> float:
-        """Return the smallest position, at least `y`, that is below the labels in all columns that `arrow` crosses."""
+        """Return the vertical position at which `arrow` starts.
+
+        This is `y`, moved down if necessary so that the arrow passes below the labels in all columns that it crosses.
+        """
         sender = self.participants.index(arrow.sender)
         receiver = self.participants.index(arrow.to)
         left, right = sorted((sender, receiver))
@@ -186,8 +189,9 @@ class Layout:
             self._times.append(point.at)
             self._ys.append(y)
         elif isinstance(point.item, Mark) and point.item.kind in _TRANSITIONS:
-            # Several points have this time. Map the time to this mark, so that the `StateSpan` that the mark starts is
-            # drawn from the mark's position.
+            # An earlier point has the same time, and a time can be mapped to only one position. This mark changes the
+            # node's state, for example to leader, and the bar that shows the state (`StateSpan`) is positioned by time.
+            # Map the time to this mark's position, so that the bar lines up with the mark.
             self._ys[-1] = y
 
     def _make_label(self, point: TimelinePoint) -> tuple[Label, range]:

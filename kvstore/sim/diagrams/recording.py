@@ -26,7 +26,8 @@ from kvstore.sim import events
 from kvstore.sim.event_text import describe, format_slots, label
 from kvstore.sim.events import AnyMessage, Event, MachineId
 
-# A state change is attributed to a message only if it follows the delivery within this time.
+# A message counts as the cause of a state change only if the change happens at most this long after the message was
+# delivered.
 CAUSE_WINDOW_S: Final = 0.03
 _RECENT_DELIVERIES_MAX: Final = 64
 
@@ -49,8 +50,8 @@ class MessageKind(enum.Enum):
     CLIENT = "clients"
 
 
-# Message types that are not listed get the kind `FORWARD`. They pass a client's request on to the leader, or carry the
-# leader's answer.
+# Message types that are not listed here get the kind `FORWARD`. Those unlisted messages pass a client's request on to
+# the leader, or carry the leader's answer.
 _MESSAGE_KINDS: Final[Mapping[type, MessageKind]] = {
     Prepare: MessageKind.PREPARE,
     Promise: MessageKind.PROMISE,
@@ -158,8 +159,8 @@ class _Tally:
     """The votes for one slot in one ballot.
 
     Attributes:
-        last_shown_at: The time of the latest trace line that shows one of these votes. Votes that arrive after the
-            quorum is complete do not count.
+        last_shown_at: The time of the latest line of the text trace that shows one of these votes. Once the votes form
+            a quorum, further votes no longer change this time.
     """
 
     voters: set[AcceptorId] = field(default_factory=set)
@@ -329,10 +330,11 @@ class Recording:
         self._add_point(arrow)
 
     def _record_rejection(self, event: events.MessageSent, nack: Nack) -> None:
-        """Add a "rejects" mark to the message that a Nack answers.
+        """Find the message that a node has rejected with `nack`, and show "rejects" as that message's effect.
 
-        A Nack does not identify that message. This method looks at the messages from the Nack's recipient that the node
-        handled in this loop iteration, and picks the oldest message whose ballot is below the node's promise.
+        A Nack does not say which message it answers. The candidates are the messages that the node has received from
+        the Nack's recipient in this iteration of the node loop. This method picks the oldest candidate whose ballot is
+        below the node's promise, and that has no effect yet.
         """
         for arrow in self._deliveries[str(event.sender)]:
             message = arrow.message
@@ -345,7 +347,7 @@ class Recording:
     def _end_arrow(self, message_id: int, drop_reason: str = "") -> None:
         arrow = self._in_flight.pop(message_id, None)
         if arrow is None:
-            return  # The message was sent before the timeline was reset.
+            return  # The message was sent before `reset_timeline` cleared the recording.
         arrow.ended_at = self.now
         arrow.drop_reason = drop_reason
         self._add_point(arrow, is_end=True)
@@ -373,8 +375,9 @@ class Recording:
     def _record_promise(self, node: MachineId, ballot: Ballot) -> None:
         cause = self._find_cause(node, lambda message: isinstance(message, Prepare) and message.ballot == ballot)
         # A promise is normally shown on the line of its Prepare. But the Prepare may arrive while an earlier vote is
-        # still being written. The trace would then show the promise before that vote, as if the vote had broken the
-        # promise. In that case, the promise gets a separate line.
+        # still being written to disk, and that vote may be shown on a later line than the Prepare. The vote would then
+        # seem to come after the promise, and to break it. To avoid that, give the promise a separate line at the
+        # current time.
         if self._line_time(cause) < self._last_record_shown_at[node]:
             cause = None
         self._last_record_shown_at[node] = self._line_time(cause)
@@ -389,9 +392,10 @@ class Recording:
 
         cause = self._find_cause(node, lambda m: isinstance(m, Accept) and (m.slot, m.ballot) == (slot, ballot))
         shown_at = self._line_time(cause)
-        # A vote is normally shown on the line of its Accept. But the nodes can finish writing their votes in a
-        # different order than the order in which their Accepts arrived. If the wrong vote would then appear to complete
-        # the quorum, this vote gets a separate line.
+        # A vote is normally shown on the line of its Accept. But disks differ in speed, so a node that received its
+        # Accept early may be the last to finish writing its vote. The trace would then show a quorum as complete before
+        # it shows all the votes that form the quorum. To avoid that, give this vote a separate line at the current
+        # time.
         if tally.has_quorum and shown_at <= tally.last_shown_at:
             cause = None
             shown_at = self.now
@@ -456,10 +460,10 @@ class Recording:
         self._move_role_before_messages(event.node)
 
     def _move_role_before_messages(self, node: MachineId) -> None:
-        """Move the last point, which is a role change, ahead of the messages that `node` sent at the same time.
+        """Move the role change that was just recorded ahead of the messages that `node` sent at the same time.
 
         A node reports its new role only after it has sent the first messages in that role. The diagram should show the
-        role change first.
+        role change first, so this method reorders `points`, which sets the order of drawing.
         """
         for index in reversed(range(len(self.points) - 1)):
             sent, role = self.points[index : index + 2]
@@ -479,7 +483,10 @@ class Recording:
         return None
 
     def _line_time(self, cause: Arrow | None) -> float:
-        """Return the time of the line on which a new mark with this cause would be shown."""
+        """Return the time of the trace line that would show a new state change with this `cause`.
+
+        This is the time at which the message `cause` was delivered, or the current time if there is no cause.
+        """
         if cause is None or cause.ended_at is None:
             return self.now
         return cause.ended_at

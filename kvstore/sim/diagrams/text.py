@@ -44,7 +44,7 @@ _COLORS: Final = {
 
 
 class TextTrace:
-    """Formats a recording's timeline incrementally and collects the uncolored result in `lines`.
+    """Formats the items of a `Recording` as they are recorded, and collects the text, without colors, in `lines`.
 
     Args:
         echo: Whether to also print each line, in color.

@@ -24,8 +24,8 @@ from kvstore.sim.events import LogReset, LogWriteLost, LogWritePersisted, LogWri
 FREE_MIN_BYTES: Final = 8 << 20
 """The value of `--disk-free-min-mib` on the simulated nodes, in bytes."""
 _CAPACITY_BYTES: Final = 1 << 40
-# The disk space that every log write uses in addition to its values. A real write takes at least one page of the log,
-# and later one page of the state database.
+# The disk space that every log write uses in addition to its values. On a real disk, a write takes at least one page of
+# the log. Applying the write later takes a page of the state database too.
 _COMMIT_BYTES: Final = 32 << 10
 
 
@@ -105,8 +105,8 @@ class SimulatedDisk:
         self.acceptor_id: AcceptorId | None = None
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
-        # The write that awaits a sync, if there is one. `lose_unsynced_commits` relies on this write being the first
-        # commit since the last sync.
+        # The write that awaits a sync, if there is one. It is always the first commit since the last sync.
+        # `lose_unsynced_commits` relies on that order: it treats this write as lost only if no commit is kept.
         self._unsynced_write: LogWrite | None = None
         # The time at which all syncs that were started so far will have ended.
         self.busy_until = 0.0
@@ -210,7 +210,7 @@ class SimulatedDisk:
         log = self._log
 
         def finish() -> None:
-            if log is self._log:  # otherwise the process has crashed
+            if log is self._log:  # a crash closes the log, so a different value means that the process has crashed
                 on_done()
 
         self._scheduler.at(self.busy_until, finish)

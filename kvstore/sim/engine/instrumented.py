@@ -63,7 +63,7 @@ class InstrumentedPaxos(Paxos):
         return read_id
 
     def confirm_ballot(self, now: float) -> ReadId:
-        """Start the heartbeat round that confirms the leader's ballot for a lease renewal, and report the request."""
+        """Start a check that this node still leads, as a lease renewal requires, and report the check."""
         read_id = super().confirm_ballot(now)
         self._on_ballot_check_requested(read_id)
         return read_id
@@ -91,8 +91,11 @@ class InstrumentedPaxos(Paxos):
 class InstrumentedStore(Store):
     """The state machine, with callbacks that report its progress.
 
-    `on_apply` receives each applied slot with its batch and results. `after_slot` runs next, and may raise to simulate
-    a crash in the middle of a transaction. `on_state_commit` receives `applied_end` and the state hash of each commit.
+    Args:
+        after_slot: Called after each call of `on_apply`. It may raise an exception, to simulate a crash in the middle
+            of an SQLite transaction.
+        on_apply: Called with each applied slot, its batch and its results.
+        on_state_commit: Called after each SQLite commit, with `applied_end` and the state hash.
     """
 
     def __init__(
@@ -130,7 +133,11 @@ class InstrumentedStore(Store):
         self._file.on_checkpoint()
 
     def is_checkpoint_due(self) -> bool:
-        """Decide at random whether to checkpoint, because the simulated file has no write-ahead log that could grow."""
+        """Decide at random whether to checkpoint.
+
+        A real store decides by the size of SQLite's write-ahead log, but the simulator's in-memory database has no such
+        log.
+        """
         return self._file.is_checkpoint_due()
 
     def _checkpoint_job(self) -> Callable[[], None]:

@@ -5,10 +5,10 @@ log (WAL) until a checkpoint moves them to the database. Corruption in the WAL s
 while corruption in the database affects only the record itself. Detecting corruption is left to the production code
 that opens the log. The records are numbered in order, and a record's number is called its *sequence*.
 
-The node detects lost records by comparing the end of the log with the high-water mark, which a separate file stores. It
-cannot detect the loss of records beyond that mark, so the corruption faults never affect those records. This gap also
-exists in production: the mark is synced a few milliseconds after the log. If a real drive lost both the latest synced
-transactions and their marks, the node would not notice.
+The node detects lost records by comparing the end of the log with the high-water mark, which a separate file stores.
+The node cannot detect the loss of records that are newer than the mark, so the corruption faults never choose those
+records. A real node has the same weakness, because it syncs the mark a few milliseconds after the log. If a real drive
+lost both the latest synced transactions and the marks that cover them, the node would not notice.
 """
 
 from collections import deque
@@ -42,7 +42,10 @@ class _HighWaterFile(MemoryHighWater):
         super().__init__()
         self._scheduler = scheduler
         self._marks: deque[_WrittenMark] = deque()
-        """The latest durable mark and all later marks, each with the time at which it was written."""
+        """The high-water marks that could be on disk after a power loss, each with the time at which it was written.
+
+        The first item is the latest durable mark. The other items are newer, and are not durable yet.
+        """
 
     @property
     def durable_sequence(self) -> int:
@@ -96,7 +99,10 @@ class LogFiles:
         self._wal: list[int] = []
         """For each commit since the last checkpoint, the sequence of its first record."""
         self._backups: deque[_Backup] = deque(maxlen=_BACKUPS_MAX)
-        """Copies that a rollback fault can restore. Each `open` takes a copy, if the node has joined a cluster."""
+        """Old copies of the log, from which `roll_back_log` and `roll_back_directory` restore.
+
+        Each call of `open` adds a copy, if the node has joined a cluster.
+        """
 
     @property
     def first_slot(self) -> Slot:
@@ -104,9 +110,10 @@ class LogFiles:
         return self._meta.truncated_prefix.first_slot
 
     def last_record_number_reported_by(self, peer: AcceptorId) -> int:
-        """Return the highest record number (sequence) that `peer` has reported for its own log, or 0 if none is stored.
+        """Return the highest record number (sequence) that `peer` has reported for the peer's own log.
 
-        A peer that later reports a lower number has lost records, for example by being restored from an old copy.
+        The result is 0 if this node has stored no number for the peer. A peer that later reports a lower number has
+        lost records, for example because its log was restored from an old copy.
         """
         return 0 if self._disk.meta is None else self._meta.peer_log_sequences.get(peer, 0)
 
@@ -245,7 +252,7 @@ class LogFiles:
             del self._disk.records[lost]
 
     def _sequences_up_to_mark(self) -> list[int]:
-        """Return the sequences of the records whose loss the node can detect."""
+        """Return the sequences of the records up to the high-water mark. The node can detect the loss of only these."""
         mark = self._high_water.mark
         return [] if mark is None else [sequence for sequence in self._disk.records if sequence <= mark.sequence]
 
@@ -258,7 +265,7 @@ class LogFiles:
 def _flip_bit(row: LogRow, rng: Random) -> LogRow:
     """Flip a bit in any column except the sequence, which is the row's key."""
     columns = [number for number, value in enumerate(row) if value is not None][1:]
-    # Half of the flips hit the last column, which is the chain hash.
+    # Half of the flips hit the last column, `chain_hash`, which is a hash of this record and all earlier records.
     candidates = columns[-1:] if rng.random() < 0.5 else columns[:-1]
     column = rng.choice(candidates)
 

@@ -100,12 +100,13 @@ class Machine:
     requests. `watch_rng` is the random generator for the node's watch server.
 
     Attributes:
-        is_in_service: Whether the machine has a node that should be running, even if it is down now.
-        reported_epoch: The epoch of the newest configuration that peers sent to the node while it was starting. A
-            configuration counts only once the node has had time to store it.
+        is_in_service: Whether the machine has a node that should be running, even if that node is down now.
+        reported_epoch: The epoch of the newest configuration that peers sent to the node while it was starting. The
+            epoch is recorded only after the node has had time to store that configuration. `Administrator` uses the
+            epoch to work out which members the node should know.
         snapshots_sent: The number of snapshots that the machine has begun to send.
-        snapshot_problem: A message that explains why the node lacks the disk space for a snapshot that it needs, or
-            None.
+        snapshot_problem: If the node needs a snapshot but lacks the disk space for it, a message that says so.
+            Otherwise None.
         wall_clock_start_s: The reading of the node's wall clock at the start of the simulation, or None if the node has
             no wall clock. Change this value to set the wall clock.
     """
@@ -137,7 +138,8 @@ class Machine:
         self._machines = machines
         self._join_options = JoinOptions()
         self.joining_start_id = 0  # the process's start id while it is asking to join, and 0 at all other times
-        # Whether this node has rejected a handshake because it could not confirm that the caller is a member.
+        # Whether this node has rejected a handshake because it could not confirm that the caller is a member. If so,
+        # `link_lost` lets that caller dial again.
         self.has_unknown_caller = False
         self._received_epoch = 0  # the highest configuration epoch in any join reply to the current process
         self.reported_epoch = 0
@@ -233,10 +235,10 @@ class Machine:
         self._join_options = replace(self._join_options, seeds=seeds)
 
     def _start_up(self, log: MemoryAcceptorLog) -> None:
-        """Run the node.
+        """Run the node, unless it must first join the cluster or fetch a snapshot.
 
-        If the node must first join the cluster or fetch a snapshot, only start that step. This method is called again
-        when the step has finished.
+        In those two cases, start the join or the download in the background, and return. This method is called again
+        when the background task has finished.
         """
         if log.cluster_info is None:
             self._start_up_after(self._join(log), log)
@@ -296,7 +298,8 @@ class Machine:
         """Install a snapshot from a peer on a starting node that cannot recover from its own files."""
 
         async def refresh_peers() -> None:
-            # As in the server, this node also learns the address of each member that dials it.
+            # Ask the known peers for the current members. Also ask each member that dials this node, because a real
+            # server learns the addresses of such callers too.
             callers = [m.id for m in self._machines.values() if m.is_up and log.acceptor_id in m.process.peer_machines]
             addresses = [address_of(machine_id) for machine_id in (*machines_of_peers(log).values(), *callers)]
             configuration = await self._contact(log).refresh_membership(addresses)
@@ -587,9 +590,10 @@ class Machine:
 
     def shake_hands(self, other: "Machine") -> bool:
         """Let two nodes dial each other, and return whether both were accepted."""
-        # A node normally accepts a peer's handshake only after it has called that peer and learned its start id. So let
-        # `other` call this node first. Only the start id that `other` learns is simulated, because this node would
-        # reject the handshake of that first call anyway.
+        # A node normally accepts a peer's handshake only after it has called that peer and learned the peer's start id.
+        # So `other` must call this node before this node's handshake can succeed. This node would reject that first
+        # call, because it has not called `other` yet. The call's only effect is therefore that `other` learns the start
+        # id, and `meet` simulates just that.
         other.meet(self)
         accepted = [self.dial(other), other.dial(self)]
         if all(accepted):
@@ -598,10 +602,10 @@ class Machine:
         return all(accepted)
 
     def dial(self, listener: "Machine") -> bool:
-        """Send a handshake to `listener`, and return whether it was accepted.
+        """Send a handshake to the machine `listener`, and return whether the handshake was accepted.
 
         Nothing is sent unless this node's member list has a member on that machine. If the reply shows that this node's
-        log is an old copy, the node discards the log and restarts.
+        log is an old copy, this node discards its log and restarts.
         """
         member = self.meet(listener)
         if member is None:
@@ -631,8 +635,12 @@ class Machine:
     def meet(self, listener: "Machine") -> AcceptorId | None:
         """Simulate a call to the address of `listener`, and return the member that this node expects there.
 
-        If that member answers, record the start id of its process. This node will then accept handshakes from that
-        process. Return None if either node is not up, or if this node expects no member on that machine.
+        If the expected member answers, this node records the start id of that member's process. From then on, this node
+        accepts handshakes from that process.
+
+        Returns:
+            The expected member's acceptor id. The result is None if this node expects no member on that machine, or if
+            either node is down or still starting.
         """
         if not (self.is_up and listener.is_up):
             return None
@@ -654,9 +662,10 @@ class Machine:
                 self._on_diverged(other, slot)
 
     def _on_diverged(self, other: "Machine", slot: int) -> None:
-        """Disconnect two nodes whose histories differ at `slot`.
+        """Disconnect this node from `other`, because their histories differ at `slot`.
 
-        Each of the two nodes shuts down if the voters that have not diverged from it are too few to form a quorum.
+        Each of the two nodes then counts the voters that may still share its history. If those voters are too few to
+        form a quorum, the node shuts down.
         """
         ours = self.process.log.acceptor_id
         theirs = other.process.log.acceptor_id
@@ -724,8 +733,10 @@ class Machine:
             acceptor = self.process.peer_acceptors[peer]
             self.process.divergence.on_link_lost(acceptor)
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
-            # Earlier, this node rejected a caller that it could not confirm as a member. Losing this link may leave the
-            # node without a quorum, and a node without a quorum may accept such a caller. So let the caller dial again.
+            # Earlier, this node rejected a caller that was not in its member list, and so had no address at which it
+            # could be confirmed. A node that cannot reach a quorum may accept such a caller after all (see
+            # `Confirmations`). The loss of this link may have left this node without a quorum, so let the caller dial
+            # again.
             if self.has_unknown_caller:
                 self.has_unknown_caller = False
                 self.network.reconnect()
@@ -735,7 +746,10 @@ class Machine:
         self.run_on_replica(lambda replica, now: replica.transfer_leadership(now))
 
     def change_membership(self, change: Change, respond: Callable[[ChangeOutcome | None], None]) -> None:
-        """Request a change through this node, which must be up. `respond` gets None if the outcome is unknown."""
+        """Request a membership change through this node, which must be running or paused.
+
+        `respond` is called with the outcome, or with None if the outcome is unknown.
+        """
         node = self.process.node
         acceptor_id = self.process.log.acceptor_id
 
@@ -753,7 +767,10 @@ class Machine:
         self.scheduler.after(self._rpc_timeout_s, partial(node.abandon, call_id, "timed out"))
 
     def run_on_replica(self, action: Callable[[Replica, float], object]) -> None:
-        """Call `action(replica, now)` in the next iteration of the node loop. Do nothing unless the node is up."""
+        """Call `action(replica, now)` in the next iteration of the node loop.
+
+        Do nothing if the node is down or still starting.
+        """
         process = self._process
         if process is not None:
             process.post(partial(action, process.replica))
@@ -766,7 +783,10 @@ class Machine:
             self._process.node.call(call)
 
     def call_watch_server(self, action: Callable[[WatchServer], None]) -> None:
-        """Call `action` on the watch server, outside the node loop. Do nothing if the process is paused or not up."""
+        """Call `action` on the watch server, outside the node loop.
+
+        Do nothing if the node is paused, down or still starting.
+        """
         if self._process is not None and not self._process.is_paused:
             server = self._process.watch_server
             action(server)

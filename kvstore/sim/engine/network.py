@@ -116,7 +116,10 @@ class Connection:
     up: bool = False
     resets: int = 0
     last_arrival: float = 0.0
-    """The latest arrival time scheduled so far. To keep the order, a new message arrives no earlier than this."""
+    """The arrival time of the last message that was scheduled on this connection.
+
+    A new message arrives no earlier than this time, so that the messages stay in order.
+    """
     next_partial_report_at: float = 0.0
     stalled: bool = False
     held: list[Packet] = field(default_factory=list)
@@ -304,7 +307,10 @@ class Network:
     # Probes. The production `HostMonitor` sends them to find out whether the leader's host has stopped responding.
 
     def traffic(self, node: MachineId, peer: MachineId) -> Traffic:
-        """Return what `node`'s kernel would know about its consensus connection to `peer`."""
+        """Return the TCP statistics that `node`'s kernel would have for its consensus connection to `peer`.
+
+        `HostMonitor` uses these statistics to tell whether the peer's host still responds.
+        """
         outbound = self.links[node, peer]
         inbound = self.links[peer, node]
         round_trip_s = max(
@@ -378,9 +384,10 @@ class Network:
         """Break connections, losing the messages in flight.
 
         Args:
-            detected_after_s: The time until both ends are notified of the reset. No notification is sent if this is
-                None, or if the connection has been redialed by then. In those cases, the sender notices the reset when
-                it redials, and the receiver only sees a new connection replace the old connection.
+            detected_after_s: The time until both ends are notified of the reset, or None for no notification. The
+                notification is also skipped if the connection has been redialed by the time that it is due. Without a
+                notification, the sender notices the reset when it redials, and the receiver only sees a new connection
+                replace the old connection.
         """
         for connection in connections:
             connection.resets += 1
@@ -419,7 +426,8 @@ class Network:
     def half_close(self, connection: Connection, *, detected_after_s: float) -> None:
         """Close a connection at its receiver only.
 
-        The sender gets no error, and its messages are lost. After `detected_after_s`, it gives up and dials again.
+        The sender gets no error, and the messages that it sends are lost. After `detected_after_s`, the sender gives up
+        on the connection and dials again.
         """
         self.reset([connection], detected_after_s=None)
         self._close_at_receiver(connection)
@@ -451,9 +459,10 @@ class Network:
         self._reconnect_soon(connection)
 
     def _report_reset(self, broken: list[tuple[Connection, int]]) -> None:
-        """Tell both ends of each connection that it was reset, unless it has since been redialed or reset again.
+        """Tell both ends of each broken connection about the reset.
 
-        `broken` pairs each connection with the value of its `resets` just after the reset.
+        `broken` pairs each connection with the value that its `resets` counter had just after the reset. A connection
+        is skipped if it has since been redialed, or has been reset again.
         """
         still_down = [connection for connection, resets in broken if connection.resets == resets and not connection.up]
         for connection in still_down:

@@ -30,8 +30,8 @@ RPC_TIMEOUT_IN_ELECTION_TIMEOUTS: Final = 5
 
 # How long every call through `run_in_simulated_thread` takes.
 _THREAD_S: Final = 0.0005
-# The pieces of a snapshot are combined until a chunk has at least this size, so that a frame's header is sent together
-# with its payload.
+# A snapshot is produced in pieces, some of which are only the few bytes of a frame's header. The pieces are combined
+# into chunks of at least this size, so that a header is not sent as a message of its own.
 _CHUNK_BYTES_MIN: Final = 1024
 
 
@@ -45,7 +45,11 @@ class JoinOptions:
 
 
 class BackgroundTasks(SimulatedEventLoop):
-    """An event loop that runs whenever a callback is ready, unless `is_paused` says that its process is suspended."""
+    """The event loop for a node's joins and snapshot transfers.
+
+    It runs each callback as soon as the callback is ready, without waiting for an iteration of the node loop. It runs
+    nothing while `is_paused` says that the node's process is suspended.
+    """
 
     def __init__(self, scheduler: Scheduler, clock: Clock, *, is_paused: Callable[[], bool]) -> None:
         super().__init__(scheduler, clock, self._on_timer)

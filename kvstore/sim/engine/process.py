@@ -173,7 +173,8 @@ class SimulatedProcess:
         self._consensus = machine.consensus
         self._state_checker = machine.state_checker
         self._trace = machine.trace
-        self._traced_durable_end = 0  # The `durable_end` of the last database checkpoint that was written to the trace.
+        # The trace has reported that the slots below this slot are synced to the state database (`StateCheckpointed`).
+        self._traced_durable_end = 0
 
         self.log = log
         self._acceptor_id = log.acceptor_id
@@ -188,9 +189,10 @@ class SimulatedProcess:
         self._traced_applied_end = Slot(self.store.applied_end)
         # The clock is set to a random reading whenever the node starts, so its hash serves as a random start id.
         start_id = hash(machine.clock.now())
-        # A crash can leave log records that were committed to the state database, but never written to the acceptor
-        # log. `recover_replica` appends these records to the log. The machine then reports them to the consensus
-        # checker.
+        # A node can apply a slot before the slot's record is synced to its acceptor log. It then saves a copy of the
+        # record in the state database. If a crash kept such records from reaching the log, `recover_replica` appends
+        # the copies to the log. List the records first, so that the machine can report them to the consensus checker as
+        # durable.
         self.completed_records = missing_records(log, self.store)
         self.replica = recover_replica(
             self.log,
@@ -209,7 +211,8 @@ class SimulatedProcess:
 
         # This verifies connecting peers against the cluster id and the members that are recorded in the log.
         self.handshaker = LogHandshaker(self.log, self.store, start_id=start_id, clock=cluster_clock)
-        # The newest entry of the timeline when this node last compared timelines with its peers.
+        # The newest run in the timeline when this node last compared timelines with its peers. A *run* is a series of
+        # consecutive slots with the same proposer. The node compares timelines again whenever a new run begins.
         self._compared_run = self.handshaker.last_run
         self.confirmations = Confirmations()
         self.divergence = Divergence(self._acceptor_id)
@@ -222,8 +225,9 @@ class SimulatedProcess:
         self.is_paused = False
         self.inbox: deque[ReceivedMessage | Callable[[float], object]] = deque()
         self._iteration_scheduled = False
-        # The scheduler cannot cancel a timer. Instead, each timer remembers the value of `_timer_id` with which it was
-        # set, and does nothing if the value has changed.
+        # The scheduler cannot cancel a timer. Instead, each timer remembers the value that `_timer_id` had when the
+        # timer was set, and does nothing if `_timer_id` has changed since. Incrementing `_timer_id` thus cancels the
+        # pending timer.
         self._timer_id = 0
         self._causes: tuple[int, ...] = ()  # ids of the messages received in this iteration, for the trace
         if settings.monitors_hosts:
@@ -408,7 +412,7 @@ class SimulatedProcess:
         self._report_applied_slots()
         self._compare_timelines_if_due()
         if self._thrifty and now >= self._thrifty.deadline:
-            self._send(())  # There are no new messages, but delayed ones are due.
+            self._send(())  # There are no new messages, but messages that `_thrifty` has held back are now due.
 
     def _compare_timelines_if_due(self) -> None:
         if self.handshaker.last_run is not self._compared_run:
@@ -458,7 +462,9 @@ class SimulatedProcess:
         for envelope in messages:
             self._consensus.on_send(self._acceptor_id, envelope.message)
             self._state_checker.leases.on_send(self._acceptor_id, envelope.to, envelope.message)
-        if self._thrifty:  # Messages held back here already count as sent, as if the network delayed them.
+        # A busy leader may hold back its messages to slower followers. The checkers above have already recorded those
+        # messages as sent, so to the checkers this looks like a delay in the network.
+        if self._thrifty:
             messages = self._thrifty.messages_to_send_now(messages, self._clock.now())
         for envelope in messages:
             if envelope.to in self.peer_machines:
@@ -511,9 +517,9 @@ class SimulatedProcess:
 
     def _on_effects(self, effects: Effects) -> None:
         """Report the decided slots and confirmed reads in one batch of Paxos output to the checkers."""
-        # The decisions in this output may change the voters, but a read in the same output may have been confirmed by
-        # the earlier voters. The consensus checker allows that. To look up the earlier voters, it needs the node's
-        # `decided_end` from before this output.
+        # The decisions in `effects` may change the voters, but a read in the same `effects` may have been confirmed by
+        # the earlier voters, which is correct. To look up the earlier voters, the consensus checker needs the node's
+        # `decided_end` from before these decisions.
         decided_end_before_paxos_output = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
             self._consensus.on_decide(self._acceptor_id, decided)

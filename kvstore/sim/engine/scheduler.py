@@ -18,7 +18,10 @@ PostCallback = Callable[[Callable[[float], None]], None]
 
 
 def seeded_rng(seed: int, label: str) -> Random:
-    """Return an independent random generator for each label. Renaming a label changes the run that a seed produces."""
+    """Return a random generator that is determined by `seed` and `label`.
+
+    Generators with different labels are independent. Renaming a label changes the run that a seed produces.
+    """
     return Random(f"{seed} {label}")  # noqa: S311
 
 

@@ -195,7 +195,8 @@ class SimulatedNode(ClientRequests):
     def _start_to_completion(self, call: Call, serve: Callable[[], Awaitable[Reply]]) -> None:
         """Start a call that keeps running even if its client cancels it.
 
-        If the call never completes, it stays pending, and the liveness check reports it.
+        If a bug keeps the call from ever completing, the call therefore stays in `pending_requests`. The simulation
+        then reports a violation of liveness.
         """
         self.start(object(), serve, call.respond)
 
@@ -286,8 +287,9 @@ class SimulatedNode(ClientRequests):
             self.abandon(call_id, "the node's process ended")
 
     def _on_requests_queued(self, _count: int) -> None:
-        # When the process ends, its lock calls are cancelled. A cancelled lock call submits a request to delete its
-        # key, and would wait forever for a replica that no longer runs. Fail that request instead.
+        # When the process ends, `end` cancels the pending lock calls. A cancelled lock call cleans up by submitting a
+        # request to delete its key. The replica no longer runs, so that request would wait forever. Fail the request
+        # instead.
         if self._has_process_ended:
             raise ApiError(Code.UNAVAILABLE, "the process has ended")
         self.has_work = True

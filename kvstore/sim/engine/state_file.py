@@ -25,7 +25,10 @@ class StateFile:
         self.connection = open_in_memory(None)
         self._checkpoints: list[bytes] = []
         self.durable_end = 0
-        """The `applied_end` at the last checkpoint that the node requested. Background checkpoints do not count."""
+        """The `applied_end` at the last checkpoint that the node requested.
+
+        The random background checkpoints that `on_state_commit` takes do not change this value.
+        """
 
     def erase(self) -> None:
         """Start again with an empty database."""
@@ -77,7 +80,8 @@ class StateFile:
     def rows_from_unapplied_slots(self) -> list[str]:
         """Describe the rows written by slots that, according to the `progress` table, have not been applied."""
         # The `progress` table records the next slot to apply, the next row id in `revisions` and the number of sessions
-        # opened. It must be committed together with the other tables' rows, so anything reported here is a bug.
+        # opened. The store must commit these counters in the same transaction as the rows of the other tables. A row
+        # that is ahead of its counter therefore reveals a bug.
         applied_end, next_row_id, sessions_opened = self.connection.execute(
             "SELECT applied_end, next_row_id, sessions_opened FROM progress"
         ).fetchone()

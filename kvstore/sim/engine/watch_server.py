@@ -18,7 +18,8 @@ class WatchServer:
     def __init__(self, machine_id: MachineId, store: StoreReader, rng: Random) -> None:
         self.store = store
         self._machine_id = machine_id
-        # The limits on buffer sizes and on the work per call are often tiny, so that even a short run reaches them.
+        # Draw the hub's limits on buffer sizes and on the work per call. Often pick tiny values, so that even a short
+        # run reaches the limits.
         limits = WatchLimits(
             response_bytes_max=rng.choice((1, 100, 64 << 10)),
             fragment_bytes_max=rng.choice((1, 100, 2 << 20)),

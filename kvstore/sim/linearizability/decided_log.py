@@ -1,17 +1,17 @@
 """Checks a client history against the replicas' decided logs, as one step of `checker.check`.
 
 The pair (session, sequence) is a *write id*, which all retries of a write share. Session 0 means that the write has no
-id. A `Request` combines all attempts at one write, which the history records separately.
+id. The history records each attempt at a write separately, and a `Request` combines all attempts at one write.
 
 The logs are compared slot by slot and replayed on the reference model. Each command is then matched to a request:
 
 1. A command with a write id is matched to the request with the same write id.
-2. Otherwise, it is matched to the acknowledged request that returned the revision that the command created.
+2. Otherwise, if the command created revision r, it is matched to the request whose response reports revision r.
 3. Otherwise, it is matched to a request that has the same action and an unknown outcome.
 
-In the third case, several requests may have the same action. They are matched in the order in which they were invoked.
-No other order needs to be tried: these requests have no end time, so the request that was invoked first can always be
-the first to take effect.
+In the third case, several requests may have the same action. The earliest such command is then matched to the request
+that was invoked first, and so on. No other order needs to be tried. A request with an unknown outcome may take effect
+at any time after its invocation, so if any order is valid, this order is valid too.
 """
 
 from collections import defaultdict
@@ -112,13 +112,13 @@ class _LogChecker:
         self.unknown_writes: dict[int, Request] = {}
         self._requests = requests
         self._model = Model(revision=history.revision, entries=history.entries)
-        # The replayed commands. The first dict has the commands with a write id. The second has the commands that
-        # created a revision, keyed by that revision.
+        # The replayed commands. `_by_write_id` holds the commands that have a write id. `_by_revision` holds the
+        # commands that created a revision, keyed by that revision.
         self._by_write_id: dict[tuple[int, int], _Execution] = {}
         self._by_revision: dict[int, _Execution] = {}
         self._matched_revisions: set[int] = set()
-        # The reads that have not been checked yet, by the revision that they returned. A write counts as a read here if
-        # it has no write id and changed nothing.
+        # The reads that have not been checked yet, by the revision that they returned. A write that has no write id and
+        # changed nothing, such as a failed compare-and-swap, is checked like a read and is listed here too.
         self._unchecked_reads: dict[int, list[Request]] = defaultdict(list)
         for request in requests:
             if request.response is not None and not request.changed_state and not request.write_id:

@@ -204,8 +204,9 @@ class Request:
             case Delete():
                 return bool(response.count)
             case CompareAndSwap():
-                # A successful compare-and-swap creates a revision, unless it deletes a key that does not exist. A value
-                # of None means a deletion, and an expected version or revision of 0 means that the key did not exist.
+                # A successful compare-and-swap creates a revision, unless it deletes a key that does not exist. It is a
+                # deletion if `value` is None. The key did not exist if the comparison with an `expected` version or
+                # revision of 0 has succeeded.
                 return bool(response.succeeded) and (action.value is not None or action.expected != 0)
 
     @property

@@ -120,7 +120,7 @@ class ApplyResult(NamedTuple):
 
 
 class Model:
-    """The store's contents at one revision. Actions can be undone, so that a search can backtrack."""
+    """The store's contents at one revision. `apply` executes an action, and `undo` reverts it."""
 
     def __init__(self, *, revision: int = 1, entries: Iterable[KeyValue] = ()) -> None:
         self.revision = revision

@@ -206,8 +206,9 @@ class Worker:
             if self._client.stopping:
                 return
             if self._uses_session and not self._session:
-                # The first session is not transient. A session that replaces a lost session is transient about half of
-                # the time.
+                # Test both kinds of session: transient sessions, as `kv-client` opens them, and ordinary sessions. The
+                # worker's first session is ordinary. A later session is transient if the worker made an odd number of
+                # writes in the previous session.
                 request = OpenRetrySession(is_transient=self._sequence % 2 == 1)
                 reply = yield Attempt(self._node, request, self._timeout_s)
                 if isinstance(reply, RetrySessionOpened):
@@ -293,7 +294,8 @@ class Worker:
             self._switch_node()
             never_proposed = never_proposed and isinstance(reply, Failed)
             # Give up if the store rejected the write, for example because the session expired. Also give up if the
-            # write has no session and may have been proposed, because a retry could then be applied twice.
+            # write has no session and an earlier attempt may have been proposed. Without a session, the store could
+            # apply both that attempt and the retry.
             is_retry_safe = bool(session) or never_proposed
             if isinstance(reply, Rejection) or not is_retry_safe:
                 self._client.record_return(operation, Unknown(str(reply)))

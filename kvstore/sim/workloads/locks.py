@@ -1,10 +1,11 @@
 """The lease and lock workload.
 
 Each `LeaseHolder` runs two clients. The *owner* grants a lease, attaches keys to it, competes for the lock, and then
-revokes or abandons the lease. The *renewer* sends keep-alives, some timed to arrive just as the lease expires.
+revokes or abandons the lease. The *renewer* sends keep-alives, and times some of them to arrive just as the lease
+expires.
 
-A revoke or unlock with an unknown outcome may still take effect later. The holder then switches to new lease ids, so
-that the late request cannot affect its next lease or lock.
+If a request to revoke or unlock has an unknown outcome, it may still take effect later. After such a request, the
+holder switches to new lease ids, so that the late request cannot affect the holder's next lease or lock.
 """
 
 from collections.abc import Callable
@@ -33,7 +34,7 @@ LEASE_TTL_S: Final = 2
 """The TTL of every lease in this workload. It is the shortest TTL that the store allows."""
 _MEAN_PAUSE_S: Final = LEASE_TTL_S / 4
 _LEASE_IDS: Final = 3
-"""The number of different lease ids from which a holder picks. Ids are therefore often reused."""
+"""The number of different lease ids from which a holder picks. The number is small, so ids are often reused."""
 
 
 class LeaseHolder:

@@ -83,9 +83,11 @@ class Watcher:
         self._scheduler.after(self._rng.uniform(0.1, 1.0) * self.reconnect_interval_max_s, self._reconnect)
 
     def check(self, all_events: Iterable[WatchEvent]) -> None:
-        """Check that the watcher received exactly the events in `all_events` that it must receive, in order.
+        """Check that the watcher received exactly the expected events, in order.
 
-        If the history is compacted, a received event may lack its previous value.
+        `all_events` lists every change of a key during the run. An event is expected if its key is watched, unless the
+        server reported its revision as compacted. In a run with compactions, a received event may lack its previous
+        value.
         """
         expected = [event for event in all_events if self._must_receive(event)]
         self._tracker.checks["Watch delivery"] += len(expected)

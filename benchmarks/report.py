@@ -24,7 +24,7 @@ import psutil
 from benchmarks import ROOT, BenchmarkError, Json
 from benchmarks.harness import Benchmark, Row, Suite, find_version
 from benchmarks.settings import Settings
-from benchmarks.suites import SUITES, compare, connections, keys, size, zones
+from benchmarks.suites import SUITES, compare, connections, keys, size, sustained, zones
 
 RESULTS_DIR: Final = ROOT / "benchmarks" / "results"
 TABLES: Final = RESULTS_DIR / "README.md"
@@ -32,6 +32,7 @@ PAGE: Final = ROOT / "docs" / "performance.md"
 README: Final = ROOT / "README.md"
 _SUMMARY: Final = {  # the README's rows: a benchmark and the index of one of its rows
     "Puts from 1 connection": ("puts-1", 0),
+    "Puts from 48 connections, sustained for minutes": ("sustained-puts", 0),
     "Gets from 384 connections": ("gets-384", 0),
     "Kubernetes deletes 2,000 objects, one at a time": ("apiserver", 2),
     "Restoring a node": ("large-store", 4),
@@ -115,6 +116,7 @@ def update_docs() -> None:
 def render_page(page: str, results: Mapping[str, Json]) -> str:
     """Return `page` with the text between each pair of markers replaced by its table."""
     page = _replace_generated(page, "rates", _format_planned_rates(results))
+    page = _replace_generated(page, "sustained", format_table(sustained.SUITE, results, is_detailed=False))
     page = _replace_generated(page, "events", _format_planned_events(results))
     page = _replace_generated(page, "reasons for etcd", _format_reasons_for_etcd(results))
     return _replace_generated(page, "size", format_table(size.SUITE, results, is_detailed=False))
@@ -274,9 +276,10 @@ def draw_charts(results: Mapping[str, Json], directory: Path) -> None:
         for name, draw, inches, panels in (
             ("workloads", _draw_workloads, (8.5, 7), 1),
             ("connections", _draw_connections, (8.5, 3), len(connections.WORKLOADS)),
+            ("sustained", _draw_sustained, (8.5, 3), 2),
         ):
             figure = Figure(figsize=inches, layout="constrained")
-            draw(figure.subplots(ncols=panels, sharey=True), results)
+            draw(figure.subplots(ncols=panels, sharey=draw is _draw_connections), results)
             path = directory / f"{name}.svg"
             figure.savefig(path, metadata={"Date": None})
             path.write_bytes(re.sub(rb" +\n", b"\n", path.read_bytes()))
@@ -319,3 +322,22 @@ def _draw_connections(panels: Any, results: Mapping[str, Json]) -> None:
     panels[0].set(ylabel="Requests per second", ylim=(0, None))
     panels[0].yaxis.set_major_formatter("{x:,.0f}")
     panels[0].legend(frameon=False)
+
+
+def _draw_sustained(panels: Any, results: Mapping[str, Json]) -> None:
+    """Draw both stores' rates and p99 latencies over the time of the benchmark `sustained-puts`."""
+    if "sustained-puts" not in results:
+        return
+    data = results["sustained-puts"]["data"]
+    period_minutes = data["kvstore"]["period_s"] / 60
+    for axes, field, title in zip(
+        panels, ("per_second", "p99_ms"), ("Puts per second", "p99 latency in ms"), strict=True
+    ):
+        for store, color in (("kvstore", _BETTER_COLOR), ("etcd", _WORSE_COLOR)):
+            values = sustained.series(data, store, field)
+            edges = [index * period_minutes for index in range(len(values) + 1)]
+            axes.stairs(values, edges, baseline=None, color=color, linewidth=1.5, label=store)
+        axes.axvspan(0, sustained.WARMUP_PERIODS * period_minutes, color="0.93", label="before the first compaction")
+        axes.set(title=title, xlabel="Minutes", ylim=(0, None), xmargin=0)
+        axes.yaxis.set_major_formatter("{x:,.0f}")
+    panels[0].legend(frameon=False, loc="lower left")

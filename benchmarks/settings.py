@@ -19,6 +19,7 @@ class Settings:
         settle_s: Pause that lets a cluster become idle between the phases of a benchmark.
         idle_s: Sampling period for idle CPU usage.
         flood_s: Duration of each flood. It must exceed the 5 s TTL of the bystander's lock.
+        compaction_s: The time between two compactions in the suite `sustained`, whose runs last seven times as long.
         keys: Number of keys in the default key space.
         listed_keys: Number of keys under the prefix that the range benchmarks read.
         bulk_keys: Keys per bulk load or range delete. The watch replay benchmark reads four times as many events.
@@ -37,6 +38,7 @@ class Settings:
     settle_s: float = 1.0
     idle_s: float = 20.0
     flood_s: float = 12.0
+    compaction_s: float = 60.0
     keys: int = 1_000
     listed_keys: int = 10_000
     bulk_keys: int = 50_000
@@ -66,6 +68,7 @@ QUICK: Final = Settings(
     bulk_keys=5_000,
     idle_s=4.0,
     flood_s=6.0,
+    compaction_s=3.0,
     large_key_count=20_000,
     store_gigabytes=0.1,
     fleet_divisor=20,

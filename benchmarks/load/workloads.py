@@ -268,6 +268,53 @@ async def lease_grants(runner: Runner) -> Json:
     return await runner.repeat(_grant, in_flight=64)
 
 
+async def sustained_writes(
+    runner: Runner, *, data: Dataset, delete_share: float, periods: int, period_s: float, periods_per_compaction: int
+) -> Json:
+    """Write random keys with one request in flight on each channel, and compact the history at regular intervals.
+
+    As in Kubernetes, each compaction discards the history from before the previous interval. A `delete_share` of the
+    requests delete their key. The result has the rate, the latencies and the size of the data for each period.
+    """
+    await runner.write_missing_keys(data)
+    latencies_s: list[float] = []
+
+    async def write(channel: Channel) -> None:
+        while True:
+            start = time.perf_counter()
+            if random.random() < delete_share:
+                response = await channel.call("KV/DeleteRange", rpc.DeleteRangeRequest(key=data.key()))
+                _check(rpc.DeleteRangeResponse.FromString(response).deleted <= 1, "a delete")
+            else:
+                await _put(channel, data)
+            latencies_s.append(time.perf_counter() - start)
+
+    async def compact() -> None:
+        revision = 0
+        while True:
+            await asyncio.sleep(periods_per_compaction * period_s)
+            if revision:
+                await runner.channels[0].call("KV/Compact", rpc.CompactionRequest(revision=revision))
+            revision = (await _range(runner.channels[0], rpc.RangeRequest(key=b"missing"))).header.revision
+
+    results = []
+    tasks = [asyncio.create_task(work) for work in (compact(), *map(write, runner.channels))]
+    try:
+        for _ in range(periods):
+            start = time.perf_counter()
+            failed, _ = await asyncio.wait(tasks, timeout=period_s, return_when=asyncio.FIRST_EXCEPTION)
+            for task in failed:
+                task.result()
+            rate = len(latencies_s) / (time.perf_counter() - start)
+            disk_bytes = max(runner.cluster.disk_bytes().values())
+            results.append({"per_second": rate, **summarize_latencies(latencies_s), "disk_bytes": disk_bytes})
+            latencies_s.clear()
+    finally:
+        for task in tasks:
+            task.cancel()
+    return {"period_s": period_s, "periods": results}
+
+
 async def _unused_keys(runner: Runner) -> Dataset:
     """Return as many keys as one bulk load writes, under a prefix that no earlier round has used."""
     revision = await runner.wait_until_nodes_caught_up()

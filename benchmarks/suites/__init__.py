@@ -13,12 +13,14 @@ from benchmarks.suites import (
     scaling,
     security,
     size,
+    sustained,
     zones,
 )
 
 SUITES: Final = (
     compare.SUITE,
     connections.SUITE,
+    sustained.SUITE,
     zones.SUITE,
     fleet.SUITE,
     embedded.SUITE,

@@ -9,6 +9,7 @@ snapshot replaces the database during a pause.
 """
 
 import sqlite3
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import TypeVar
@@ -381,6 +382,11 @@ class StoreReader:
         with self._database.translated_errors():
             self._rows.flush()
             rebuilt_index = load_key_index(self._rows.all_keys_and_headers())
+            # Garbage collection removes a tombstone from the index when it finds it, and deletes the row later.
+            end = self._gc.unindexed_tombstones_end
+            for key, header in self._rows.page(0, end, rows_max=end, bytes_max=sys.maxsize):
+                if not header.version:
+                    rebuilt_index.remove_tombstone(key, header.row)
         if rebuilt_index != self.key_index:
             raise StateCorrupt("the key index does not match the revisions table")
 

@@ -176,7 +176,7 @@ def test_charts_are_deterministic(tmp_path: Path) -> None:
         return {path.name: path.read_bytes() for path in tmp_path.iterdir()}
 
     charts = draw()
-    assert set(charts) == {"workloads.svg", "connections.svg"}
+    assert set(charts) == {"workloads.svg", "connections.svg", "sustained.svg"}
     assert draw() == charts
 
 

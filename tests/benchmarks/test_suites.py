@@ -25,6 +25,7 @@ TINY = Settings(
     settle_s=0.0,  # pause between the phases of a benchmark
     idle_s=0.2,  # how long idle CPU usage is sampled
     flood_s=1.0,
+    compaction_s=0.6,
     keys=100,
     listed_keys=600,  # keys under "objects/", which the range benchmarks read
     bulk_keys=150,  # keys per bulk load or range delete

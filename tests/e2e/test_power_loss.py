@@ -4,18 +4,21 @@ The preloaded `power_loss.c` keeps a shadow copy of each file's synced contents.
 random subset of its unsynced blocks to the shadow copy.
 """
 
+import sqlite3
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
 import pytest
+from kvclient import Client
 
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import compile_preload_library, run_cluster
 from tests.e2e.load import WriteLoad
 from tests.e2e.verify import check_writes_and_disks
 from tests.seeds import fresh
-from tests.waiting import block_until
+from tests.waiting import WAIT_S, block_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("cc")]
 
@@ -65,19 +68,23 @@ def power_cycle(cluster: LocalCluster, node_ids: Sequence[int], load: WriteLoad,
     return blocks_lost
 
 
-# Each outage compares whole files, which keep growing. More outages therefore come from more seeds.
-@pytest.mark.parametrize(("seed", "outages"), [SMOKE, fresh("power-losses", 8)])
-def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, seed: int) -> None:
-    rng, shadow_dir = Random(seed), tmp_path / "synced"
+def track_syncs(tmp_path: Path, shadow_dir: Path) -> dict[str, str]:
+    """Return the environment in which the nodes under `tmp_path / "cluster"` keep shadow copies of their files."""
     for node_id in (1, 2, 3):
         (shadow_dir / str(node_id)).mkdir(parents=True)
-    environment = {
+    return {
         "LD_PRELOAD": str(compile_preload_library("power_loss.c", tmp_path)),
         "POWER_LOSS_DATA_DIR": str(tmp_path / "cluster"),
         "POWER_LOSS_SHADOW_DIR": str(shadow_dir),
     }
+
+
+# Each outage compares whole files, which keep growing. More outages therefore come from more seeds.
+@pytest.mark.parametrize(("seed", "outages"), [SMOKE, fresh("power-losses", 8)])
+def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, seed: int) -> None:
+    rng, shadow_dir = Random(seed), tmp_path / "synced"
     blocks_lost = 0
-    with run_cluster(tmp_path / "cluster", environment=environment) as cluster:
+    with run_cluster(tmp_path / "cluster", environment=track_syncs(tmp_path, shadow_dir)) as cluster:
         with WriteLoad(cluster, writers_per_node=3) as load:
             load.wait_for_progress(requests=100)
             for number in range(outages):
@@ -86,3 +93,37 @@ def test_acknowledged_writes_survive_power_loss(tmp_path: Path, outages: int, se
         # The acknowledged writes must be readable, and the nodes' data directories must agree with each other.
         check_writes_and_disks(cluster, load.writes)
     assert blocks_lost >= outages, "too few blocks were lost for the test to be meaningful"
+
+
+def test_garbage_collection_survives_power_loss(tmp_path: Path) -> None:
+    """The power fails each time that another fifth of the garbage has been deleted, and once before any has."""
+    rng, shadow_dir = Random(1), tmp_path / "synced"
+    keys = [b"%05d" % number for number in range(20_000)]
+    live_keys = keys[:10_000]
+    with (
+        run_cluster(tmp_path / "cluster", nodes=1, environment=track_syncs(tmp_path, shadow_dir)) as cluster,
+        Client(cluster.endpoints, timeout=WAIT_S) as client,
+    ):
+
+        def count_rows() -> int:
+            with closing(sqlite3.connect(f"file:{cluster.node_dir(1) / 'state.db'}?mode=ro", uri=True)) as database:
+                return database.execute("SELECT count(*) FROM revisions").fetchone()[0]
+
+        for value in (b"old", b"older", b"new"):
+            shuffled = rng.sample(keys, len(keys))
+            for start in range(0, len(keys), 100):
+                client.put_many(dict.fromkeys(shuffled[start : start + 100], value))
+        client.delete("1", prefix=True)
+        client.put(live_keys[0], b"new")  # the tombstones of the compacted revision itself would stay
+        client.maintenance.compact(client.get(live_keys[0]).mod_revision)
+
+        rows_at_outages = []
+        for rows_max in (70_001, 58_000, 46_000, 34_000, 22_000):
+            block_until(lambda rows_max=rows_max: count_rows() <= rows_max)
+            rows_at_outages.append(count_rows())
+            cluster.kill(1)
+            drop_unsynced_blocks(cluster.node_dir(1), shadow_dir / "1", rng)
+            cluster.restart(1)
+            assert {pair.key: pair.value for pair in client.range("0", "9")} == dict.fromkeys(live_keys, b"new")
+        block_until(lambda: count_rows() == len(live_keys))
+    assert any(len(live_keys) < rows < 70_000 for rows in rows_at_outages), "no outage interrupted the collection"

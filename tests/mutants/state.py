@@ -10,6 +10,7 @@ from kvstore.state.alarms import AlarmTable
 from kvstore.state.apply import Executor
 from kvstore.state.auth.access_control import Auth
 from kvstore.state.leases import Leases, LeaseTable
+from kvstore.state.mvcc.garbage_collection import GarbageCollector
 from kvstore.state.mvcc.key_index import KeyIndexLoader
 from kvstore.state.mvcc.stamps import Stamper
 from kvstore.state.operations.increment import IncrementRules
@@ -76,4 +77,27 @@ MUTANTS += (
         Edit(RetrySessions.__init__, "session.cached_bytes += size", "pass"),
         test="tests/state/test_retry_sessions.py::test_responses_from_before_a_restart_count_against_the_limit",
     ),
+)
+
+_WRONG_COLLECTIONS: Final = {
+    "deletes a tombstone before the values that it hides": Edit(
+        GarbageCollector._delete, "heappop(current.garbage)", "current.garbage.pop()"
+    ),
+    "saves the progress of a collection before it has deleted the garbage": Edit(
+        GarbageCollector._search,
+        "current.searched_rows += len(page)",
+        "current.searched_rows += len(page); self.resume_row = min(current.next_row, current.first_row_of_revision)",
+    ),
+    "ends a round of collection before all its garbage is deleted": Edit(
+        GarbageCollector.step, "if not current.garbage:", "if True:"
+    ),
+}
+
+MUTANTS += tuple(
+    Mutant(
+        description,
+        edit,
+        test="tests/state/mvcc/test_garbage_collection.py::test_collection_can_be_interrupted_at_every_stage",
+    )
+    for description, edit in _WRONG_COLLECTIONS.items()
 )

@@ -14,11 +14,14 @@ from random import Random
 
 import pytest
 
+from kvstore.replica.storage import disk_scheduler
 from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig, WorldConfig
+from kvstore.sim.engine.machine import Machine
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
 from tests.seeds import fresh, seeds
 from tests.sim.helpers import collect_events
+from tests.state.helpers import collection_stage
 
 _SEEDS = 20
 each_seed = pytest.mark.parametrize("seed", seeds([1, 2, 3], "simulator"))
@@ -172,3 +175,29 @@ def test_replicas_agree_after_compaction_under_faults(seed: int) -> None:
     assert len(most_advanced) >= 2
     assert most_advanced[0].compacted_revision > 1
     assert len({hash_of(store) for store in most_advanced}) == 1
+
+
+@pytest.mark.long
+def test_crashes_interrupt_garbage_collection_at_every_stage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A simulated history is so short that one ordinary step would collect all of it."""
+    monkeypatch.setattr(disk_scheduler, "_GC_ROWS", 1)
+    monkeypatch.setattr(disk_scheduler, "_GC_EXTRA_ROWS_MAX", 0)
+    stages, stop = set(), Machine._stop
+
+    def record_stage(machine: Machine, *, power_lost: bool) -> None:
+        if machine.is_up:
+            stages.add(collection_stage(machine.store))
+        stop(machine, power_lost=power_lost)
+
+    monkeypatch.setattr(Machine, "_stop", record_stage)
+    for seed in range(200):
+        config = SimulationConfig.from_seed(seed, nodes=(3,))
+        world = replace(config.world, compaction_retention_s=config.world.election_timeout_s)
+        simulation = Simulation(seed, replace(config, world=world))
+        simulation.run()
+        stores = [machine.store for machine in simulation.world.machines.values() if machine.is_up]
+        hashes = {(store.applied_end, hash_of(store)) for store in stores if store.applied_end == stores[0].applied_end}
+        assert len(hashes) == 1, f"with seed {seed}, the replicas have kept different rows"
+        if stages >= {"searching", "deleting", "between rounds"}:
+            return
+    pytest.fail(f"crashes have interrupted only these stages: {stages}")

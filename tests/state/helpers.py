@@ -130,6 +130,14 @@ def collect_garbage(store: Store) -> None:
         pass
 
 
+def collection_stage(store: Store) -> str:
+    """Return what garbage collection is in the middle of."""
+    current = store._gc._pass
+    if current is None:
+        return "idle"
+    return "deleting" if current.is_deleting else "searching" if current.searched_rows else "between rounds"
+
+
 def verify(store: Store, rows_max: int = 3) -> None:
     """Check all tables, `rows_max` rows at a time, and the in-memory key index for corruption."""
     verification = Verification()

@@ -25,7 +25,9 @@ _COMMIT_BYTES_MAX: Final = 4 << 20
 _IDLE_COMMIT_INTERVAL_S: Final = 5.0
 
 _GC_INTERVAL_S: Final = 0.01  # the pause between two steps of garbage collection
-_GC_ROWS: Final = 128  # rows to garbage-collect per step, plus one for each row written since the previous step
+# The rows to search or delete per step, plus two for each row written since the previous step. Each written row must
+# later be searched once and deleted once.
+_GC_ROWS: Final = 384
 _GC_EXTRA_ROWS_MAX: Final = 4096  # the most rows that a step collects in addition to `_GC_ROWS`
 _GC_WRITES_MIN: Final = 32  # scattered writes per checkpoint; a slow cloud volume needs a quarter of a second for them
 _GC_CHECKPOINT_S: Final = 0.1  # the target duration of a checkpoint during collection
@@ -78,14 +80,16 @@ class GarbageCollectionScheduler:
         if now < self.next_deadline and not is_urgent:
             return False
 
-        new_rows = min(store.key_change_count - self._key_change_count, _GC_EXTRA_ROWS_MAX)
+        extra_rows = min(2 * (store.key_change_count - self._key_change_count), _GC_EXTRA_ROWS_MAX)
         self._key_change_count = store.key_change_count
         self._writes.limit = self._writes_max
         # Leave a new compaction to the next step: it could cover just-applied changes that watchers have yet to read.
         with store.pin(self._compacted_revision):
-            rows_max = _GC_ROWS + (_GC_EXTRA_ROWS_MAX if is_urgent else new_rows)
-            ignore_pause = is_leader and pressure >= Pressure.ABORT_TRANSFERS
-            has_more = store.collect_garbage(rows_max=rows_max, ignore_pause=ignore_pause)
+            has_more = store.collect_garbage(
+                rows_max=_GC_ROWS + (_GC_EXTRA_ROWS_MAX if is_urgent else extra_rows),
+                ignore_pause=is_leader and pressure >= Pressure.ABORT_TRANSFERS,
+                delete_at_once=pressure >= Pressure.SAVE_ROOM,
+            )
             if not has_more:
                 has_more = store.vacuum()
         if not store.has_garbage or store.is_garbage_collection_blocked:

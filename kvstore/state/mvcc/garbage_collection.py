@@ -5,7 +5,8 @@ limits how much disk work those steps cause. A *row* is one change of a key, and
 A revision is *pinned* while a running read needs it, and collection does not advance beyond a pinned revision.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from heapq import heappop, heappush
 from math import inf
 
 from kvstore.state.database.connection import PAGE_BYTES
@@ -13,6 +14,7 @@ from kvstore.state.mvcc.history_size import ROW_OVERHEAD_BYTES
 from kvstore.state.mvcc.keyspace import Keyspace
 
 _GC_BYTES_MAX = 8 << 20  # a step ends once it has visited or deleted about this many bytes
+_ROUND_ROWS_MAX = 1 << 18  # the most rows that one round searches; the ids of its garbage take 10 to 20 MB
 
 
 @dataclass(slots=True)
@@ -23,6 +25,10 @@ class _Pass:
     next_row: int
     first_row_of_revision: int  # the id of the first row of `revision`; only earlier tombstones are deleted
     row_id_end: int
+    # The state of the current round:
+    searched_rows: int = 0
+    garbage: list[int] = field(default_factory=list)  # a heap of the ids of the rows to delete
+    is_deleting: bool = False
 
 
 class ScatteredWrites:
@@ -80,6 +86,15 @@ class GarbageCollector:
     deleted too, with their index entries. Tombstones at C survive until the next compaction, because a watch that
     starts at C must receive them.
 
+    A pass consists of *rounds*. A round first searches many rows for garbage, and then deletes that garbage in the
+    order of the row ids, which is the order of the table. Each page of the table is then rewritten once per round. If
+    random keys were written, deleting each row as soon as it is found would rewrite a page of 16 KiB for every row.
+
+    The order also makes it safe to stop anywhere. A key's older rows are deleted before its newer rows, so a tombstone
+    outlives the values that it hides. Progress is saved at the end of a round, and after a restart the search finds
+    the rest of an interrupted round's garbage again. A round searches only as many rows as this process has searched
+    before, up to `_ROUND_ROWS_MAX`. A process that runs for a short time therefore loses little of its work.
+
     Attributes:
         gc_revision: Revision of the last completed pass.
         resume_row: The row at which a pass continues after a restart, or 0 if no pass is unfinished.
@@ -98,6 +113,7 @@ class GarbageCollector:
         self._keyspace = keyspace
         keyspace.index.on_collected(gc_revision)
         self._pass: _Pass | None = None
+        self._round_rows_max = 0  # a round's search ends with the step that reaches this number of rows
         self.paused_by: set[object] = set()
         self.paused_size_bytes_max = 0
         self._last_paused_at: int | None = None  # the value of `gc_revision` at the last call of `pause`
@@ -120,18 +136,39 @@ class GarbageCollector:
         return self.gc_revision < self._keyspace.compacted_revision
 
     @property
+    def unindexed_tombstones_end(self) -> int:
+        """The row id below which tombstones have left the key index, although their rows may still be in the table."""
+        return min(self._pass.next_row, self._pass.first_row_of_revision) if self._pass else 0
+
+    @property
     def is_blocked(self) -> bool:
         """Whether a pinned revision keeps the next pass from starting."""
         return self._pass is None and self._keyspace.oldest_pinned_revision() <= self.gc_revision
 
-    def step(self, rows_max: int) -> None:
-        """Examine up to `rows_max` rows, in the caller's transaction. Large or scattered rows end the step early."""
-        if self._pass is None:
-            self._pass = self._begin()
-        if self._pass is not None:
-            self.step_count += 1
-            self.paused_by.clear()  # the snapshot transfers that asked for a pause cannot be finished now
-            self._collect(self._pass, rows_max)
+    def step(self, rows_max: int, *, delete_at_once: bool = False) -> None:
+        """Search up to `rows_max` rows, delete up to `rows_max` rows, or both, in the caller's transaction.
+
+        Large or scattered rows end the step early.
+
+        Args:
+            delete_at_once: End the round's search with this step. That frees space sooner, but rewrites more pages.
+        """
+        current = self._pass = self._pass or self._begin()
+        if current is None:
+            return
+        self.step_count += 1
+        self.paused_by.clear()  # the snapshot transfers that asked for a pause cannot be finished now
+
+        if not current.is_deleting:
+            self._search(current, rows_max)
+            is_round_full = current.searched_rows >= self._round_rows_max
+            current.is_deleting = delete_at_once or is_round_full or current.next_row >= current.row_id_end
+            if not current.is_deleting:
+                self._writes.owed_bytes = 0  # otherwise writes would wait for the whole search
+                return
+        self._delete(current, rows_max)
+        if not current.garbage:
+            self._end_round(current)
 
     def _begin(self) -> _Pass | None:
         """Start a pass up to the compacted revision or an older pinned one. Return None if there is nothing to do."""
@@ -148,40 +185,67 @@ class GarbageCollector:
             row_id_end=keyspace.first_row_id_after(revision),
         )
 
-    def _collect(self, current: _Pass, rows_max: int) -> None:
-        """Visit the next rows of a pass, delete the garbage that they reveal, and end the pass after its last row."""
-        rows = self._keyspace.rows
-        page = rows.page(current.next_row, current.row_id_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX)
-        replaced_lengths = rows.value_lengths([header.previous for _, header in page if header.previous])
-
-        garbage = []
-        freed_bytes = 0
-        revision = 0
-        writes = self._writes
-        is_forced = writes.is_at_limit  # a step that begins at the limit was forced by a command, and ignores the limit
+    def _search(self, current: _Pass, rows_max: int) -> None:
+        """Visit the next rows of a pass, and add the garbage that they reveal to `current.garbage`."""
+        index = self._keyspace.index
+        page = self._keyspace.rows.page(
+            current.next_row, current.row_id_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX
+        )
         for key, header in page:
-            # A row that frees nothing counts too, or writes could wait for a scan of the whole table.
-            row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key) + replaced_lengths.get(header.previous, 0)
-            writes.owed_bytes -= row_bytes
-            if header.previous in replaced_lengths:
-                garbage.append(header.previous)
-                freed_bytes += replaced_lengths[header.previous]
-                writes.add_row(header.previous, row_bytes)
+            if header.previous:
+                heappush(current.garbage, header.previous)
+            else:
+                # A row that frees nothing counts as work too, or writes could wait for a scan of the whole table.
+                self._writes.owed_bytes -= ROW_OVERHEAD_BYTES + 2 * len(key)
             if not header.version and header.row < current.first_row_of_revision:
-                garbage.append(header.row)
-                self._keyspace.index.remove_tombstone(key, header.row)
-            current.next_row = header.row + 1
-            revision = header.revision
-            if freed_bytes >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
-                break
-        rows.delete(garbage)
-
+                heappush(current.garbage, header.row)
+                # The key leaves the index before its rows leave the table, so that its memory is free at once. That is
+                # safe, because no read can need those rows. If the key is written again, its new row starts a new
+                # chain. After a crash, the index is rebuilt with the tombstone, and the search finds it again.
+                index.remove_tombstone(key, header.row)
+        current.searched_rows += len(page)
+        if page:
+            _, last = page[-1]
+            current.next_row = last.row + 1
+            index.history_in_index.on_collected(last.revision - 1)
+        else:
+            current.next_row = current.row_id_end
         # The key index keeps a journal of creations and deletions, to count the keys at past revisions.
-        self._keyspace.index.discard_journal_before(current.next_row)
+        index.discard_journal_before(current.next_row)
+
+    def _delete(self, current: _Pass, rows_max: int) -> None:
+        """Delete up to `rows_max` rows of `current.garbage`, starting with the lowest id."""
+        rows = self._keyspace.rows
+        writes = self._writes
+        candidates = [heappop(current.garbage) for _ in range(min(rows_max, len(current.garbage)))]
+        # `sizes` lacks the rows that were deleted before a restart, or as tombstones in an earlier round.
+        sizes = rows.data_sizes(candidates)
+
+        deleted = []
+        freed_bytes = 0
+        is_forced = writes.is_at_limit  # a step that begins at the limit was forced by a command, and ignores the limit
+        for row in candidates:
+            if freed_bytes >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
+                heappush(current.garbage, row)
+            elif row in sizes:
+                # `pop` skips the second mention of a tombstone that a later row of its key has replaced.
+                row_bytes = ROW_OVERHEAD_BYTES + sizes.pop(row)
+                deleted.append(row)
+                freed_bytes += row_bytes
+                writes.owed_bytes -= row_bytes
+                writes.add_row(row, row_bytes)
+        rows.delete(deleted)
+        self._keyspace.index.history_in_database.on_deleted(freed_bytes, current.revision)
+
+    def _end_round(self, current: _Pass) -> None:
+        """Record the progress of a round whose garbage has all been deleted, and end the pass after its last round."""
+        self._round_rows_max = min(self._round_rows_max + current.searched_rows, _ROUND_ROWS_MAX)
+        current.searched_rows = 0
+        current.is_deleting = False
         # Never resume beyond the rows of the pass's own revision: a later pass must delete their tombstones.
         self.resume_row = min(current.next_row, current.first_row_of_revision)
-        if not page or current.next_row >= current.row_id_end:
+        if current.next_row >= current.row_id_end:
             self.gc_revision = current.revision
             self.resume_row = 0
             self._pass = None
-        self._keyspace.index.on_collected(max(self.gc_revision, revision - 1))
+            self._keyspace.index.on_collected(self.gc_revision)

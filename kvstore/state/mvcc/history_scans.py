@@ -126,8 +126,8 @@ class ChangeReader:
             return b""
         rows = self._keyspace.rows
         try:
-            # `value_lengths` serves as an existence check: it omits the rows that have been deleted.
-            if change.revision <= self._gc.first_intact_revision and not rows.value_lengths([change.previous_row]):
+            # `data_sizes` serves as an existence check: it omits the rows that have been deleted.
+            if change.revision <= self._gc.first_intact_revision and not rows.data_sizes([change.previous_row]):
                 return b""
             return rows.record(change.previous_row)
         except sqlite3.Error as error:

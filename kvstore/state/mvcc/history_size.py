@@ -34,6 +34,7 @@ class HistorySize:
         # The history up to the first mark has been garbage-collected.
         self._revisions = [0]
         self._totals = [0]
+        self._collected_bytes = 0  # the part of `total_bytes` that garbage collection has deleted
 
     def add(self, size_bytes: int, revision: int) -> None:
         """Count `size_bytes` that became history at `revision`. Revisions must not decrease between calls."""
@@ -52,11 +53,17 @@ class HistorySize:
         index = self._last_mark(revision)
         del self._revisions[:index]
         del self._totals[:index]
+        self._collected_bytes = self._totals[0]
+
+    def on_deleted(self, size_bytes: int, revision: int) -> None:
+        """Stop counting `size_bytes` of the history up to `revision`, while garbage collection deletes the rest."""
+        # The limit matters for the tombstones that outlived the previous pass, which are no longer counted.
+        self._collected_bytes = min(self._collected_bytes + size_bytes, self._totals[self._last_mark(revision)])
 
     @property
     def stored_bytes(self) -> int:
         """The size of the history that garbage collection has not deleted, whether compacted or not."""
-        return self.total_bytes - self._totals[0]
+        return self.total_bytes - self._collected_bytes
 
     def kept_bytes(self, revision: int) -> int:
         """Return the size of the history that a compaction at `revision` keeps."""
@@ -64,7 +71,7 @@ class HistorySize:
 
     def garbage_bytes(self, revision: int) -> int:
         """Return the size of the history up to `revision` that garbage collection has not deleted yet."""
-        return self._totals[self._last_mark(revision)] - self._totals[0]
+        return self._totals[self._last_mark(revision)] - self._collected_bytes
 
     def revision_keeping(self, size_bytes: float) -> int:
         """Return an estimate of the oldest revision at which a compaction keeps at most `size_bytes` of history."""

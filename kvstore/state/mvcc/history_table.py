@@ -507,11 +507,14 @@ class HistoryTable:
             yield work_units.step_back(len(positions))
         return headers
 
-    def value_lengths(self, rows: list[int]) -> dict[int, int]:
-        """Return the value length of each given row that still exists. No checksums are verified."""
+    def data_sizes(self, rows: list[int]) -> dict[int, int]:
+        """Return the bytes of the value and of both copies of the key, for each given row that still exists.
+
+        No checksums are verified.
+        """
         self.flush()
         # The SQL expression yields a length even if corruption has changed the column's type.
-        return dict(self._select("SELECT t.id, ifnull(value_length & 0xffffffff, 0)", rows))
+        return dict(self._select("SELECT t.id, ifnull((value_length & 0xffffffff) + 2 * length(t.key), 0)", rows))
 
     def _select(self, columns: str, rows: list[int]) -> sqlite3.Cursor:
         """Run the SELECT clause `columns` on the given row ids. Several ids are passed as one JSON array."""

@@ -54,8 +54,8 @@ class Replica:
         return comparable(results)
 
     def before_slot(self) -> None:
-        if self._rng.random() < 0.03:
-            self.store.collect_garbage(rows_max=10)
+        if self._rng.random() < 0.2:
+            self.store.collect_garbage(rows_max=2)  # few rows, so that slots are applied in the middle of its rounds
             self.store.commit_to_sqlite(NOTHING_UNLOGGED)
 
 

@@ -19,7 +19,7 @@ class Settings:
         settle_s: Pause that lets a cluster become idle between the phases of a benchmark.
         idle_s: Sampling period for idle CPU usage.
         flood_s: Duration of each flood. It must exceed the 5 s TTL of the bystander's lock.
-        compaction_s: The time between two compactions in the suite `sustained`, whose runs last seven times as long.
+        compaction_s: The time between two compactions in the suite `sustained`.
         keys: Number of keys in the default key space.
         listed_keys: Number of keys under the prefix that the range benchmarks read.
         bulk_keys: Keys per bulk load or range delete. The watch replay benchmark reads four times as many events.

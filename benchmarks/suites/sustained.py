@@ -17,7 +17,6 @@ from benchmarks.load import workloads
 _CONNECTIONS: Final = 48
 _VALUE_BYTES: Final = 1000
 _PERIODS_PER_COMPACTION: Final = 3
-_PERIODS: Final = 7 * _PERIODS_PER_COMPACTION
 # The first compaction comes after two intervals. The figures in the tables cover only the time after it.
 WARMUP_PERIODS: Final = 2 * _PERIODS_PER_COMPACTION
 
@@ -27,7 +26,9 @@ def series(data: Json, store: str, field: str) -> list[float]:
     return [period[field] for period in data[store]["periods"]]
 
 
-def _sustained(label: str, *, keys: int, delete_share: float = 0.0) -> Benchmark:
+def _sustained(label: str, *, keys: int, intervals: int, delete_share: float = 0.0) -> Benchmark:
+    """Return a benchmark whose runs last `intervals` times the interval between two compactions."""
+
     def run(harness: Harness, store: type[Cluster]) -> Json:
         harness.show_progress(store.name)
         settings = harness.settings
@@ -35,7 +36,7 @@ def _sustained(label: str, *, keys: int, delete_share: float = 0.0) -> Benchmark
             workloads.sustained_writes,
             data=workloads.Dataset(b"key-", min(keys, settings.large_key_count), _VALUE_BYTES),
             delete_share=delete_share,
-            periods=_PERIODS,
+            periods=intervals * _PERIODS_PER_COMPACTION,
             period_s=settings.compaction_s / _PERIODS_PER_COMPACTION,
             periods_per_compaction=_PERIODS_PER_COMPACTION,
         )
@@ -64,10 +65,10 @@ SUITE: Final = Suite(
     "sustained",
     "Compare with etcd under minutes of writes, while the history is compacted every minute.",
     {
-        "sustained-puts": _sustained("Sustained puts of 1 kB to 200,000 keys", keys=200_000),
+        "sustained-puts": _sustained("Sustained puts of 1 kB to 200,000 keys", keys=200_000, intervals=7),
         "sustained-deletes": _sustained(
-            "The same, but a quarter of the requests are deletes", keys=200_000, delete_share=0.25
+            "The same, but a quarter of the requests are deletes", keys=200_000, intervals=4, delete_share=0.25
         ),
-        "sustained-hot-keys": _sustained("Sustained puts of 1 kB to 100 keys", keys=100),
+        "sustained-hot-keys": _sustained("Sustained puts of 1 kB to 100 keys", keys=100, intervals=4),
     },
 )

@@ -7,8 +7,9 @@ The directory contains:
     high-water   the last known end of the acceptor log, to detect lost records
     state.db     the state machine database
 
-An existing directory keeps its mode, because it may be the root of a volume that belongs to an orchestrator. The files
-are private regardless: kvstore's programs create them under umask 077, and `DataDirectory.lock` restores their modes.
+kvstore does not change the permissions of an existing directory, because the directory may be the root of a volume that
+belongs to an orchestrator. The files in it are private regardless: kvstore's programs create them under umask 077, and
+`DataDirectory.lock` restores their permissions.
 """
 
 import errno
@@ -197,7 +198,8 @@ class DataDirectory:
                 is_own_file = path.name.startswith(_OWN_PREFIXES) and not path.is_symlink()
                 if is_own_file and path.stat().st_mode & 0o077:
                     path.chmod(0o700 if path.is_dir() else 0o600)
-            except OSError as error:  # the file belongs to another user, or the file system has no modes
+            # The file belongs to another user, or the file system does not support permissions.
+            except OSError as error:
                 logger.warning("cannot make a file private", extra={"path": path, "reason": error.strerror})
 
     def unlock(self) -> None:
@@ -330,7 +332,8 @@ def replace_database(new: Path, database: Path, *, reopen: Callable[[], T]) -> T
     # that had just opened the old WAL could build an index for that WAL, under the name that the new database needs.
     with closing(sqlite3.connect(new)) as connection:
         connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
-        new.rename(pending_replacement(database))  # after a crash, `DataDirectory.lock` continues from here
+        # Once this rename is on disk, `DataDirectory.lock` can finish the replacement after a crash.
+        new.rename(pending_replacement(database))
         sync_directory(database.parent)
         for suffix in ("-shm", "-wal"):
             os.rename(f"{new}{suffix}", f"{database}{suffix}")

@@ -74,7 +74,7 @@ class UnknownFormat(StorageError):
 
 
 class OutdatedData(StorageError):
-    """A data directory, a backup or an archive is from before the first supported cluster version."""
+    """A data directory, a backup or an archive has a cluster version that is too old to be supported."""
 
     def __init__(self, path: Path | str) -> None:
         super().__init__(outdated.describe_refusal(path))
@@ -123,7 +123,7 @@ class LogRollbackDetected(CorruptLog):
 
 
 class UnfinishedReset(CorruptLog):
-    """A reset, which replaces a corrupt log with an empty log, was interrupted."""
+    """A reset of the log was interrupted. A reset replaces a corrupt log with an empty log."""
 
     def __init__(self) -> None:
         super().__init__("an earlier reset of the acceptor log has not finished")

@@ -115,8 +115,8 @@ class HighWaterFile:
         """Write `mark` to every block, syncing each one before touching the next."""
         assert not self._thread.is_alive(), "the sync thread must not be running"
         try:
-            # The loop below leaves `_durable_block` for last, and relies on that block being on disk. Sync first,
-            # because the previous process may have written the block without syncing it.
+            # The loop below overwrites `_durable_block` last, so that this block holds a durable mark while the other
+            # blocks are written. But the previous process may have written the block without syncing it, so sync first.
             self._fdatasync(self._fd)
             for _ in range(BLOCKS):
                 self._active_block = (self._durable_block + 1) % BLOCKS
@@ -162,7 +162,7 @@ class HighWaterFile:
             self.durable_sequence = last_mark.sequence
 
     def close(self) -> None:
-        """Close the file, first making the latest mark durable in all blocks unless an I/O error occurred."""
+        """Make the latest mark durable in all blocks, and close the file. After an earlier I/O error, only close it."""
         self._stop_thread()
         try:
             if self._last is not None and self._failure is None:

@@ -58,9 +58,9 @@ class AcceptorLog(ABC):
 
     @property
     def replaced_log(self) -> ReplacedLog | None:
-        """The ids and addresses saved from the corrupt log that this log replaces.
+        """If this log replaces a corrupt log, the ids and addresses that were saved from the corrupt log.
 
-        This is None if this log replaces no other log, or once `cluster_info` is stored.
+        Otherwise this is None. It also becomes None once `cluster_info` is stored.
         """
         return None if self.cluster_info else self._meta.replaced_log
 
@@ -97,7 +97,7 @@ class AcceptorLog(ABC):
         """
 
     def on_synced(self) -> None:
-        """Advance `sequence` and the high-water mark after `sync`, or raise `LogWriteFailed`."""
+        """Advance `sequence` and the high-water mark. Call this after `sync`. May raise `LogWriteFailed`."""
         self._synced_sequence = self._index.sequence
         self._write_high_water_mark()
 
@@ -200,7 +200,10 @@ class AcceptorLog(ABC):
         """Close the log. Idempotent."""
 
     def _read_verified(self, sequence: int, slot: Slot) -> tuple[LogRow, bytes]:
-        """Return the record `sequence`, which belongs to `slot`, and its encoded value. May raise `CorruptLog`."""
+        """Return the record numbered `sequence` and its encoded value. May raise `CorruptLog`.
+
+        `slot` is the slot to which the record belongs.
+        """
         row = self._read(sequence)
         if row is None:
             raise MissingRecord(sequence, found=None)
@@ -226,14 +229,14 @@ class AcceptorLog(ABC):
 
     @abstractmethod
     def _commit_cluster_info(self, meta: LogMetadata) -> None:
-        """Replace the metadata by `meta`, in which only the cluster's id and info have changed."""
+        """Store `meta` as the metadata. It differs from the old metadata only in the cluster's id and info."""
 
     @abstractmethod
     def _write_high_water_mark(self) -> None:
         """Record where the log ends, so that the next start can detect lost records.
 
         Call this only after a sync. A power loss may remove unsynced records. If the mark included those records, the
-        next start would miss them and report the log as corrupt.
+        next start would find them missing and report the log as corrupt.
         """
 
     @property

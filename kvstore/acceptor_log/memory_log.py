@@ -149,7 +149,7 @@ class MemoryAcceptorLog(AcceptorLog):
         return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:
-        """Store the sequence numbers that the peers have reported, sync, and close the log. Idempotent."""
+        """Store the peers' log sequence numbers, then sync and close the log. A second call has no effect."""
         if not self._closed:
             self._closed = True
             self._store_peer_sequences()

@@ -111,7 +111,7 @@ def check_files_belong_to_same_log(directory: Path, mark: HighWaterMark | None, 
 
 
 def _owner(source: Identity | HighWaterMark) -> str:
-    """Describe the node and storage id of `source`. The result serves both for comparisons and in errors."""
+    """Return the node id and storage id of `source` as text, for comparisons and for error messages."""
     return f"node {source.node_id} (storage id {source.storage_id.hex()})"
 
 
@@ -139,7 +139,7 @@ def verify_files_present(
 
 
 def verify_identity_against_mark(stored: Identity, mark: HighWaterMark) -> None:
-    """Raise `LogIntegrityError` if the database has another identity or an older incarnation than `mark`."""
+    """Raise `LogIntegrityError` if the database's ids differ from those in `mark`, or its incarnation is lower."""
     if stored.storage_id != mark.storage_id or stored.node_id != mark.node_id:
         raise LogIntegrityError("the identities differ", in_mark=_owner(mark), in_database=_owner(stored))
     if stored.incarnation < mark.incarnation:
@@ -270,7 +270,7 @@ def is_log_unused(directory: Path) -> bool:
 
 
 def reassign_unused_log(directory: Path, *, node_id: NodeId) -> None:
-    """Create a new log for `node_id` if the directory holds an unused log with another node id.
+    """Create a new log for `node_id` if the directory holds an unused log that has a different node id.
 
     Such a log is left behind if the node was first started with the wrong flags. `is_log_unused` defines *unused*.
 
@@ -349,7 +349,7 @@ def _prepare_reset(data: DataDirectory, meta: LogMetadata) -> None:
 
 
 def _finish_reset(data: DataDirectory) -> None:
-    """Move the new database into place. Opening it creates its high-water file, as for any new log."""
+    """Move the new database into place. Its high-water file is created later, when the log is opened."""
     set_aside(data.high_water)  # keep the old mark too, because tools need it to verify the old log
     set_aside(data.acceptor_db)
     (data.path / _RESET_FILE).rename(data.acceptor_db)
@@ -357,7 +357,7 @@ def _finish_reset(data: DataDirectory) -> None:
 
 
 def read_node_id(directory: Path) -> NodeId | None:
-    """Return the id of the node that owns a data directory, or None if it is new or unreadable."""
+    """Return the id of the node that owns `directory`, or None if the directory is new or unreadable."""
     if not os.path.isdir(directory):
         return None
     data = DataDirectory(directory)

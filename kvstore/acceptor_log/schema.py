@@ -46,11 +46,12 @@ _VACUUM_PAGES_MAX = 256  # the most free pages that one truncation of the log re
 _WAL_INITIAL_BYTES = 1280 << 10  # preallocated at startup; commits then grow the file to about CHECKPOINT_BYTES
 _CHECKPOINT_LOCK_OFFSET = 121  # in the -shm file; see https://sqlite.org/walformat.html
 
-# How long to wait for another program's lock on the database.
-# This timeout applies at startup. While the node was down, another program may have locked the database to recover or
-# checkpoint the WAL.
+# How long to wait at startup for another program to release its lock on the database. While the node was down, another
+# program may have locked the database to recover or checkpoint the WAL.
 _OPEN_TIMEOUT_S = 10.0
-_WRITE_TIMEOUT_MS = 100  # a reader can hold the write lock for an instant
+# The same wait once the database is open. It is not 0, because even a program that only reads can hold the write lock
+# for an instant.
+_WRITE_TIMEOUT_MS = 100
 
 # The views `promises` and `accepts` are for people who inspect the database. The server does not read them.
 _BALLOT: Final = f"round || '.' || (acceptor_id & {NODE_ID_MAX}) AS ballot"
@@ -192,7 +193,7 @@ def preallocate_wal(connection: sqlite3.Connection, wal: Path) -> None:
 def count_pages_to_release(connection: sqlite3.Connection) -> int:
     """Return how many free pages to give back to the file system now.
 
-    Free pages may make up half of the file before any are given back, since later appends will reuse them.
+    Nothing is given back until more than half of the file is free, because later appends will reuse the free pages.
     """
     (free_pages,) = connection.execute("PRAGMA freelist_count").fetchone()
     (total_pages,) = connection.execute("PRAGMA page_count").fetchone()
@@ -232,9 +233,9 @@ def create(connection: sqlite3.Connection) -> None:
 
 
 def find_additions(connection: sqlite3.Connection) -> str | None:
-    """Return a message that lists what other programs have added to the schema and how to remove it, or None.
+    """Describe the schema objects that other programs have added, and how to remove them. Return None if none.
 
-    Most additions are harmless, so they are not an error in themselves. The message is used only to explain why
+    Most additions are harmless, so they are not an error in themselves. The description is used only to explain why
     something else has failed.
     """
     with suppress(*SQLITE_READ_ERRORS), closing(sqlite3.connect(":memory:", isolation_level=None)) as own:
@@ -264,7 +265,7 @@ def format_sqlite_error(error: sqlite3.Error | UnicodeDecodeError) -> str:
 
 
 def close_if_unread(connection: sqlite3.Connection) -> bool:
-    """Close the connection to a replaced database, unless the old file still has a reader. Return whether it closed.
+    """Close the connection to a replaced database, unless the old file still has a reader. Return True if closed.
 
     While the old file has a reader, `connection` must stay open, or the reader could delete the new database's WAL.
     When a reader closes, SQLite takes two steps:

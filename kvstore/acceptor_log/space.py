@@ -94,9 +94,10 @@ class DirectoryVolume:
 
 
 class DiskSpace:
-    """Decides how a node reacts to the free space on `volume`.
+    """Decides how a node reacts to the amount of free space on `volume`.
 
-    A process keeps the same object when it reopens its databases, so that the pause after failed writes can grow.
+    A process keeps the same `DiskSpace` when it reopens its databases. That way, the pause before reopening them can
+    grow with each failed write.
     """
 
     def __init__(self, volume: Volume, *, free_min_bytes: int) -> None:
@@ -112,7 +113,8 @@ class DiskSpace:
         self._failed_at = -inf  # the time of the last failed write; -inf if no write has failed
         self._retry_s = 0.0  # the pause after that failure
         self._start_bytes = _START_BYTES  # with this much free space, the node may start at once
-        self._retry_bytes: float = inf  # with this much free space, it may start once the pause is over
+        # With this much free space, the node may start once `_retry_s` has passed since the failure.
+        self._retry_bytes: float = inf
 
     @property
     def available_bytes(self) -> int:

@@ -59,8 +59,8 @@ _SELECT = "SELECT * FROM records WHERE sequence = ?"
 _ROW_OVERHEAD_BYTES = 64
 _TRUNCATION_PAGES = 16  # roughly how many SQLite pages a truncation rewrites
 
-# The record numbers that peers have reported for their logs are stored at most once in this many commits, because
-# storing them makes a commit about a sixth slower.
+# Peers report the sequence number of the last record in their logs. Storing these numbers makes a commit about a sixth
+# slower, so they are stored at most once in this many commits.
 _PEER_SEQUENCE_INTERVAL = 64
 
 
@@ -88,7 +88,7 @@ class SqliteAcceptorLog(AcceptorLog):
             check_mark_belongs_to_node(data, read_mark(data.high_water), node_id)
             data.lock()
             undo.callback(data.unlock)
-            check_no_reset_pending(data)  # fails if replacing a damaged log was interrupted
+            check_no_reset_pending(data)  # fails if an earlier attempt to replace a damaged log was interrupted
             mark = read_mark(data.high_water)
             if mark is not None and not data.acceptor_db.exists():
                 raise LogIntegrityError(
@@ -129,13 +129,15 @@ class SqliteAcceptorLog(AcceptorLog):
         self.directory = data
         self._connection = connection
         self._high_water = high_water
-        self._peer_sequences_due_at = 0  # commit count at which the peer sequences are next stored
+        # The peers' log sequence numbers are next stored when `_commits` reaches this number.
+        self._peer_sequences_due_at = 0
 
         # A descriptor of the WAL, for syncing it. Closing a descriptor drops all of the process's POSIX locks on that
         # file, but that is harmless here, because SQLite takes no locks on the WAL file.
         self._wal_fd = os.open(data.acceptor_db_wal, os.O_RDWR)
         self._wal_bytes = 0  # estimated bytes written since the last attempt at a checkpoint
-        # Whether free pages were released. That forces a checkpoint, because only a checkpoint shrinks the file.
+        # Whether unused pages were removed from the database. If so, the next `sync` runs a checkpoint, because only a
+        # checkpoint shrinks the file.
         self._has_released_pages = False
         self._blocked_wal_bytes = 0  # estimated bytes that have piled up in the WAL because checkpoints were incomplete
 
@@ -210,7 +212,7 @@ class SqliteAcceptorLog(AcceptorLog):
         return LogStats(commits=self._commits, records=self._index.records, bytes_on_disk=size)
 
     def close(self) -> None:
-        """Store the record numbers that peers have reported, sync, close the files and unlock the directory.
+        """Store the peers' log sequence numbers, sync the log, close the files and unlock the directory.
 
         Calling this again has no effect.
         """
@@ -226,8 +228,8 @@ class SqliteAcceptorLog(AcceptorLog):
             if self._has_unstored_peer_sequences:
                 self._peer_sequences_due_at = self._commits
                 with suppress(DiskFull), self._transaction():
-                    # An empty transaction is enough, because `_transaction` itself stores the record numbers that the
-                    # peers have reported. If these numbers were lost, this node might not notice later that a peer has
+                    # An empty transaction is enough, because `_transaction` itself stores the sequence numbers that the
+                    # peers have reported. Without these numbers, this node might later fail to notice that a peer has
                     # lost records.
                     pass
             self._sync_wal()
@@ -301,7 +303,7 @@ class SqliteAcceptorLog(AcceptorLog):
     def _transaction(self) -> Iterator[None]:
         """Run the `with` block as a transaction.
 
-        From time to time, the transaction also stores the record numbers that peers have reported for their own logs.
+        From time to time, the transaction also stores the sequence numbers that peers have reported for their own logs.
 
         Raises:
             DiskFull: The transaction was rolled back, and later writes may succeed.
@@ -325,7 +327,10 @@ class SqliteAcceptorLog(AcceptorLog):
             self._peer_sequences_due_at = self._commits + _PEER_SEQUENCE_INTERVAL
 
     def _begin(self) -> None:
-        """Begin a write transaction. If another program holds the write lock, first move to a copy of the database."""
+        """Begin a write transaction.
+
+        If another program holds the write lock, first replace the database with a copy, and continue in the copy.
+        """
         try:
             self._connection.execute("BEGIN IMMEDIATE")
         except sqlite3.OperationalError as error:
@@ -415,7 +420,8 @@ class SqliteAcceptorLog(AcceptorLog):
             restart_wal(self._connection)
         except sqlite3.Error as error:
             if is_disk_full(error):
-                return  # The commit is durable in the WAL; a later write may raise DiskFull.
+                # The commits are still durable in the WAL, so leave it to a later write to report the full disk.
+                return
             raise self._write_error(error) from error
         finally:
             self._lock_checkpoints()

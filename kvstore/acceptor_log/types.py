@@ -79,9 +79,9 @@ class ClusterInfo:
 
     @property
     def created_at_ms(self) -> int:
-        """The cluster's creation time in Unix milliseconds, which is equal on all nodes.
+        """The cluster's creation time in Unix milliseconds, which is the same on all nodes.
 
-        It is the time at which the newest of the initial members' logs was created.
+        Each initial member created its log at a different time. This is the latest of those times.
         """
         newest_storage_id = max(self.storage_ids.values())
         return int.from_bytes(newest_storage_id[:STORAGE_ID_TIME_BYTES], "big")

@@ -119,7 +119,9 @@ class Backend(StateBackend, Protocol):
     """Notified when this node, as leader, applies slots or makes progress in sending a large message to a peer."""
 
     async def write(self, entry: Entry) -> Message:
-        """Propose `entry` and wait until this node has applied it. If cancelled, the entry may still be applied.
+        """Propose `entry` and wait until this node has applied it.
+
+        If the call is cancelled, the entry may still be applied.
 
         Returns:
             The state machine's response, which the caller may modify.

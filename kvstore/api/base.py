@@ -16,7 +16,7 @@ from kvstore.state.auth.access_control import AccessDenied
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 _GC_STEP_ROWS: Final = 1000  # compacted rows that are deleted in one step
-_GC_RETRY_S: Final = 0.02  # the delay before trying again when deleting is blocked
+_GC_RETRY_S: Final = 0.02  # how long to wait before retrying a garbage collection that is blocked
 
 
 class _Response(Protocol):
@@ -44,7 +44,7 @@ class Service:
 
     @cached_property
     def _no_leader_monitor(self) -> NoLeaderMonitor:
-        """The monitor that detects a lost leader. Streams with etcd's require-leader option fail when that happens."""
+        """The monitor that detects a lost leader, so that streams with etcd's require-leader option can fail."""
         return NoLeaderMonitor(self._backend, waits_for_election=True)
 
     async def authorize(self, request: Message, context: Context) -> None:

@@ -264,7 +264,7 @@ class ClientRequests:
         """Pass each of the replica's responses to the call or session that waits for it."""
         for response in responses:
             match response:
-                # The two most frequent responses capture no fields in their patterns, because capturing is slower.
+                # The patterns for the two most frequent responses capture no fields, because capturing is slower.
                 case WriteApplied():
                     result = response.result
                     # etcd's clients recognize only etcd's errors, so report an unknown outcome as `LeadershipLost`.

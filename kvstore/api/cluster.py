@@ -131,15 +131,15 @@ class ClusterService(Service):
         return fill_header(self._backend, MemberUpdateResponse(members=members))
 
     async def member_promote(self, request: MemberPromoteRequest, context: Context) -> MemberPromoteResponse:
-        """Turn a learner that has caught up into a voter."""
+        """Promote a learner to a voter. The learner must have caught up."""
         node_id = _parse_member_id(request.ID, context)
         members = await self._change_and_list(PromoteMember(node_id), context)
         return fill_header(self._backend, MemberPromoteResponse(members=members))
 
     async def finalize_upgrade(self, _request: UpgradeFinalizeRequest, context: Context) -> UpgradeFinalizeResponse:
-        """Raise the cluster version to the newest version that at least one member supports.
+        """Raise the cluster version to the newest version that a member supports, provided that all members support it.
 
-        If other members do not support that version, the change is refused with an error that lists those members.
+        Otherwise the change is refused with an error that lists the members that do not support that version.
         """
         listing = await self._carry_out(ListMembers(), context)
         newest_version = max(progress.version for progress in listing.progress)

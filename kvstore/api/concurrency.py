@@ -8,14 +8,14 @@ A waiter succeeds only after a linearizable read has found its key and no older 
 afterwards, so writes to other systems should carry a fencing token. The key's create revision (`LeaderKey.rev`) and the
 response's `header.revision` both increase from one holder to the next; either can serve as the token.
 
-A call that fails or is cancelled must not leave its key in the queue, so a background task, the *cleanup*, deletes the
-key. The cleanup uses `INTERNAL_PRINCIPAL`, the node's own principal, because the caller may have lost access.
+When a call fails or is cancelled, a background task, the *cleanup*, normally deletes its key from the queue. The
+cleanup uses `INTERNAL_PRINCIPAL`, the node's own principal, because the caller may have lost access.
 
-Calls with the same name and lease, such as a call and its retry, share one key. So when a call fails, an earlier call
-may hold the lock through the same key, and the cleanup must not delete that key. A call is the key's *sole user* if no
-earlier call wrote the key, or if all earlier calls that wrote it are known to have failed. If the failed call is the
-sole user, no earlier call can hold the lock, so deleting the key is safe. Otherwise the cleanup leaves the key in place
-if it is the oldest in its queue.
+There is an exception, because calls with the same name and lease, such as a call and its retry, share one key. When a
+call fails, an earlier call may hold the lock through the same key, and the cleanup must not delete that key. A call is
+the key's *sole user* if no earlier call wrote the key, or if all earlier calls that wrote it are known to have failed.
+If the failed call is the sole user, no earlier call can hold the lock, so deleting the key is safe. Otherwise the
+cleanup leaves the key in place if it is the oldest in its queue.
 """
 
 import asyncio
@@ -170,8 +170,8 @@ class WaitQueues(Service):
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         """Enqueue a key and wait until it is the oldest in its queue.
 
-        If the call fails or is cancelled, the key is deleted as soon as the cluster accepts writes. The key stays if an
-        earlier call with the same lease may be holding the lock through it.
+        If the call fails or is cancelled, the key is normally deleted, as soon as the cluster accepts writes. The
+        exception is a key through which an earlier call with the same lease may be holding the lock.
 
         Args:
             name: Name of the lock or election.
@@ -204,7 +204,7 @@ class WaitQueues(Service):
     async def _wait_with_implicit_lease(
         self, name: bytes, grant: LeaseGrantRequest, value: bytes, context: Context
     ) -> tuple[LeaderKey, ResponseHeader]:
-        """Wait with a new lease, which this node renews during the wait and once more when the wait succeeds."""
+        """Grant a lease and wait in the queue. This node renews the lease during the wait, and again on success."""
         granted = await self._leases.grant(grant, context)
         lease = granted.ID
         renewer = asyncio.create_task(self._keep_alive(lease))
@@ -231,7 +231,10 @@ class WaitQueues(Service):
                 await self._with_deadline(self._backend.keep_alive([lease]), Context())
 
     async def _wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
-        """Enqueue a key with an existing lease and wait until no older key is left. On failure, start a cleanup."""
+        """Enqueue a key under a lease that already exists, and wait until no older key is left.
+
+        If the wait fails, start a task that removes the key from the queue.
+        """
         entry = await self._with_deadline(self._enqueue_or_undo(name, lease, value, context), context)
         try:
             while True:
@@ -368,9 +371,10 @@ class WaitQueues(Service):
         if is_sole_user:
             self._pending_deletes.add(pending_delete)
 
-        # Deletions go through the write window to limit their memory: many calls can fail at once, and each deletion is
-        # copied several times on its way through the log. A node that cannot apply the log bypasses the window. Such a
-        # node would never see a deletion finish, so the deletion would keep its place in the window forever.
+        # Deletions go through the write window, to limit the memory that they use: many calls can fail at once, and
+        # each deletion is copied several times on its way through the log. If this node cannot apply the log, the
+        # deletion bypasses the window. The node would never see it finish, so it would keep its place in the window
+        # forever.
         account = UNMETERED if self._backend.cannot_apply else account
         window = account.scheduler.writes
         units = write_units(1, 4 * len(entry.leader_key.key))
@@ -393,8 +397,8 @@ class WaitQueues(Service):
 def _deletion(entry: _QueueEntry, *, unless_oldest: bool) -> Entry:
     """Return a transaction that deletes a waiter's key, provided that no later call has overwritten the key.
 
-    With `unless_oldest`, the transaction does not delete the key either if it is the oldest in its queue. The oldest
-    key holds the lock, possibly for an earlier call with the same lease.
+    With `unless_oldest`, the transaction also leaves the key in place if it is the oldest in its queue. The oldest key
+    holds the lock, possibly for an earlier call with the same lease.
     """
     key = entry.leader_key.key
     queue = _queue_range(entry.leader_key.name)

@@ -1,7 +1,10 @@
 """The History service, which is kvstore's own addition to etcd's API.
 
-It answers three questions: when and by whom a key was changed (the change's *stamp*), which revision was current at a
-given time, and how much space the keys under a prefix and their history take.
+It answers three questions:
+
+- When and by whom was a key changed? This is the change's *stamp*.
+- Which revision was current at a given time?
+- How much space do the keys under a prefix take, and how much does their history take?
 
 The private methods are generators that yield the cost of each step in work units. `ReadPacer` runs them in slices, so
 that a long answer does not hold up other requests.
@@ -61,8 +64,8 @@ class HistoryService(Service):
         now_ms = self._backend.time_ms()
         origin_ms = now_ms if request.is_relative else 0
         time_ms = min(origin_ms + request.time_ms, 2**63 - 1)
-        # The leader writes the stamps, and its time may be a little ahead of this node's time. The newest stamp must
-        # not count as being in the future.
+        # The times in the stamps come from the leader, whose clock may be a little ahead of this node's clock. The
+        # newest stamp must not count as being in the future.
         now_ms = max(now_ms, store.stamps.time_ms)
         return RevisionAtResponse(
             header=self._header(),

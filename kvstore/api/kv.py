@@ -1,8 +1,7 @@
 """etcd's KV service. `kvstore.api.pipeline` checks and executes its reads and writes.
 
-`range_group` and `put_group` serve a whole group of unary calls at once. The simplest and most frequent requests are
-gets of one key and plain puts. These two methods merge such requests, so that the pipeline can handle many of them
-together.
+The simplest and most frequent requests are plain puts and gets of one key. `put_group` and `range_group`, which serve a
+whole group of unary calls at once, merge such requests so that the pipeline can handle many of them together.
 """
 
 from collections import deque
@@ -116,7 +115,7 @@ class KvService(Service):
 
         read_page = partial(self._reads.read_page, request, _STREAM_PAGE_BYTES, context)
         page = await read_page()
-        # Unlike in a Range response, a page's `count` covers only the keys in that page.
+        # A page's `count` covers only the keys in that page, whereas a Range response counts the whole range.
         revision = page.header.revision
         count = page.count
         if request.revision <= 0:

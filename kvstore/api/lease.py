@@ -38,8 +38,8 @@ PENDING_RENEWALS_MAX: Final = 4096
 """The node stops reading from a keep-alive stream while this many of the stream's requests are unanswered."""
 _ORDERING_TIMEOUT_S: Final = 0.25
 """How long finished renewals wait for an earlier renewal on their stream before they are answered out of order."""
-# The time that a client is allowed for moving to another node when this node stops. It is ample even if many clients
-# move at once.
+# How long a client is assumed to need to move to another node when this node stops. The time is ample even if many
+# clients move at once.
 _MOVE_S: Final = 10.0
 _JUST_RENEWED_S: Final = 0.3
 # `_RenewalLoopDetector` recognizes a client that sends each renewal as soon as the previous one is answered. It reports
@@ -108,9 +108,10 @@ class LeaseService(Service):
     async def _authorize_leases(
         self, lease_ids: Callable[[], Iterable[int]], context: Context, *, read: bool = False
     ) -> None:
-        """Deny access unless the caller may write all keys of the leases, or read them if `read` is set.
+        """Deny access unless the caller may write all keys of the leases. With `read`, require read access instead.
 
-        `lease_ids` is a function because a failed check is repeated after the node has caught up with the leader.
+        `lease_ids` is a function so that the ids can be iterated again: a failed check is repeated after the node has
+        caught up with the leader.
         """
 
         def check() -> Resumable[None]:
@@ -327,9 +328,9 @@ class _RenewalStream:
         lease_ids = [self._pending[number] for number in numbers]
         self._detector.on_started(self._loop.time())
         # An urgent renewal does not wait to share a slot with other renewals. That matters to a client that renews its
-        # leases one after another, because the waits would add up. `_detector` recognizes such a client, but not if the
-        # client opens a new stream for each renewal, on different connections and nodes. So the first renewal of a
-        # stream is always urgent.
+        # leases one after another, because the waits would add up. `_detector` recognizes such a client only within one
+        # connection. It misses a client that sends each renewal on a new stream to a different node. To cover that
+        # case, the first renewal of a stream is always urgent.
         is_urgent = numbers[0] == 0 or self._detector.is_loop
         try:
             renewing = asyncio.ensure_future(self._backend.keep_alive(lease_ids, is_urgent=is_urgent))

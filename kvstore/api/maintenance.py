@@ -100,7 +100,7 @@ class MaintenanceService(Service):
         self._hashing = asyncio.Lock()
 
     async def status(self, request: StatusRequest, context: Context) -> StatusResponse:
-        """Return the local status, which needs no leader. Paxos slots are reported as Raft indexes."""
+        """Return this node's status. The call needs no leader. Paxos slots are reported as Raft indexes."""
         if not request.with_caller:
             return self._status(request, context)
         # Logins are replicated through the log, so a lagging node may not know the caller's token yet.
@@ -138,7 +138,7 @@ class MaintenanceService(Service):
         return response
 
     def _describe_caller(self, caller: CallerDetails, context: Context) -> None:
-        """Fill in the calling user's name and readable key ranges, which are an extension to etcd's API."""
+        """Fill in the calling user's name and readable key ranges. etcd's API does not have these fields."""
         auth = self._backend.store.auth
         caller.user = context.user if auth.is_enabled else ""
         for start, end in auth.permissions(context.principal).readable:
@@ -160,7 +160,7 @@ class MaintenanceService(Service):
         return response
 
     async def defragment(self, _request: DefragmentRequest, context: Context) -> DefragmentResponse:
-        """Free the space of this node's compacted history now. Otherwise the node does so in the background."""
+        """Free the space of this node's compacted history now, instead of leaving that to the background work."""
         await self._delete_compacted_rows(context, and_vacuum=True)
         return DefragmentResponse()
 
@@ -204,7 +204,7 @@ class MaintenanceService(Service):
     async def snapshot(
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
     ) -> AsyncIterator[SnapshotResponse]:
-        """Stream a backup that includes at least the header's revision. `remaining_bytes` is an estimate."""
+        """Stream a backup whose revision is at least the revision in the header. `remaining_bytes` is an estimate."""
         await self._catch_up_for_backup(context)
         await context.account.wait_until(context.account.can_build_large_response)
 
@@ -239,7 +239,7 @@ class MaintenanceService(Service):
         return fill_header(self._backend, page)
 
     async def move_leader(self, request: MoveLeaderRequest, context: Context) -> MoveLeaderResponse:
-        """Transfer leadership to another voter and wait until it leads. Must be sent to the current leader.
+        """Transfer leadership to another voter and wait until that voter leads. Only the leader accepts this call.
 
         Raises:
             ApiError: If this node does not lead, the target is not a voter or cannot lead, or the transfer times out.

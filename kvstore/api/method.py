@@ -44,12 +44,12 @@ class Policy(Enum):
     PUBLIC = auto()
     """Anyone who can connect."""
     USER = auto()
-    """Any authenticated user. Access to keys also requires a permission for them."""
+    """Any authenticated user. To access keys, the user also needs a permission for those keys."""
     LOCAL_USER = auto()
     """Like `USER`, but the call does not wait until the node has caught up after its start.
 
-    The login is therefore checked against a state that may be stale. A method with this policy must reveal no more than
-    the metrics do, which need no login.
+    The login is therefore checked against a state that may be stale. So a method with this policy must reveal no more
+    than the metrics, which anyone can read without a login.
     """
     USER_OR_PEER = auto()
     """Any authenticated user, or a node that presents its peer TLS certificate, as it does to join the cluster."""
@@ -106,7 +106,7 @@ class Context:
     wait_for_buffer: Callable[[], Awaitable[None]] | None = None
 
     def for_request(self) -> "Context":
-        """Return a context for requests within this stream, without the stream's timeout, metadata and policy."""
+        """Return a context for the requests within this stream. It omits the stream's timeout, metadata and policy."""
         return Context(
             caller=self.caller,
             account=self.account,

@@ -21,7 +21,7 @@ from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Res
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
 # The *allowance*: the memory that one caller's unfinished reads may use together, in work units.
 _READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT
-_ALLOWANCE_DIVISOR: Final = 8  # the allowance is at most the node's memory limit divided by this
+_ALLOWANCE_DIVISOR: Final = 8  # the allowance is also limited to 1/8 of the node's memory limit
 
 _CHEAP_UNITS: Final = 64  # the most work units that `result_if_cheap` spends
 
@@ -75,9 +75,9 @@ async def run_in_slices(work: Resumable[T], account: Account) -> T:
     with closing(work):
         try:
             while True:
-                # Pause after a number of work units, too. For an account that is exempt from charging, such as the
-                # node's own, `is_slice_over` is never true, so the work would otherwise never pause. Unlike the clock,
-                # work units are also deterministic.
+                # Pause when the slice is over, or after a fixed number of work units. The second rule is needed for an
+                # account that is exempt from charging, such as the node's own, because `is_slice_over` is never true
+                # for it. Unlike the clock, work units are also deterministic.
                 if units >= WORK_PER_ITERATION or account.is_slice_over():
                     units = 0
                     if account.is_exempt:
@@ -144,7 +144,7 @@ class ReadPacer:
 
 
 def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None) -> Resumable[T]:
-    """Run `work`, and charge `account` for its memory. The work units give an upper bound on that memory.
+    """Run `work`, and charge `account` for the memory that it uses. Its work units give an upper bound on that memory.
 
     `allowance` is the memory that the caller's unfinished reads share (see `ReadPacer.run`). Pass None for a read that
     has already been restarted, so that it is not restarted again.
@@ -174,8 +174,8 @@ def _counted(work: Resumable[T], account: Account, allowance: _Allowance | None)
                     if allowance.is_exceeded_by_one_read:
                         raise _ReadMemoryFull
 
-                    # One read at a time may exceed the caller's memory allowance, and none does now. Let this read
-                    # exceed it, and stop counting the read's memory against the allowance.
+                    # One read at a time may exceed the caller's memory allowance. No other read is exceeding it, so
+                    # this read may. From now on, its memory does not count against the allowance.
                     allowance.used_units -= shared_units
                     shared_units = 0
                     exceeded_allowance = allowance

@@ -138,7 +138,7 @@ class Gets(ABC):
         return [self.pop(0) for _ in range(len(self.keys))]
 
 
-# No step modifies the next three types. They are not frozen only because frozen dataclasses are slower to create.
+# No step modifies the next three types. They could be frozen, but frozen dataclasses are slower to create.
 
 
 @dataclass(slots=True, eq=False)
@@ -191,8 +191,8 @@ class MeasuredWrite(Generic[RequestT]):
 class DirectRequest(Request[MessageT_co]):
     """A request that a handler passes through the pipeline itself. The handler then calls `take_response`.
 
-    `answer` does not write a denial to the audit log. `take_response` raises the denial, and `AuthInterceptor` records
-    every denial that is raised.
+    `answer` need not write a denial to the audit log, because `take_response` raises the denial, and `AuthInterceptor`
+    records every denial that is raised.
     """
 
     def __init__(self, message: MessageT_co, context: Context) -> None:

@@ -136,9 +136,9 @@ class Deadlines:
     The alternative is an `asyncio.timeout` for each call, and a second timer to extend that timeout. A single get would
     then need about 10 % more CPU time. With the shared timer, a call may time out up to `DEADLINE_CHECK_S` late.
 
-    The timer fires every `DEADLINE_CHECK_S` only while a call is near its deadline, and not whenever a call is waiting.
-    On a node with many idle clients, some lease renewal is always waiting, so the timer would otherwise fire
-    constantly.
+    While a call is near its deadline, the timer fires every `DEADLINE_CHECK_S`. At other times, it sleeps until some
+    call gets near its deadline. It must not fire at that short interval whenever a call is waiting, because on a node
+    with many idle clients, some lease renewal is always waiting.
 
     Args:
         timeout_s: The server's own timeout. It is suspended while the node is busy, and for `_BUSY_GRACE_S` afterwards.
@@ -147,9 +147,9 @@ class Deadlines:
 
     def __init__(self, timeout_s: float, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._timeout_s = timeout_s
-        # The age of a call at which the timer starts to check it for the server's timeout. The checks start
-        # `_BUSY_GRACE_S` before that timeout. If the node is busy at any time in that final period, the timeout must be
-        # extended, and only a check can notice that the node is busy.
+        # How old a call must be before the timer starts checking whether it has reached the server's timeout. The
+        # checks start `_BUSY_GRACE_S` early, because the timeout must be extended if the node is busy at any time in
+        # that final period. Only a check can notice that the node is busy.
         self._unchecked_s = timeout_s - _BUSY_GRACE_S
         self._is_busy = is_busy
         self._busy_until = 0.0  # the server's timeout is suspended until this loop time

@@ -61,7 +61,7 @@ TURN_S: Final = 0.025
 If the slices have not run for a while, because the node was idle or waited for the disk, a turn can last twice as long.
 """
 SLICE_S: Final = 0.005
-"""The length at which a slice should end."""
+"""How long a slice may run before it should yield to the event loop."""
 TASK_BYTES: Final = 6 << 10
 """The approximate memory of a task that serves one call, including its stack frames, futures and context."""
 
@@ -351,19 +351,20 @@ class Account(_Branch):
             branch.used_s += seconds
             start = max(branch.tag, group.clock - SLICE_S)
             branch.tag = start + seconds
-            # While children wait, the clock advances by an equal share: the time divided by the number of competing
-            # children. A new connection takes the clock as its tag. So if the clock stood still, one new connection
-            # after another could go ahead of the older connections, and starve them.
+            # While children are waiting, the clock advances by one child's fair share: `seconds` divided by the number
+            # of competing children. The clock must advance because a new connection takes the clock as its tag. If the
+            # clock stood still, one new connection after another could go ahead of the older connections, and starve
+            # them.
             if group.queue:
                 group.clock += seconds / (len(group.queue) + 1)
             elif start > group.clock:  # nobody is waiting, so this time was not at anybody's expense
                 group.clock = start
             branch = group
         if self.is_closed and self.parent is not None:
-            # Give a closed account the maximum credit, so that its tasks go first. There are two kinds of closed
-            # account. The tasks of a closed connection should go first because they hold memory that is no longer
-            # counted. The tasks of a shared account (`Scheduler.shared_account`) should go first because they serve
-            # many calls.
+            # Give a closed account the maximum credit, so that its tasks go first. A closed account belongs to a closed
+            # connection, or it is a shared account (`Scheduler.shared_account`). The tasks of a closed connection
+            # should go first because they hold memory that is no longer counted. The tasks of a shared account should
+            # go first because they serve many calls.
             #
             # Less credit would not be enough. A nearly idle connection has almost the maximum credit, and would go
             # ahead of these tasks whenever it had work.
@@ -392,9 +393,10 @@ class Account(_Branch):
             self._memory.measure()
 
     def note_transfers(self, *, unsent_bytes: int, reserved_bytes: int) -> None:
-        """Record how many bytes the client has yet to read, and reserve memory for the bytes that it has yet to send.
+        """Record the connection's unfinished responses and uploads, and reserve memory for the uploads.
 
-        A decrease in either number counts as progress of the client.
+        `unsent_bytes` is how much the client has yet to read, and `reserved_bytes` is how much the client has yet to
+        send. A decrease in either number counts as progress of the client.
         """
         if unsent_bytes < self.unsent_bytes or reserved_bytes < self.reserved_bytes:
             self._memory.awaited_since.pop(self, None)
@@ -681,7 +683,7 @@ class Scheduler:
         return self.root.held_bytes
 
     def callers(self) -> list[CallerUsage]:
-        """List the callers that have a connection, and the callers that most recently lost their last connection."""
+        """List the callers that have a connection, and also the callers that have most recently disconnected."""
         now = self.clock()
         return [
             CallerUsage(
@@ -741,7 +743,7 @@ class Scheduler:
     def retire_if_idle(self, group: Group) -> None:
         """Mark a group as idle if it has no connections.
 
-        An idle group is not deleted at once, or a caller could erase the record of its used time (its tag) by
+        An idle group is not deleted at once. If it were, a caller could erase the record of its used time (its tag) by
         reconnecting. The `_IDLE_CALLERS_MAX` most recent idle groups are kept.
         """
         if not group.connections:
@@ -786,7 +788,7 @@ class Scheduler:
             group = branch.parent
 
     def _start_pause(self) -> None:
-        """Leave the event loop to consensus and peers.
+        """Start a pause, which leaves the event loop free for consensus and peers.
 
         During the pause, the connections that have used less than their share may together run for `SLICE_S`.
         """
@@ -838,8 +840,8 @@ class MemoryLimit:
         caller_count: The number of callers that hold memory, or 1 if the node is not under pressure.
         share_bytes: Each caller's fair share of the memory.
         responses_may_exceed_limit: Whether large responses may be built although callers hold more than the limit. This
-            is allowed if the memory is held by something other than unread responses, such as watches or requests that
-            wait for their answer.
+            is allowed while the connections with unread responses hold less than the fraction `IN_TRANSIT` of the
+            limit. Waiting for clients to read their responses would then free little memory.
         overcommit_bytes: The amount by which the limit is temporarily raised to break a deadlock, in which tasks wait
             for memory and no work in progress would free any.
         awaited_since: For each connection whose client has something to read or to send, the time of the client's last
@@ -953,8 +955,9 @@ class MemoryLimit:
     def _note_input_progress(self, blocked: set[Account], *, has_woken: bool) -> None:
         """Restart the timer that measures how long input has been stuck, unless input is still stuck.
 
-        `blocked` holds the connections that the node has stopped reading for lack of memory. Input is not stuck if
-        there are none. It is not stuck either if a waiting task has just been woken and the node is within its limit.
+        `blocked` is the set of connections that the node has stopped reading for lack of memory. The timer restarts if
+        that set is empty. It also restarts if a waiting task has just been woken and the node is within its memory
+        limit.
         """
         has_found_room = has_woken and not self._is_full()
         if not blocked or has_found_room:

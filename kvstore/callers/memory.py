@@ -37,10 +37,12 @@ class ProcessMemory(NamedTuple):
 class MemoryGauge:
     """Compares the growth of a process with the memory that the accounts have declared.
 
+    The *growth* is the resident size of the process minus the *baseline*, an estimate of the node's own memory.
+
     Attributes:
         usable_bytes: The limit, minus headroom for the memory that may be allocated before the next measurement.
-        precision_bytes: How far the baseline may rise in a second. It is also the smallest increase in declared memory
-            for which `Account.hold` measures the process again.
+        precision_bytes: How far the baseline may rise in a second. Also, `Account.hold` measures the process again once
+            the declared memory has increased by more than this.
         missed_bytes: How far the growth exceeded the declared memory at the last measurement.
     """
 

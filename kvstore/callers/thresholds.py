@@ -14,8 +14,9 @@ thresholds, so that a full node keeps making progress. Each predicate in the tab
 | 9/8       | PARSING   | parsing large requests                                      | can_parse_large_request  |
 | 5/4       | RESPONSES | large responses and events (replaces `FULL`; see below)     | can_build_large_response |
 
-`RESPONSES` replaces `FULL` for large responses while the memory is held by watches, requests or anything else that is
-not an unread response.
+Large responses normally wait at `FULL`, until clients free memory by reading earlier responses. That does not help if
+the connections with unread responses hold less than 1/8 of the limit (`IN_TRANSIT`), for example because watches hold
+the memory. In that case, large responses wait only at the higher threshold `RESPONSES`.
 
 Two more thresholds govern what the node does when waiting does not help:
 
@@ -53,12 +54,13 @@ RESERVE: Final = 1.0
 # can send the responses.
 WINDOW_UPDATES: Final = 1 / 4
 
-# Above `PRESSURE`, one connection's unread responses may take this fraction of the free memory.
+# Once callers hold more than `PRESSURE` times the limit, one connection's unread responses may take at most this
+# fraction of the free memory.
 UNREAD_RESPONSES: Final = 1 / 64
 
-# If the connections with unfinished uploads or unread responses hold this fraction of the limit, finishing those
-# transfers will free memory. The node therefore waits for the transfers, instead of allowing callers to exceed the
-# limit.
+# If the connections with unfinished uploads or unread responses hold at least this fraction of the limit, the node
+# expects those transfers to free enough memory. It then waits for the transfers, instead of allowing callers to exceed
+# the limit.
 IN_TRANSIT: Final = 1 / 8
 
 # Memory that no account has declared lowers the limit, but never below this fraction of the configured limit. There is

@@ -107,9 +107,9 @@ class WriteWindow:
         self._units = 0  # the write units in flight, of all callers
         self._apply_s = 0.0  # the running total of the time spent on applying
         self._arrivals = itertools.count()
-        # The time spent on applying per write unit, as a running total. Each period of applying adds its duration
-        # divided by the write units then in flight. For example, if this total grows by 1 ms while a ticket of 5 write
-        # units is in the window, the ticket's account is charged 5 ms.
+        # A running total of the time spent applying commands, per write unit. Each time the node applies commands, this
+        # grows by the time taken, divided by the number of write units in flight. For example, if this total grows by 1
+        # ms while a ticket of 5 write units is in the window, the ticket's account is charged 5 ms.
         self._unit_s = 0.0
 
     @property
@@ -154,7 +154,8 @@ class WriteWindow:
     def leave(self, ticket: Ticket, *, is_applied: bool) -> None:
         """Free the ticket's place in the window, and admit the same caller's waiting writes that now fit.
 
-        The ticket's account is charged its part of the time that the node has spent on applying since admission.
+        The ticket's account is charged for its share of the time that the node has spent applying commands since the
+        ticket was issued.
         """
         caller = ticket.caller
         if caller is None:  # an exempt account
@@ -182,7 +183,7 @@ class WriteWindow:
             self._reserved.pop(caller, None)
 
     def charge(self, apply_s: float) -> None:
-        """Divide time that the node spent on applying among the writes in flight."""
+        """Divide `apply_s`, time that the node spent applying commands, among the writes in flight."""
         self._apply_s += apply_s
         if self._units:
             self._unit_s += apply_s / self._units
@@ -195,9 +196,9 @@ class WriteWindow:
     def _measure_latency(self, ticket: Ticket) -> None:
         """Resize the window if the ticket's writes were the fastest so far."""
         latency_s = self._clock() - ticket.entered_at
-        # A write that took long because the node was busy applying says nothing about the network, and must not widen
-        # the window. Only the first measurement can widen the window, so only it needs this check. A later measurement
-        # counts only if its latency is lower, which narrows the window.
+        # A write that took long because the node was busy applying commands says nothing about the network, and must
+        # not widen the window. Only the first measurement needs this check. A later measurement counts only if its
+        # latency is lower, so it can never widen the window.
         was_busy = self._apply_s - ticket.apply_s_at_entry > latency_s / 4
         if was_busy and self._latency_min_s == math.inf:
             return

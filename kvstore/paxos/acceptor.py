@@ -109,7 +109,7 @@ class Acceptor:
             self._barrier.record(PromiseRecord(ballot))
 
     def _must_abstain(self, message: Accept, stored: AcceptedValue | None, decided_end: Slot) -> bool:
-        """Return whether to ignore an Accept that the promise allows. Not voting is always safe (§2.2)."""
+        """Return whether to ignore an Accept although its ballot is high enough. Not voting is always safe (§2.2)."""
         # Slots below `first_slot` are already decided and have been deleted from the log. Slots far ahead of
         # `decided_end` are refused too. Every vote stays in memory until its slot is decided, so without this limit the
         # memory use of a lagging node would grow without bound.
@@ -118,7 +118,8 @@ class Acceptor:
         # A vote must not overwrite a decided value. The promise alone does not prevent that, because the value may have
         # been chosen in a higher ballot that this node never promised.
         if stored is None:
-            # If the slot is decided, its value has been evicted from memory and cannot be compared, so abstain.
+            # If the slot is already decided, its value has been evicted from memory. This node then cannot check that
+            # the Accept has the same value, so it abstains.
             return message.slot < decided_end
         # The stored value must not change if it is known to be chosen (learned or decided), or if it was accepted in
         # this same ballot. A proposer normally sends only one value per slot and ballot. But if its disk was rolled

@@ -105,7 +105,10 @@ class CatchUpScheduler:
                 self._empty_responses = 0
 
     def next_peer_to_poll(self, peers: tuple[AcceptorId, ...]) -> AcceptorId | None:
-        """Return the next peer, round-robin, to query when no slots are known to be missing."""
+        """Return the next peer to ask for new slots, in round-robin order.
+
+        This is used when no slots are known to be missing.
+        """
         # A non-voter that hears from no leader polls its peers to find out whether it has been promoted.
         self._rotate_source(peers)
         return self._source

@@ -1,7 +1,8 @@
-"""The configuration that kvstore's server uses, which adds addresses and other details to the list of members.
+"""The configuration that kvstore's server uses: the list of members, plus their addresses and other details.
 
-The algorithm never imports this module: it carries a subclass of `Configuration` through the log unchanged. The class
-is here because the acceptor log, the replica and the peer transport all need it.
+The Paxos algorithm never imports this module. The algorithm knows only the base class `Configuration`, and carries
+instances of any subclass through the log unchanged. `ClusterConfiguration` is in this package because the acceptor log,
+the replica and the peer transport all need it.
 """
 
 from collections.abc import Mapping

@@ -79,19 +79,20 @@ class ConfigurationSchedule:
         return self._entries[-1]
 
     def drop_superseded(self, decided_end: Slot) -> None:
-        """Drop configurations that are no longer active."""
+        """Drop the configurations that apply only to slots below `decided_end`."""
         while len(self._entries) > 1 and self._entries[1].from_slot <= decided_end:
             del self._entries[0]
 
     def is_joint_quorum(self, decided_end: Slot, nodes: Collection[AcceptorId]) -> bool:
-        """Return whether `nodes` include a majority of every active configuration."""
+        """Return whether `nodes` include a majority of every configuration that applies to a slot ≥ `decided_end`."""
         return all(is_quorum(configuration, nodes) for configuration in self.active(decided_end))
 
     def highest_reached_by_quorum(self, decided_end: Slot, values: Mapping[AcceptorId, float]) -> float:
-        """Return the highest number that a joint quorum of the voters has reached or exceeded in `values`.
+        """Return the highest number that a quorum of the voters has reached or exceeded in `values`.
 
         For three voters with values 5, 7 and 9, the result is 7, because two of the three have at least 7. A voter
-        missing from `values` counts as -inf.
+        missing from `values` counts as -inf. If several configurations apply to the undecided slots, a quorum of each
+        must have reached the number.
         """
         floors = []
         for configuration in self.active(decided_end):
@@ -100,11 +101,11 @@ class ConfigurationSchedule:
         return min(floors)
 
     def members_of_undecided_slots(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
-        """Return the voters and learners of all active configurations."""
+        """Return the voters and learners of all configurations that apply to slots ≥ `decided_end`."""
         return tuple(dict.fromkeys([m for c in self.active(decided_end) for m in c.members]))
 
     def voters_of_undecided_slots(self, decided_end: Slot) -> tuple[AcceptorId, ...]:
-        """Return the voters of all active configurations."""
+        """Return the voters of all configurations that apply to slots ≥ `decided_end`."""
         return tuple(dict.fromkeys(v for c in self.active(decided_end) for v in c.voters))
 
     def entries(self) -> tuple[EffectiveConfiguration, ...]:

@@ -143,13 +143,14 @@ class Paxos:
     def propose(self, value: bytes | Value, now: float, *, awaited_by: tuple[AcceptorId, ...] = ()) -> ProposalId:
         """Propose `value` in the next free slot.
 
-        Values must be unique: if equal bytes are decided in the slot, they count as this proposal. If the value is a
-        `Configuration`, it takes effect `reconfig_delay_slots` slots after the slot in which it is decided.
+        Values must be unique, because this node recognizes its proposal by comparing the decided value with `value`. If
+        the value is a `Configuration`, it takes effect `reconfig_delay_slots` slots after the slot in which it is
+        decided.
 
         `awaited_by` lists the followers whose clients are waiting for this value. If such a follower and the leader
         form a quorum, the leader sends its own vote to the follower, which can then decide the slot a round trip sooner
-        (see `shared_votes`). Otherwise the leader announces the decision as soon as it is made, without waiting for
-        `announce_delay_s`.
+        (see `shared_votes`). If the two do not form a quorum, the leader announces the decision as soon as it is made,
+        without waiting for `announce_delay_s`.
 
         Returns:
             An id that later appears in `Effects.decided` or `Effects.proposals_lost`.
@@ -504,7 +505,7 @@ class Paxos:
             self._outbox.send(source, CatchUp(learned_end, missing, self._catch_up.window.bytes))
 
     def _on_sign_of_life(self, peer: AcceptorId) -> None:
-        """Count `peer` as alive and postpone any election timeout that waits for it.
+        """Count `peer` as alive, and postpone the election timeout if this node is waiting to hear from `peer`.
 
         This is called while a large message to or from `peer` is in transit, which delays the usual messages.
         """

@@ -16,10 +16,10 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig
 class FailureDetector:
     """Counts a peer as alive for one election timeout after each sign of life.
 
-    There are two signs of life. One is a message that a leader and its follower exchange in the current ballot. The
-    other is part of a large message that is still arriving. Other messages do not count, because they do not show that
-    the peer still leads or follows. For example, a PreVote may come from a leader that has been deposed, or from a
-    follower that no longer hears the leader.
+    There are two signs of life: a message between a leader and its follower in the current ballot, and the arrival of
+    any part of a large message. Other messages do not count, because they do not show that the peer still leads or
+    follows. For example, a PreVote may come from a leader that has been deposed, or from a follower that no longer
+    hears the leader.
 
     The detector uses the configured election timeout, and does not adapt it to the round-trip time. High latency delays
     all heartbeats alike, so the gaps between them stay the same.
@@ -144,9 +144,9 @@ class Election:
 
     def follow(self, ballot: Ballot, now: float) -> None:
         """Follow the leader of `ballot`, unless a leader with a higher ballot is still live."""
-        # This can switch from a silent leader to a leader with a lower ballot. That is safe: the caller has checked
-        # that `ballot` is not below the promised ballot, and following a leader does not change what this node has
-        # promised.
+        # This node may switch here from a silent leader to a leader with a lower ballot. That is safe: the caller has
+        # checked that `ballot` is not below the promised ballot, and following a leader does not change what this node
+        # has promised.
         if ballot >= self.ballot or not self.has_live_leader(now):
             if self.leader is None or ballot != self.ballot:
                 self.set_leader(ballot.acceptor_id, ballot)
@@ -156,7 +156,7 @@ class Election:
             self.restart_timer(Delay.LEADER_HEARD, now)
 
     def on_leader_disconnected(self, now: float) -> None:
-        """Stop counting the leader as alive, and bring the next pre-vote forward."""
+        """Stop counting the leader as alive, and shorten the wait for the next pre-vote."""
         assert self.leader is not None
         self.detector.suspect(self.leader)
         self.deadline = min(self.deadline, now + self._draw_s(Delay.LEADER_DISCONNECTED))
@@ -177,7 +177,7 @@ class Election:
         return self.pre_vote_id
 
     def record_pre_vote(self, acceptor_id: AcceptorId, pre_vote_id: int) -> bool:
-        """Count a peer's grant. Return False if that pre-vote is no longer running."""
+        """Record that a peer has granted this node's pre-vote. Return False if that pre-vote is no longer running."""
         if pre_vote_id != self.pre_vote_id or self.pre_votes is None:
             return False
         self.pre_votes[acceptor_id] = None

@@ -66,7 +66,10 @@ class Follower:
             self._election.restart_timer(Delay.CAMPAIGN, now)
 
     def follow(self, sender: AcceptorId, message: Accept | Heartbeat, now: float) -> None:
-        """Follow a leader whose ballot is not below the promise, and learn which slots it has decided."""
+        """Follow `sender` as the leader, and learn which slots it has decided.
+
+        The ballot of `message` must be at least the ballot that this node has promised.
+        """
         self._proposer.step_down_if_preempted(message.ballot, now)
         self._election.follow(message.ballot, now)
         self._announced = message.ballot, message.decided_end
@@ -103,7 +106,7 @@ class Follower:
 
     def on_pre_vote(self, sender: AcceptorId, message: PreVote, now: float) -> None:
         """Reply whether this node has a live leader."""
-        # A PreVote from the presumed leader means that it has stepped down.
+        # If the presumed leader itself sends a PreVote, it must have stepped down.
         has_live_leader = self._proposer.role is Role.LEADER or (
             self._election.leader != sender and self._election.has_live_leader(now)
         )

@@ -145,7 +145,8 @@ class Learner:
         """Return how many consecutive slots to fetch from a peer, starting at `learned_end`.
 
         The count stops at `end`, and never exceeds `page_entries_max`. It also stops at a slot whose value this node
-        already has, because it has learned the value or has accepted it in `ballot`, the current leader's ballot.
+        already has. This node has a value if it has learned the value, or has accepted it in `ballot`, the current
+        leader's ballot.
         """
         start = self.learned_end
         end = Slot(min(end, start + self._config.page_entries_max))
@@ -176,12 +177,12 @@ class Learner:
         """Answer a peer's request for decided slots.
 
         Returns:
-            The first of those slots, as many as fit in a message, if they are in memory; a `LogRead` if the caller must
-            read them from disk; or a `SnapshotOffer` if the log no longer has them.
+            `Decided` if the requested slots are in memory, with as many of them as fit in one message. `LogRead` if the
+            caller must read them from disk. `SnapshotOffer` if they are available only as a snapshot.
         """
         start = request.page_start
-        # Slots below an installed snapshot are not served from the log, even if the log has not been truncated yet.
-        # This node skipped those slots, so its votes there may be for values that were never chosen.
+        # Slots that an installed snapshot covers are not served from the log, even if the log has not been truncated
+        # yet. This node skipped those slots, so its votes there may be for values that were never chosen.
         first_slot = max(self._acceptor.first_slot, self._snapshot_end)
         if start < first_slot:
             return SnapshotOffer(first_slot, self.decided_end)

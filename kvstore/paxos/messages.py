@@ -85,8 +85,8 @@ class Accept:
 class Accepted:
     """Phase 2b: the sender durably accepted every slot in [start, end) in exactly this ballot.
 
-    Followers send this message to the leader. The leader may also *share* its own vote, by sending this message to a
-    follower if the two nodes form a quorum (see `shared_votes`).
+    Followers send this message to the leader. If the leader and one follower together form a quorum, the leader may
+    also send this message to that follower, to *share* its own vote (see `shared_votes`).
     """
 
     ballot: Ballot

@@ -229,14 +229,15 @@ class Proposer:
             is_decided = self._learner.decide_chosen(proposal.value, ballot=leader_state.ballot)
             if not is_decided:
                 break  # A write to the local log must finish first.
-            # Announce the decision at once if a follower's client is waiting for this value. For a value that an
-            # earlier leader proposed and phase 1 recovered, this leader cannot tell, so it also announces at once.
+            # Announce the decision at once if a follower's client is waiting for this value. Also announce it at once
+            # if the value was recovered in phase 1, because this leader does not know who is waiting for an earlier
+            # leader's proposal.
             is_awaited = proposal.awaited_by or self._learner.decided_end <= leader_state.phase_one.recovered_end
             leader_state.schedule_announcement(now if is_awaited else now + self._config.announce_delay_s)
 
     def on_decided(self, slot: Slot, value: Value, now: float) -> None:
         """Handle a newly decided slot, which another leader may have proposed."""
-        # If this leader neither proposed the value nor found it in phase 1, it was chosen under a higher ballot.
+        # If this leader neither proposed the value nor found it in phase 1, the value was chosen in a higher ballot.
         if self.leader_state is not None and self.leader_state.decision_implies_higher_ballot(slot, value):
             self.step_down(now)
         if self.leader_state is not None:
@@ -251,7 +252,7 @@ class Proposer:
 
     @property
     def pending_configuration(self) -> Configuration | None:
-        """The newest configuration that this leader has proposed or decided but that is not yet in effect, if any."""
+        """The newest configuration that is proposed or decided but not yet in effect, or None."""
         in_flight = () if self.leader_state is None else self.leader_state.in_flight.values()
         pending = [*self._configurations.active(self._learner.decided_end)[1:]]
         pending += [proposal.value for proposal in in_flight if isinstance(proposal.value, Configuration)]
@@ -270,7 +271,10 @@ class Proposer:
 
     @property
     def needs_noop_padding(self) -> bool:
-        """Whether unused slots remain before a decided configuration takes effect, and the leader can propose."""
+        """Whether the leader has unused slots to fill before a decided configuration takes effect.
+
+        This is False while the leader cannot propose.
+        """
         if self.leader_state is None:
             return False
         return self.leader_state.next_slot < self._configurations.newest.from_slot and self.proposal_capacity > 0

@@ -28,7 +28,9 @@ class WaitingRead:
     read_id: ReadId
     heartbeat_number: int  # the number of the first heartbeat whose replies can confirm the read
     index: Slot  # the read must see all slots below this one
-    voucher: AcceptorId  # a node that has already vouched: the follower that asked, or else the leader itself
+    # A node that counts towards the read's quorum without answering a heartbeat. This is the follower that asked for
+    # the read index, or else the leader itself.
+    voucher: AcceptorId
 
 
 class PendingReads:
@@ -64,9 +66,10 @@ class PendingReads:
         """
         if not self._has_finished_recovery(decided_end):
             return []
-        # The index must cover the slots that were recovered in phase 1. It must also cover all slots before the current
-        # configuration took effect. The voters of those slots may no longer be among the voters that confirm a read. So
-        # a confirmation does not rule out that they chose values under another leader before the read arrived.
+        # The index must cover the slots that were recovered in phase 1. It must also cover all slots that belong to
+        # earlier configurations. The voters of those configurations may not be among the nodes that confirm the read.
+        # So even after a confirmation, those voters may have chosen values under another leader before the read
+        # arrived.
         index_min = max(self._phase_one.recovered_end, self._configurations.effective_from(decided_end))
         # Each read has a `voucher`, a node that counts towards the read's quorum without answering a heartbeat. For
         # each voucher, this caches the number of the latest heartbeat that a quorum has answered.

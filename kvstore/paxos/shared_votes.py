@@ -37,7 +37,8 @@ from kvstore.paxos.types import AcceptorId, PaxosConfig, Slot, WriteId
 def share_votes(leader: LeaderState, own: Accepted, outbox: Outbox) -> None:
     """Send the leader's votes `own`, which have just become durable, to the followers that can use them.
 
-    A follower can use a vote if its clients are waiting for that slot, and if it forms a quorum with the leader.
+    A follower can use a vote if two conditions hold: the follower's clients are waiting for that slot, and the follower
+    and the leader together form a quorum.
     """
     for follower, end in _awaited_ends(leader, own).items():
         # Slots are decided in order, so the follower also needs the leader's votes in the earlier undecided slots.
@@ -52,8 +53,8 @@ def share_votes(leader: LeaderState, own: Accepted, outbox: Outbox) -> None:
 def _awaited_ends(leader: LeaderState, own: Accepted) -> dict[AcceptorId, Slot]:
     """Return the followers that can use a vote in `own`, each with the end of the slot range to send to it.
 
-    A follower can use a vote if its clients are waiting for that slot, and if it forms a quorum with the leader. The
-    end is one past the last such slot.
+    A follower can use a vote if two conditions hold: the follower's clients are waiting for that slot, and the follower
+    and the leader together form a quorum. The range ends one past the last slot whose vote the follower can use.
     """
     ends = {}
     for slot, proposal in leader.in_flight.items():
@@ -102,8 +103,9 @@ class SharedVoteCounter:
         self._acceptor = acceptor
         self._learner = learner
         self._barrier = barrier
-        # The slots in which this node's vote and the leader's are a quorum, each with a log write and the value. The
-        # value counts as chosen once that write, and with it this node's vote, is durable.
+        # The slots in which this node's vote and the leader's vote are a quorum. Each slot maps to the id of a log
+        # write and to the value. Once that write is durable, this node's vote is durable too, and the value counts as
+        # chosen.
         self._chosen_once_durable: dict[Slot, tuple[WriteId, DecidedEntry]] = {}
 
     def count(self, leader: AcceptorId, votes: Accepted) -> None:

@@ -88,7 +88,7 @@ class AdaptiveTimeouts:
         return self._pre_vote.responders
 
     def on_pre_vote_quorum(self, now: float) -> None:
-        """Take a sample now that a quorum has replied to the timed pre-vote."""
+        """Take a round-trip sample. Call this when a quorum has replied to the pre-vote that is being timed."""
         assert self._pre_vote is not None
         self.add_sample(now - self._pre_vote.sent_at)
         self._pre_vote = None

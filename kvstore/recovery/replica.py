@@ -231,7 +231,8 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
     if meta is not None and meta.cluster_info is not None:
         configuration = meta.cluster_info.configuration
         has_peers = len(configuration.storage_ids) > 1
-        # Count learners that await promotion as voters: this node may not know that they were promoted.
+        # A learner that awaits promotion counts as a voter here, because it may have been promoted without this node's
+        # knowledge.
         voter_count = len(configuration.voters + configuration.promoting)
         is_voter = configuration.acceptor_id_of(meta.identity.node_id) in configuration.voters
         is_needed_for_quorum = is_voter and voter_count - 1 <= voter_count // 2
@@ -500,9 +501,9 @@ def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, 
 
 
 def _find_downtime(log: AcceptorLog, durable: RecoveredState, clock: ClusterClock | None) -> Downtime | None:
-    """Return a `Downtime` that measures the time since the last batch of a node that is the only voter.
+    """Return a `Downtime` that measures the time since the last batch. Call this only for a sole voter.
 
-    The result is None if there is no such batch in the log, or if the batch has no reading of this node's clock.
+    The result is None if the log holds no batch, or if the last batch has no reading of this node's clock.
 
     The last batch in the log counts even if it is not applied yet, because the only voter's vote is enough to choose a
     value.

@@ -114,10 +114,10 @@ class Replica:
     store: Store  # the state machine
     writes: WriteTracker  # the driver submits the clients' writes here
     membership: Membership  # the driver submits membership changes here
-    lease_ages: AgeQueries  # the driver asks here when a delegated lease was last renewed
+    lease_ages: AgeQueries  # tells the driver when a delegated lease was last renewed
     # Holds the log's reads and writes while a sync is in progress. The driver queues its reads of the log here.
     log_queue: LogQueue
-    health: Health  # the driver reports here the impairments that it finds
+    health: Health  # the driver reports the impairments that it finds to this object
     _messages: list[Envelope[Message | ReplicaMessage]]  # for the next `Send` step
     _check_health_at: float  # when `check_health` is next due; -inf forces an immediate iteration
     # The loop uses the store only through these three parts. `quarantine` replaces them all with a `Quarantine`.
@@ -193,7 +193,7 @@ class Replica:
         """Propose or forward the queued requests.
 
         A membership change goes first, followed by the writes. A decided change takes effect only a fixed number of
-        slots later, so finally the slots that the writes have not used are filled with no-ops.
+        slots later. If the writes do not use up those slots, the rest are filled with no-ops.
         """
         if now >= self._maintainer.propose_at:
             self._maintainer.propose_due(now)  # queues maintenance commands along with the clients' writes
@@ -318,7 +318,7 @@ class Replica:
                 self._paxos.on_link_lost(self.leader, now)
                 self._paxos.receive(sender, message, now)
             case Prepare() if self.log_queue.is_full:
-                pass  # the log's queue cannot take a promise; the candidate will repeat its `Prepare`
+                pass  # The log's queue is too full to record a promise. The candidate will repeat its `Prepare`.
             case Receiving():
                 self._paxos.receive(sender, message, now)
                 self._router.on_slow_transfer(sender, now)
@@ -473,7 +473,7 @@ class Replica:
         return ClusterConfiguration.of(self.configurations()[0].configuration).version
 
     def is_redundant_vote(self, message: Message | ReplicaMessage) -> bool:
-        """Return whether `message` is a vote only for slots already decided. Safe to call during an iteration."""
+        """Return whether `message` is a vote and all its slots are decided. Safe to call during an iteration."""
         return isinstance(message, Accepted) and message.end <= self._paxos.decided_end
 
     @property

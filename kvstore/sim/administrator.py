@@ -136,9 +136,9 @@ class Administrator:
         needing_quorum = consensus.configurations[-1:] if is_settled else consensus.configurations[-2:]
         for entry in needing_quorum:
             staying = {voter for voter in entry.configuration.voters if node_id_of(voter) not in self._removing}
-            # A quorum remains if the voters that keep their logs and are not being removed outnumber the members with
-            # lost logs. The members with lost logs include learners, because a learner may still be promoted to a
-            # voter.
+            # A quorum remains if there are more surviving voters than members with lost logs. A voter survives if it
+            # keeps its log and is not being removed. A learner's lost log counts too, because the learner may still be
+            # promoted to a voter.
             if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
                 return False
         return True

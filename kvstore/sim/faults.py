@@ -96,8 +96,8 @@ MEMBERSHIP_FAULTS: Final = (FaultKind.MEMBERSHIP, FaultKind.REPLACEMENT)
 IMPAIRMENT_FAULTS: Final = (FaultKind.DISK_FULL, FaultKind.ACCEPT_LOSS, FaultKind.SLOW_LINK)
 """Faults that get long durations, because they need several election timeouts to have an effect.
 
-A full disk or the loss of Accepts takes that long to make a node give up the leadership. A slow link takes that long to
-fill its queue.
+With a full disk or lost Accepts, the effect is that a node gives up the leadership. With a slow link, the effect is
+that the link's queue fills up.
 """
 
 CORRUPTION_FAULTS: Final = (
@@ -346,7 +346,7 @@ def _draw_cut(rng: Random, kind: FaultKind, pairs: list[tuple[MachineId, Machine
         case FaultKind.PARTIAL_PARTITION:
             count = rng.randint(1, len(undirected))
             return _both_ways(rng.sample(undirected, count))
-        # Cut every link that does not involve `order[0]`, which becomes the only node that can reach the others.
+        # Keep only the links to and from `order[0]`, which becomes the center of a star.
         case FaultKind.QUORUM_LOSS:
             return _both_ways([link for link in undirected if order[0] not in link])
         case FaultKind.CHAIN_PARTITION:

@@ -4,8 +4,8 @@ In the safety phase, clients run while `Nemesis` injects the planned faults. Inv
 
 The liveness phase *heals* nodes, which means that it ends their faults. It heals either all nodes or only a random
 majority, leaving the rest crashed, paused or partitioned. Within `WorldConfig.recovery_timeout_s`, each healed member
-must apply every slot that a quorum has accepted, complete a new write and resolve all earlier requests. Every join,
-replacement and removal that has begun must also finish without an operator's help. The one exception is that
+must apply every slot that a quorum has accepted, complete a new write and resolve all earlier requests. Unfinished
+joins, replacements and removals must also finish without an operator's help. The one exception is that
 `Administrator.update_join_flags` may tell a removed node where the current members are.
 
 Some runs then wait for the clients' leases to expire. Finally the client histories are checked.
@@ -120,9 +120,8 @@ class Simulation:
         self._recovery_s = world.scheduler.now - self._healed_at
         world.invariant_tracker.checks["Liveness"] += 1
 
-        # Watchers keep reconnecting, to test that watches resume. The rest of the run only waits for leases to expire,
-        # and a few reconnects during that wait are enough. So let up to a quarter of the lease TTL pass between two
-        # reconnects.
+        # The rest of the run only waits for leases to expire, so let the watchers reconnect less often. A few
+        # reconnects during that wait are enough to test that watches resume.
         for watcher in world.watchers:
             watcher.reconnect_interval_max_s = LEASE_TTL_S / 4
         yield from self._require_eventually(lambda: not self._awaits_lease_expiry() and self._has_recovered())
@@ -164,8 +163,8 @@ class Simulation:
                 self.world.invariant_tracker.fail(
                     "Lease lifetime", f"leases {list(active)} did not expire; idle since {idle_since:.6f} s"
                 )
-            # The run ends only when the leases have expired and `_has_recovered` is true at the same time. Allow one
-            # more recovery timeout for that, counted from the deadline for the leases.
+            # The run ends only when no lease is left and `_has_recovered` is true. After the deadline for the leases,
+            # allow one more recovery timeout for both conditions to hold at once.
             recovery_starts_at = leases_deadline
 
         if next_event_at > recovery_starts_at + self._recovery_timeout_s:

@@ -48,9 +48,8 @@ This is the most drift that client leases tolerate.
 """
 
 _LEASE_HOLDERS: Final = 2
-# Some tests record a seed in order to reproduce a particular run, and all such seeds are below this number. Enabling a
-# new feature for those seeds would change their runs. Some features are therefore enabled only for seeds from this
-# number on.
+# Some tests rely on a fixed seed to reproduce a particular run. All of their seeds are below this number. A new feature
+# would change those runs, so some features are enabled only for seeds of this number or higher.
 _FIRST_UNSAVED_SEED: Final = 100
 
 
@@ -106,8 +105,8 @@ class SimulationConfig:
 
         size = rng.choice(list(nodes))
         world = _draw_world(rng, size, changes_members=changes_members, membership_profile=membership_profile)
-        # Bounding the drift removes clock jumps from `allowed.common`, the kinds of fault that every run draws from. If
-        # clock jumps are the only such kind, none would be left, so do not bound the drift in that case.
+        # A run with bounded clock drift has no clock jumps. If clock jumps are the only kind of fault in
+        # `allowed.common`, do not bound the drift, because that would leave no kind to draw from.
         world = _draw_features(seed, world, may_bound_drift=allowed.common != (FaultKind.CLOCK_JUMP,))
         if world.clock_drift:
             allowed = allowed._replace(common=tuple(k for k in allowed.common if k is not FaultKind.CLOCK_JUMP))
@@ -130,8 +129,8 @@ class SimulationConfig:
             safety_phase_s=safety_phase_s,
             clients=clients,
             keys=rng.choice((2, 5, 12)),
-            # Choose the pause so that the clients other than the lease holders together perform roughly 350, 500 or 750
-            # operations.
+            # Choose the pause so that a run has about 350, 500 or 750 operations, not counting the operations of the
+            # lease holders.
             think_time_s=(clients - _LEASE_HOLDERS) * safety_phase_s / rng.choice((350.0, 500.0, 750.0)),
             heal_majority_only=not changes_members and rng.random() < 0.3,
             uses_auth=not membership_profile and seeded_rng(seed, "auth").random() < _AUTH_CHANCE,
@@ -192,8 +191,8 @@ def _add_rare_faults(
     if allowed.corruption and (always_corrupts or rng.random() < _CORRUPTION_CHANCE):
         count = rng.randint(1, 4) if membership_profile else rng.randint(3, 9)
         plan += draw(kinds=allowed.corruption, count=count, first_id=len(plan) + 1)
-    # If membership changes or log corruptions were just added to the plan, end the faults of all nodes after the safety
-    # phase. After such faults, a mere majority of the machines may be unable to recover.
+    # If membership changes or log corruptions were just added to the plan, heal all nodes after the safety phase. With
+    # such faults, healing only a majority of the machines may not be enough for the cluster to recover.
     heal_majority_only = config.heal_majority_only and plan == config.plan
 
     if allowed.impairment and (not allowed.common or rng.random() < _IMPAIRMENT_CHANCE):
@@ -280,17 +279,17 @@ def _draw_world(rng: Random, nodes: int, *, changes_members: bool, membership_pr
         # The session TTL is either far longer than a run, or so short that the sessions of idle clients expire.
         session_ttl_s=rng.choice((600.0, 600.0, 4 * election_timeout_s)),
         limits=StateLimits(
-            # The smallest limit may be too low for every node and client to have a session. That forces the store to
-            # evict sessions.
+            # With the smallest limit, the nodes and clients may want more sessions than are allowed. That forces the
+            # store to evict sessions.
             sessions_max=rng.choice((nodes + 4, nodes + 11, 10_000)),
             responses_per_session_max=rng.choice((2, 8, 4096)),
             response_bytes_per_session_max=rng.choice((100, 4 * 1024 * 1024)),
         ),
     )
     if 1 in (world.page_entries_max, world.inflight_slots_max):
-        # These settings allow only one slot per Promise message, or only one proposal at a time. Either setting makes
-        # recovery slow. If all nodes lose their state databases, the new leader must collect about 200 slots in phase 1
-        # and propose them again, and each slot takes up to two round trips. Cap the latency, so that the leader
-        # finishes within the time that the run allows for recovery.
+        # Recovery is slow if a Promise message holds only one slot, or if only one proposal may be in flight. If all
+        # nodes lose their state databases, the new leader must collect about 200 slots in phase 1 and propose them
+        # again, and each slot takes up to two round trips. Cap the latency, so that the leader finishes within the time
+        # that the run allows for recovery.
         return replace(world, latency_s=min(world.latency_s, election_timeout_s / 300))
     return world

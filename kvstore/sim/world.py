@@ -101,12 +101,15 @@ class WorldConfig:
         return 4 * 2 * self.election_timeout_s / (1 - self.clock_drift / 2)
 
     def lease_expiry_timeout_s(self, ttl_s: int) -> float:
-        """Return the time limit for deleting a lease, counted from its last renewal or from the last election.
+        """Return how long a lease may take to be deleted after its last renewal, or after the last election.
 
-        The result is in seconds of the scheduler's time, and is the sum of three parts. The first is the lease's
-        lifetime, which is its TTL plus a safety margin. The second is one tick of the lease clock (`TICK_MS`), in case
-        a tick is lost. Both are measured on the slowest clock that the leader may have. The third is one election
-        timeout, in which to replicate the deletion.
+        The result is in seconds of the scheduler's time, and is the sum of three parts:
+
+        - The lease's lifetime, which is its TTL plus a safety margin.
+        - One tick of the lease clock (`TICK_MS`), in case a tick is lost.
+        - One election timeout, in which to replicate the deletion.
+
+        The first two parts are measured on the slowest clock that the leader may have.
         """
         return (lifetime_ms(ttl_s) + TICK_MS) / 1000 / (1 - self.clock_drift / 2) + self.election_timeout_s
 
@@ -351,9 +354,9 @@ class World:
     def _read_clocks(self) -> ClockReadings:
         """Return the time on two imaginary clocks, against which `LeaseChecker` measures the lifetimes of leases.
 
-        If `clock_drift` is 0, faults may change the nodes' clocks by any amount. The slow clock is then behind the
-        scheduler's time by the total time that all nodes' clocks have lost. The fast clock is ahead by the total time
-        that they have gained.
+        A `clock_drift` of 0 means that there is no limit on how far faults may change the nodes' clocks. The slow clock
+        then shows the scheduler's time minus all the time that the nodes' clocks have lost. The fast clock shows the
+        scheduler's time plus all the time that they have gained.
 
         Otherwise, `clock_drift` limits the drift, and the slow clock runs at the lowest rate allowed. Leases are
         designed to tolerate this much drift, so they must last for their full TTL in the scheduler's time. The fast
@@ -399,7 +402,7 @@ class World:
                 remaining.append(f"node {machine_id} is starting")
             elif member is None:
                 # A node that is no longer a member must exit. But it can learn of its removal only from a current
-                # member, so it is excused if it knows the address of no current member.
+                # member, so require the exit only if the node knows a current member's address.
                 if machine.is_up and any(peer in members for peer in machine.process.peer_machines.values()):
                     remaining.append(f"node {machine_id} has not exited")
             elif member != machine.acceptor_id or member in acceptors_with_lost_log:

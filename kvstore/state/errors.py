@@ -70,7 +70,10 @@ class ReadInterruptedBySnapshot(RequestRejected):
 
 
 class KeyNotFound(RequestRejected):
-    """A put uses `ignore_value` or `ignore_lease` on an absent key, or a transaction has an empty operation."""
+    """A put uses `ignore_value` or `ignore_lease` on an absent key.
+
+    As in etcd, an empty operation in a transaction gets this error too.
+    """
 
     message = "etcdserver: key not found"
 

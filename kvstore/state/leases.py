@@ -172,7 +172,7 @@ def _tick_ms(left_ms: int) -> int:
 
 
 def restart_leases(connection: sqlite3.Connection, *, clock_ms: int) -> None:
-    """Give every lease its full TTL again. No store may be using the database."""
+    """Give every lease its full TTL again. Call this only while no `Store` has the database open."""
     rows = []
     for lease_id, signed_ttl_s, _ in LEASES.read(connection):
         expires_at_ms = clock_ms + lifetime_ms(abs(signed_ttl_s))
@@ -261,8 +261,8 @@ class Leases:
         batch. `since_batch_ms` is the time since this node saw that batch, or infinite if the node does not know.
 
         A delegated lease is renewed in the leader's memory, so only the leader knows the time of its last renewal. For
-        such a lease, the result is a lower bound of about a third of the TTL. That is the time that a lease has left
-        when the leader stops waiting for a renewal (see `recall_age_ms`).
+        such a lease, the result is only a lower bound, which is about a third of the TTL. A lease has that much time
+        left when the leader stops waiting for a renewal (see `recall_age_ms`).
         """
         with self._database.translated_errors():
             row = self._find(lease_id)

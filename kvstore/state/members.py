@@ -71,7 +71,10 @@ class MemberTable(Members):
         return [member.node_id for member in self.all()] if member_set is None else member_set.voters
 
     def reconfigure(self, members: MemberSet) -> list[int]:
-        """Store a new membership. Delete the members that were removed or replaced, and return their node ids."""
+        """Store a new membership, and return the node ids of the members that it removes or replaces.
+
+        The published names and URLs of those members are deleted.
+        """
         previous = self._member_set()
         old_generations = {} if previous is None else previous.generations
         published_ids = [member.node_id for member in self.all()]

@@ -44,7 +44,8 @@ from kvstore.state.slots.unlogged import load_unlogged
 from kvstore.state.transactions.txn import execute_txn, plan_txn, read_bytes_bound, scanned_keys_bound
 from kvstore.state.transactions.validation import ParsedTxn, check_range
 
-# Up to this size, decoding a range's pairs into the response is cheaper than sending their stored bytes separately.
+# If a range's key-value pairs take at most this many bytes, they are decoded into the response message. For such a
+# small result, that is cheaper than sending the stored bytes separately.
 _PARSED_BYTES_MAX = 2048
 
 T = TypeVar("T")
@@ -179,7 +180,7 @@ class StoreReader:
         return self._database.size_bytes()
 
     def used_pages_bytes(self) -> int:
-        """Return `size_bytes` without the free pages, which is the most that a copy of the database needs."""
+        """Return `size_bytes` minus the free pages. A copy of the database needs at most this much space."""
         return self.size_bytes() - self._database.free_bytes()
 
     def live_bytes(self) -> int:
@@ -195,7 +196,7 @@ class StoreReader:
         return self.live_bytes() + self.history_bytes()
 
     def index_size_in_use_bytes(self) -> int:
-        """Return the memory of the key index that counts toward its quota."""
+        """Return how many bytes of the key index's memory count toward the index's quota."""
         # Do not count the keys that were deleted at exactly the compacted revision. They stay in the index until a
         # later revision is compacted. But a later revision may not exist yet, and a NOSPACE alarm blocks the puts that
         # would create one. If these keys counted toward the quota, the alarm could therefore become permanent. After
@@ -220,9 +221,10 @@ class StoreReader:
             raise self._database.on_error(error) from error
 
     def get_first(self, keys: Sequence[bytes], bytes_max: int, *, as_records: bool) -> PairColumns:
-        """Read `keys` in order like `get`, and stop once the values exceed `bytes_max`. No key may be empty.
+        """Call `get` for each of `keys` in turn, and stop once the values exceed `bytes_max` in total.
 
-        With `as_records`, each value is replaced by the whole pair, encoded as an item of `RangeResponse.kvs`.
+        No key may be empty. With `as_records`, each value is replaced by the whole pair, encoded as an item of
+        `RangeResponse.kvs`.
         """
         try:
             return self._keyspace.get_first(keys, bytes_max, as_records=as_records)
@@ -437,7 +439,7 @@ class StoreReader:
             return list(CONFIGURATIONS.read(self._connection, "ORDER BY from_slot"))
 
     def unlogged_records(self) -> list[tuple[int, bytes]]:
-        """Return the (slot, log record) pairs that were saved in the state database as a copy of the acceptor log.
+        """Return the records of the acceptor log that have a copy in the state database, as (slot, record) pairs.
 
         A commit of the state saves the records that the acceptor log has not synced yet (see `slots.unlogged`).
         """

@@ -96,7 +96,8 @@ class _Session:
     highest_sequence: int = 0  # the highest sequence number whose result has been recorded
     evicted_through: int = 0  # the responses up to and including this sequence number are gone
     puts: PutRevisions = field(default_factory=PutRevisions)  # the responses to puts without `prev_kv`
-    sizes: list[tuple[int, int]] = field(default_factory=list)  # sorted (sequence, logical size), for sizes above 0
+    # The (sequence, logical size) of each cached response whose logical size is above 0, sorted by sequence.
+    sizes: list[tuple[int, int]] = field(default_factory=list)
     cached_bytes: int = 0  # sum of the sizes
 
 
@@ -275,7 +276,7 @@ class RetrySessions:
     def _evict_large_responses(self) -> None:
         """Evict the responses of the least recently used sessions, until the total fits `RESPONSE_CACHE_BYTES_MAX`.
 
-        Only the sessions that cache more than `SMALL_COMMAND_BYTES` are counted or evicted.
+        A session that caches at most `SMALL_COMMAND_BYTES` is left out of the total, and keeps its responses.
         """
         large_sessions = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
         total_bytes = 0

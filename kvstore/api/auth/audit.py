@@ -92,8 +92,9 @@ class _RotatingFile:
         try:
             fd = open_unplanted(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         except OSError as error:
-            # The file at the path cannot be opened. Keep writing to the old file, unless none is open or the old file
-            # has been deleted. Writing to a deleted file would lose the records silently, so raise the error instead.
+            # The file at the path cannot be opened, so keep writing to the old file. Raise the error only if no old
+            # file is open, or if the old file has been deleted. Writing to a deleted file would lose the records
+            # silently.
             if self._fd is None or os.fstat(self._fd).st_nlink == 0:
                 raise
             if time.monotonic() >= self._next_warning_at:
@@ -110,7 +111,8 @@ class _RotatingFile:
             return not os.path.samestat(os.fstat(fd), self._path.stat())
         except FileNotFoundError:
             return True
-        # The node may not access the path, so it could not open a new file there. Keep using the file that is open.
+        # The node is not permitted to access the path, so it could not open a new file there either. Keep using the
+        # file that is open.
         except PermissionError:
             return False
 
@@ -127,8 +129,8 @@ class AuditLog:
     """Writes audit records in the background. A request neither waits for its record nor fails if the record is lost.
 
     Args:
-        path: The file, which is created with the first record and rotated by size. `-` is standard error, and None
-            discards all records.
+        path: The log file. It is created when the first record is written, and is rotated by size. `-` means standard
+            error, and None discards all records.
     """
 
     def __init__(self, path: Path | None = None) -> None:

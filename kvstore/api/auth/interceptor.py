@@ -4,13 +4,13 @@
 number that stands for the caller (see `kvstore.state.auth.access_control`). It also sets `Context.policy`, so that
 `ConsensusWaits.wait_for_read_index` can enforce the policy again once the local state is up to date.
 
-Permissions for keys are not checked here. The handlers check them before they look at any data. They are checked again
-against the state that the request reads or changes.
+Permissions for keys are not checked here, but by the handlers. A handler checks them before it looks at any data. The
+permissions are checked a second time against the state that the request reads or changes.
 
-When a node has just started, its state may lack any recent change, even `auth enable`. The state may even be older than
+When a node has just started, its state may lack recent changes, even an `auth enable`. The state may even be older than
 the state that the node served before it restarted. So, as in etcd, calls wait here until the node has caught up with
-the leader once (the rule *Fail closed* in docs/internals/protocol.md). The only calls that do not wait are public
-methods, `Status`, the node's own probes, and a `MemberList` call from a peer.
+the leader for the first time (the rule *Fail closed* in docs/internals/protocol.md). The only calls that do not wait
+are public methods, `Status`, the node's own probes, and a `MemberList` call from a peer.
 
 A client can set gRPC metadata to require a leader or a particular cluster id. The wrapper enforces these requirements
 too.
@@ -100,8 +100,8 @@ class AuthInterceptor(Service):
         """
         if method.policy is Policy.PUBLIC:
             return
-        # The local state may be stale, so authentication may in fact be on. It is still safe to let the call pass here,
-        # because the wrapped handler checks the call again.
+        # If the local state says that authentication is off, let the call pass. That is safe even if the local state is
+        # stale, because the wrapped handler checks the call again.
         if not self._backend.store.auth.is_enabled:
             context.account.log_in("")
             return
@@ -245,10 +245,10 @@ class AuthInterceptor(Service):
         except AccessDenied:
             pass
         else:
-            # `_identify` has let the call pass. If the call has an unknown token, that was because authentication is
-            # off in the local state. But this node may be lagging, and may lack the log entry that enabled
-            # authentication. A token includes the log position at which it was issued. If this node has not reached
-            # that position, it catches up and identifies the caller again.
+            # `_identify` has let the call pass. It lets an unknown token pass only if authentication is off in the
+            # local state. But this node may be lagging, and may lack the log entry that enabled authentication. A token
+            # includes the log position at which it was issued. If this node has not reached that position, it catches
+            # up and identifies the caller again.
             has_unknown_token = token and not context.principal
             if not has_unknown_token or not self._tokens.is_newer_than_local_state(token):
                 return
@@ -265,8 +265,8 @@ class AuthInterceptor(Service):
             return
 
         await self._waits.check_leader_and_cluster_id(context)
-        # Catching up with the log can take longer than a lease's TTL. If there is a leader, a renewal therefore waits
-        # only briefly, so that the client can renew the lease through another node.
+        # Catching up with the log can take longer than a lease's TTL. If there is a leader, a renewal therefore gives
+        # up after a short wait, so that the client has time to renew the lease through another node.
         is_renewal = method.request_class is rpc.LeaseKeepAliveRequest
         if context.fails_fast or (is_renewal and self._backend.status().leader is not None):
             context = replace(context, timeout_s=min(context.timeout_s, NO_LEADER_DELAY_S))

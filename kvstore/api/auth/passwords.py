@@ -11,8 +11,8 @@ A correct password is remembered, and needs no hash the next time. If such a log
 attacker could test guesses without waiting for their hashes. The attacker would know that any guess without an
 immediate answer is wrong, and would cancel it and send the next guess. Two rules prevent that attack:
 
-- A login with a remembered password still waits for its turn. Once its turn comes, it passes the turn on immediately,
-  so many clients that reconnect together do not delay each other.
+- A login with a remembered password still waits for its turn. Once its turn comes, it passes the turn on immediately.
+  That way, clients that all reconnect at the same time do not delay each other.
 - A login that is cancelled keeps its turn until the thread has finished checking its password.
 """
 

@@ -52,8 +52,8 @@ class AuthService(Service):
                 token = await self._tokens.issue(replace(context, principal=user.password_id))
                 return rpc.AuthenticateResponse(header=self._header(), token=token)
             except ApiError as error:
-                # `InvalidToken` means that the password was checked against an outdated hash, because it has been
-                # changed. Try again, this time against the new hash.
+                # `InvalidToken` means that the user's password has been changed, and that the login was checked against
+                # the old hash. Try again, this time against the new hash.
                 if error.code != InvalidToken.code:
                     raise
         raise ApiError(*_LOGIN_FAILED)
@@ -64,8 +64,9 @@ class AuthService(Service):
         The password is first checked against the local state, which may be stale. A match is safe to accept: if the
         password has in fact been changed, the state machine will refuse to store the login's token.
 
-        Only after a mismatch does the node wait for a read index and check again. That wait takes a round trip to the
-        leader, during which the login keeps its turn at the hashing thread and so delays all other logins.
+        After a mismatch, the node waits for a read index and checks again. It does not wait before the first check,
+        because the wait takes a round trip to the leader. During that time, the login keeps its turn at the hashing
+        thread, and so delays all other logins.
         """
         auth = self._backend.store.auth
         known_user = auth.users.get(request.name) if auth.is_enabled else None

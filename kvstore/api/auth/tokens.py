@@ -5,7 +5,7 @@ less than one TTL left, the node replicates a later expiry time.
 
 A token has the form `<secret>.<applied_end>`, such as `9f86...2f01.1042`. The number is how far the issuing node had
 applied the log. A node that does not know a token compares this number with its own `applied_end`. If the token's
-number is higher, the token may be valid, and the node may only be lagging.
+number is higher, the token may be valid after all, because the node has not yet applied that part of the log.
 
 `AuthService` issues a token at each login, and `AuthInterceptor` validates the tokens that calls present.
 """
@@ -47,7 +47,7 @@ class TokenProvider:
         return f"{secret}.{self._backend.store.applied_end}"
 
     def validate_and_renew(self, token: str) -> int | None:
-        """Return the token's principal and keep the token alive, or return None if it is not valid on this node."""
+        """Return the token's principal and keep the token alive. Return None if this node finds the token invalid."""
         secret, _, _ = token.partition(".")
         digest = _digest(secret)
         stored_token = self._backend.store.auth.tokens.get(digest)

@@ -119,9 +119,9 @@ class Dispatcher:
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
         # If the client has too many unread responses, wait until it has read some. Methods with a group handler, such
-        # as Put, skip this wait, and wait for memory later, in the pipeline. Blocking writes here could cause a
+        # as Put, skip this wait, and wait for memory later, in the pipeline. Making writes wait here could cause a
         # deadlock. The responses may need an HTTP/2 window update from the client before they can be sent, and that
-        # update may be queued in the input behind the blocked writes.
+        # update may be queued in the input behind the waiting writes.
         if context.account.unsent_bytes and method.group_handler is None:
             await context.account.wait_until(context.account.can_build_response)
 
@@ -149,7 +149,7 @@ class Dispatcher:
         try:
             if size <= _TINY_BYTES or is_flat(method.request_class.DESCRIPTOR):
                 return method.request_class.FromString(data), size, 0
-            # A message of the session stream holds many requests, so a larger message may have more items.
+            # A message of the session stream holds many requests, so its limit on items grows with its size.
             items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.is_multiplexed else _ITEMS_MAX
             if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
                 raise TooManyOperations
@@ -202,13 +202,16 @@ class Dispatcher:
         return handle_unary
 
     def record_failure(self, error: Exception, method: Method, measurement: Measurement) -> ApiError:
-        """Count the unfinished calls that `measurement` is timing as failed, and return the error for their clients."""
+        """Record a failure for each unfinished call of `measurement`, and return the error for their clients."""
         api_error = self.to_api_error(error, method.path)
         measurement.end(measurement.pending, api_error.code)
         return api_error
 
     def to_api_error(self, error: Exception, path: str) -> ApiError:
-        """Convert an exception raised while serving `path` to a client error. Pass corruption to `on_corruption`."""
+        """Convert an exception that was raised while serving `path` into an error for the client.
+
+        If the exception is `StateCorrupt`, also pass it to `on_corruption`.
+        """
         if isinstance(error, ApiError):
             drop_tracebacks(error)
             return error

@@ -53,8 +53,7 @@ A connection is closed if two checks in a row find the same incomplete preface, 
 ANONYMOUS_CHECK_S: Final = 10.0
 """The interval between stall checks on a connection that has not logged in.
 
-Such a connection is also closed if two checks in a row find the same call still open. Calls of streaming methods are
-exempt from this rule.
+An extra rule applies to such a connection: it is closed if two checks in a row find the same unary call still open.
 """
 
 _MESSAGE_OVERHEAD_BYTES: Final = 64  # approximate memory of a queued message, without its data
@@ -268,9 +267,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     # The HTTP/2 parser caches headers, so repeated headers are normally the same object.
                     if group is None or group.is_full or group.headers is not headers:
                         group = self._open_group(headers, message, is_alone=len(events) == 1)
-                        # Charge this connection for the memory of the group's task. If calls of other connections join
-                        # the group, the task moves to an account that those connections share, and a shared account
-                        # counts no memory.
+                        # Charge this connection for the memory of the group's task. The task's own account may not
+                        # count that memory: if calls of other connections join the group, the task moves to a shared
+                        # account, and shared accounts do not track memory.
                         if self.handlers:
                             held_bytes += TASK_BYTES
                     if group is None:
@@ -303,9 +302,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _expect_uploads(self) -> None:
         """Reserve memory for the rest of the incomplete requests.
 
-        If the requests could never all fit into memory together, refuse the newest ones. The server cannot receive the
-        requests one after another instead. The client interleaves their frames, so reading the rest of one request
-        means also reading parts of the other requests.
+        If the requests could never all fit into memory together, refuse the newest ones. Receiving them one at a time
+        is not possible: the client interleaves their frames, so reading the rest of one request means also reading
+        parts of the other requests.
         """
         uploads = self._calls.missing_bytes
         size = sum(uploads.values())
@@ -392,8 +391,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Return the group that a unary call should join, or None if the call's method is unknown or streaming.
 
         Applications tend to have many connections with one small call each. So a small call that arrives alone may
-        share a group with calls on the caller's other connections. `is_alone` says whether the call arrived alone, that
-        is, whether the bytes just received contained nothing else.
+        share a group with calls from other connections of the same caller. `is_alone` says that the bytes just received
+        contained nothing but this call.
         """
         dispatcher = self._dispatcher
         account = self.account
@@ -496,8 +495,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         Starting the handler as soon as the headers arrive would be too early. The handler might end the call before the
         client has sent its first message, and in that case a grpcio client loses the call's status.
 
-        A call that the client has already reset gets no task. A reset call no longer counts towards the limit on open
-        streams. So by opening and resetting calls, a client could otherwise create any number of tasks
+        A call that the client has already reset gets no task. Otherwise a client could create any number of tasks by
+        opening and resetting calls, because a reset call no longer counts towards the limit on open streams
         (CVE-2023-44487).
         """
         if stream.method is None:
@@ -510,8 +509,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     async def _run_stream(self, stream_id: int, method: Method, stream: _StreamCall) -> None:
         context = self.context(stream.headers)
         if method.stream_handler is not None:  # otherwise it is a unary call that arrived in pieces
-            # A stream's handler is suspended at each `yield` while the client has unread responses. So it cannot pile
-            # up responses, and need not check the buffers before it builds another.
+            # A stream's handler is suspended at each `yield` while the client has unread responses. So the handler
+            # cannot pile up responses, and need not check the buffers before it builds the next response.
             context.can_build_response = lambda: True
             context.parsed_bytes = lambda: stream.parsed_bytes
 

@@ -15,7 +15,7 @@ from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorP
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 
-_FIELD_NUMBER_MAX: Final = 63  # the highest field number that can be split
+_FIELD_NUMBER_MAX: Final = 63  # the highest field number that `_Splitter` extracts from a message
 _SPLIT_ITEMS: Final = 64  # a split costs about as much as parsing this many items
 _DEPTH_MAX: Final = 40  # more than the deepest valid transaction needs
 

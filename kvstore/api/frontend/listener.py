@@ -38,8 +38,8 @@ from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 SNIFF_TIMEOUT_S: Final = 60.0
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
 
-# When the node stops, `shed_clients` asks one client per interval to move to another node. The interval is about the
-# time that the other node, if it is busy, needs for a new client's handshake and login.
+# When the node stops, `shed_clients` asks its clients to move to other nodes, at a rate of one client per interval. The
+# interval is about the time that a busy node needs for a new client's handshake and login.
 _SHED_INTERVAL_S: Final = 0.0125
 _SHED_POLL_S: Final = 0.05
 _DRAIN_POLL_S: Final = 0.01
@@ -151,7 +151,7 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._release()
 
     def idle_since(self) -> float:
-        """Return the time of the last request, which is 0 because there has been none yet."""
+        """Return 0 as the time of the last request, because there has been no request yet."""
         return 0.0
 
     def evict(self, _reason: str) -> None:
@@ -273,7 +273,7 @@ class Frontend:
         return self._dispatcher.streams
 
     def listen(self, address: str, *, tls: TlsCredentials | None = None, probes_only: bool = False) -> int:
-        """Bind `HOST:PORT` before `start`, and return the port. Port 0 picks a free port.
+        """Bind `HOST:PORT` and return the port. Port 0 picks a free port. Call this before `start`.
 
         With `probes_only`, the port serves health checks and metrics over HTTP/1.1, and no data. With `tls`, all its
         connections must use TLS.
@@ -340,8 +340,8 @@ class Frontend:
         are moved last: in a rolling restart, they have just moved here and may not have renewed their leases.
 
         Return early if `is_futile` returns true, which means that no other node will serve the clients. In that case,
-        the clients that have already left cannot renew their leases anywhere. As long as this node keeps running, it
-        helps the lease clock to advance, so those leases could expire. Stopping sooner protects them.
+        the clients that have already left cannot renew their leases anywhere. Those leases could expire while this node
+        runs, because it helps the cluster to advance the lease clock. So the node should stop without delay.
         """
         self._health.close()
         await self._listener.stop_accepting()

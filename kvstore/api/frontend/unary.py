@@ -178,7 +178,7 @@ class CallGroup:
         return True
 
     def cancel_one(self) -> "asyncio.Task[None] | None":
-        """Note that a call was cancelled. If no client still waits, stop the group's task and return the task."""
+        """Note that a call was cancelled. If no client is waiting any more, stop the group's task and return it."""
         self._awaited_count -= 1
         if self._awaited_count or self._task is None:
             return None

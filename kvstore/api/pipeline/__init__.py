@@ -14,6 +14,6 @@ The requests of a list share one asyncio task. If they are unrelated calls, a re
 the other requests (`Request.holds_up_others`). That request therefore moves to a task of its own
 (`Request.continue_alone`).
 
-A step removes each request from the queue that it is given. Otherwise the queue would keep an answered request in
-memory, although no connection is charged for that memory any more.
+A step that gets its requests in a queue removes each request as it handles it. Otherwise the queue would keep an
+answered request in memory, although no connection is charged for that memory any more.
 """

@@ -71,7 +71,8 @@ class ReadPath:
         except asyncio.CancelledError:
             self._abandon_reads(waiting, gets, context)
             raise
-        # Authorize, wait for capacity and execute. A read is authorized against the same state that it reads.
+        # The remaining steps are to authorize each read, wait for capacity and execute the read. A read is authorized
+        # against the same state that it reads.
         if gets is not None:
             await self._execute_gets(gets, context)
         while waiting:

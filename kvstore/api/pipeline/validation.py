@@ -70,7 +70,7 @@ class Validator:
         return write
 
     def check_read(self, request: Request[Message], page_bytes: int = 0) -> ValidRead:
-        """Check a range, or a transaction that must not write. A read has no limit on its size."""
+        """Check a range, or a transaction that must not write. `--max-request-bytes` does not apply to reads."""
         message = request.message
         if type(message) is rpc.RangeRequest:
             check_range(message)

@@ -53,9 +53,9 @@ PART_UNITS: Final = 128
 """A long list of writes enters the write window in parts of about this many write units."""
 # If the values that a write reads add up to at most this many write units, the write window does not count them.
 _SMALL_READ_UNITS: Final = 8
-# A scan takes one write unit for this many work units, which take about as long to apply as one put.
+# The work units of a scan that count as one write unit. That much work takes about as long as applying one put.
 _WORK_PER_WRITE: Final = 6
-# A scan's cost is taken to be at least its number of keys divided by this, in work units.
+# The minimum cost of a scan, in work units, is its number of keys divided by this constant.
 _KEYS_PER_WORK_UNIT: Final = 2
 
 _Denials = dict[ValidWrite[RequestT], type[AccessDenied] | None]
@@ -123,7 +123,8 @@ class WritePath:
             measured = await self._measure(permitted, context)
             if not measured:
                 continue
-            # Wait for capacity and execute. Every replica checks permissions and limits again, and also the quota.
+            # Wait for capacity and execute. Every replica repeats the checks of permissions and limits, and also checks
+            # the storage quota.
             if session is None:
                 await self._replicate(measured, context)
             else:
@@ -242,7 +243,7 @@ class WritePath:
         """Return the write units for a write's operations, scans and reads, or raise `LimitExceeded`.
 
         The state machine would also reject a write that is too expensive. But all later writes would have to wait while
-        it measured that write, so it is better to refuse the write here.
+        the state machine computed that write's cost, so it is better to refuse the write here.
         """
         if context.account.is_slice_over():
             await asyncio.sleep(0)
@@ -389,8 +390,8 @@ class WritePath:
     def _response_bytes(self, writes: Sequence[MeasuredWrite[RequestT]], read_units: int) -> int:
         """Estimate the total size of the responses to `writes`.
 
-        The estimate is how much the writes read when they were measured, or how much they would read now, whichever is
-        larger.
+        The estimate is the larger of two sizes: the data that the writes read during their measurement, and the data
+        that they would read now.
         """
         value_bytes = sum(self._value_bytes(write.read_keys) for write in writes if write.read_keys)
         return max(read_units * BYTES_PER_WORK_UNIT, value_bytes)
@@ -400,7 +401,7 @@ class WritePath:
         return sum(map(self._backend.store.key_index.value_length, keys))
 
     def _log_entry(self, write: MeasuredWrite[RequestT], context: Context) -> Entry:
-        """Return the entry to propose for a write, with the fields that the node sets and the client must not."""
+        """Return the entry to propose for a write, after filling in the fields that only the node may set."""
         message = write.request.message
         entry = write.request.to_entry()
         entry.principal = context.principal  # overwrites any identity that the client claims

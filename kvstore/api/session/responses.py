@@ -108,7 +108,7 @@ class ResponseBuffer:
             await self._drained.wait()
 
     def add_write_result(self, sequence: int, result: Result, requests: int) -> None:
-        """Add the result of a log entry. `requests` is the number of writes in the entry, numbered from `sequence`.
+        """Add the result of a log entry that holds `requests` writes, whose sequence numbers start at `sequence`.
 
         For a successful put without `prev_kv`, only the revision is sent instead of a full response.
         """
@@ -123,7 +123,7 @@ class ResponseBuffer:
                 self._add_full_response(number, response)
 
     def _add_puts(self, sequence: int, revision: int, count: int) -> None:
-        """Report `count` puts with consecutive sequence numbers and revisions, from `sequence` and `revision` on."""
+        """Report `count` puts. The first has `sequence` and `revision`, and both numbers rise by 1 with each put."""
         batch = self.batch
         batch.put_sequences.append(sequence)
         batch.put_revisions.append(revision)

@@ -52,8 +52,8 @@ class SessionService(Service):
         self._finished: deque[int] = deque(maxlen=backend.store.limits.transient_sessions_max)
         """Transient sessions (the sessions of `kv-client`) whose clients have finished.
 
-        Closing a session needs no write to the log. Instead, each log entry that opens a new session also deletes one
-        of these finished sessions.
+        A finished session is not deleted right away, which would take a log entry of its own. Instead, the next log
+        entry with which this node opens a session for a client also deletes one of these finished sessions.
         """
         self._report_due_at = 0.0  # the earliest loop time of the next `_report_progress`
         backend.progress_listeners.add(self._report_progress)
@@ -61,7 +61,8 @@ class SessionService(Service):
     @classmethod
     def create(cls, backend: Backend, metrics: RequestMetrics | None = None) -> Self:
         """Create the service with a read path and a write path that share one timeout and one memory allowance."""
-        # kvclient can safely repeat any request on another node, so no request waits here while there is no leader.
+        # While there is no leader, requests fail instead of waiting, because kvclient can safely repeat any request on
+        # another node.
         leader_monitor = NoLeaderMonitor(backend)
         waits = ConsensusWaits(backend, leader_guard=leader_monitor.fail_if_leaderless)
         pacer = ReadPacer()

@@ -33,10 +33,10 @@ class WatchLimits:
     """A stream stops reading requests while this many control responses (created, canceled, progress) are unsent."""
 
     overlapping_ranges_max: int = 64
-    """The limit on overlapping ranges that one caller may watch in the normal way, in which the hub finds their events.
+    """The limit on the overlapping ranges of one caller for which the hub does the matching.
 
-    If a new watch's range overlaps this many other ranges that its caller watches, the new watch is *polled* instead.
-    It reads each new revision from the history itself, and its caller is charged for that work.
+    If a new watch's range overlaps this many other ranges that its caller watches, the new watch is *polled* instead. A
+    polled watch reads each new revision from the history itself, and its caller is charged for that work.
     """
 
     response_bytes_max: int = 512 << 10
@@ -55,7 +55,7 @@ class WatchLimits:
     """
 
     page_rows_max: int = 1000
-    """Soft limit on the rows of a *page*: the history that is read at once for watches that are catching up."""
+    """Soft limit on the rows in a *page*, which is the part of the history that a lagging watch reads in one step."""
     page_bytes_max: int = 1 << 20
     """Soft limit on the size of a page."""
     cached_pages_max: int = 8

@@ -39,9 +39,10 @@ be higher.
 **Compaction.** After a reconnect, a watch that has had no recent events would resume at an old revision. If that
 revision has been compacted, the watch would be canceled although it missed nothing. Each compaction therefore sends a
 progress notification to the watches that were created with `progress_notify`, which gives their clients a newer
-revision to resume at. Other watches get no notification, because their clients may expect events in every response. In
-addition, a watch of a single key may resume at a compacted revision if the store can prove that the key did not change
-between that revision and the compaction.
+revision to resume at. Other watches get no notification, because their clients may expect events in every response.
+
+A watch of a single key has a second protection. It may resume at a compacted revision if the store can prove that the
+key did not change between that revision and the compaction.
 """
 
 from bisect import bisect_left, bisect_right
@@ -75,14 +76,14 @@ _COMPACTED_TRIM_DIVISOR: Final = 32
 _COPY_ROWS_MAX: Final = 8192  # one call of `queue_new_changes` stops once it has copied this many changes
 _STEP_BYTES_MAX: Final = 1 << 20  # after encoding this much, `read_history` stops even inside a revision
 
-# How other work is charged to a step's budget of responses.
+# Each step has a budget, which is counted in responses. These constants convert other work to that unit.
 _BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more response
-_PAGE_COST: Final = 16  # fetching a history page counts as this many responses, plus its rows
+_PAGE_COST: Final = 16  # the fixed cost of fetching a history page, in responses; its rows cost extra
 _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one response
 
 _NO_WATCH: Final = -1  # etcd's watch id for rejected creations and stream-wide progress responses
-# The most filters in a request. Only two filters exist, but a request could repeat them a million times, and such a
-# list is slow to search.
+# The limit on the filters in a request. Only two kinds of filter exist, but a request could repeat them a million
+# times, and such a list is slow to search.
 _FILTERS_MAX = 64
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -182,16 +183,17 @@ class Watch:
     feed: Feed
     next_revision: int  # the first revision that has not been sent
     fragment: bool  # whether the client lets a large response be split
-    # The events of a revision that is only partly read from the history. `next_row` is 0 between revisions.
+    # The events collected so far from a revision that this watch has only partly read from the history. If no revision
+    # is partly read, `next_row` is 0.
     partial_revision: PartialRevision = field(default_factory=PartialRevision)
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
     progress_due: bool = False  # a periodic progress notification is to be sent, unless an event comes first
     # The revision of the last progress notification. Before the first notification, it is the start revision minus 1.
     notified_revision: int = 0
-    # Whether a progress notification is to be sent because of a compaction, to give the client a revision to resume at
-    # that is not compacted. Sending events clears `progress_due`, but not this flag, because the events may be older
-    # than the compaction.
+    # Whether a progress notification is to be sent because of a compaction. The notification gives the client an
+    # uncompacted revision at which it can resume. Sending events clears `progress_due`, but not this flag, because the
+    # events may be older than the compaction.
     compaction_notice_due: bool = False
 
     @property
@@ -425,9 +427,9 @@ class WatchStream:
             watch.is_idle = False
             watch.progress_due = False
             if watch.compaction_notice_due and self._is_synced(watch):
-                # A compaction has made a progress notification due, and this response cannot serve as one. If a
-                # response has events, the client resumes after the last event and ignores the header's revision. So
-                # schedule the watch again, to send the notification in a separate response.
+                # A progress notification is due because of a compaction. This response cannot serve as that
+                # notification: if a response has events, the client resumes after the last event and ignores the
+                # header's revision. So schedule the watch again, to send the notification in a separate response.
                 self._scheduled_watches.append(watch)
         else:
             is_progress_due = self._take_due_progress(watch)
@@ -509,7 +511,7 @@ class WatchStream:
         return self._encode(cancellation, watch.next_revision - 1)
 
     def _is_synced(self, watch: Watch) -> bool:
-        """Return whether the watch has received all events and does not start at a future revision."""
+        """Return whether the watch has received all events. This is False if the watch starts at a future revision."""
         return watch in watch.feed.synced_watches and watch.next_revision <= self._hub.revision + 1
 
     def _remove(self, watch: Watch) -> None:
@@ -615,7 +617,7 @@ class WatchHub:
         return WatchStream(self, deliver, account)
 
     def queue_new_changes(self) -> None:
-        """Copy newly applied changes to the inbox, as far as they fit.
+        """Copy as many newly applied changes to the inbox as it can hold.
 
         Call this right after applying, so that a compaction cannot remove a change before synced watches receive it.
         """
@@ -696,11 +698,11 @@ class WatchHub:
         self.response_budget -= size_bytes // _BYTES_PER_RESPONSE
 
     def enqueue(self, stream: WatchStream) -> None:
-        """Queue a stream to be served by `step`, in which callers take turns."""
+        """Queue a stream to be served by `step`, which serves the callers in turn."""
         self._ready_streams.setdefault(stream.account.caller, deque()).append(stream)
 
     def enable_progress(self, watch: Watch) -> None:
-        """Send a watch progress notifications after compactions, and whenever it has been idle."""
+        """Send progress notifications to `watch` from now on: after compactions, and whenever it has been idle."""
         self._progress_watches[watch] = None
 
     def missed_nothing(self, keys: Interval, revision: int) -> bool:
@@ -725,7 +727,11 @@ class WatchHub:
         return feed
 
     def _create_feed(self, selection: Selection, caller: object) -> Feed:
-        """Create a feed and register it for matching. If `caller` has too many overlapping ranges, make it polled."""
+        """Create a feed and register it for matching.
+
+        If `caller` has too many overlapping ranges, return an unregistered, polled feed instead. The watch of such a
+        feed reads its events from the history.
+        """
         feed = Feed(selection, start_revision=self._matched_revision + 1, creator=caller)
         keys = selection.keys
         if not is_one_key(keys):
@@ -748,10 +754,11 @@ class WatchHub:
         return feed
 
     def poll(self, feed: Feed) -> None:
-        """Make a polled feed's watch read the history up to the current revision.
+        """Make the watch of a polled feed read the history up to the current revision.
 
-        A polled feed never holds events. Setting its start beyond the current revision makes the watch count as behind
-        its feed, and such a watch reads the history. Also register the feed, so that the next revision wakes the watch.
+        A polled feed never holds events. This method moves the feed's start beyond the current revision. The watch then
+        counts as behind its feed, and therefore reads the history. The method also registers the feed, so that the next
+        revision wakes the watch.
         """
         feed.start_revision = self.revision + 1
         self._polled_feeds[feed] = None
@@ -812,7 +819,7 @@ class WatchHub:
         The events of a partly read revision stay in `partial` for the next call.
 
         Returns:
-            The encoded events from `revision` on, and the revision to continue from.
+            The encoded events, which start at `revision`, and the next revision to read.
 
         Raises:
             Compacted: If `revision` is no longer available.
@@ -850,7 +857,7 @@ class WatchHub:
         return partial.take(complete_count), next_revision
 
     def encode_header(self, revision: int) -> bytes:
-        """Return an encoded `WatchResponse` with only a header, and charge one response to this step."""
+        """Return an encoded `WatchResponse` with only a header, and count it against this step's response budget."""
         self.response_budget -= 1
         if self._cached_header_revision != revision:
             cluster_id, member_id, raft_term = self._backend.header_fields()
@@ -916,7 +923,7 @@ class WatchHub:
     def _match_inbox(self) -> None:
         """Match as many changes as one step allows.
 
-        If the step ends between two revisions, let the watches see the new events.
+        Then let the watches see the new events, unless the step has ended in the middle of a revision.
         """
         inbox = self._inbox
         matches_max = self.limits.step_matches_max
@@ -961,7 +968,10 @@ class WatchHub:
         return matches
 
     def _publish(self, revision: int) -> None:
-        """Make the feeds' events visible up to `revision`, which is completely matched, and wake their watches."""
+        """Make the feeds' events visible up to `revision`, and wake the watches of those feeds.
+
+        All changes of `revision` must already be matched.
+        """
         feeds_to_wake = self._feeds_to_wake
         for feed, first_revision in feeds_to_wake.items():
             self._watches_to_schedule += feed.wake(revision=first_revision)

@@ -3,7 +3,8 @@
 Each Watch RPC is a `_WatchCall`. A reader task passes the client's requests to the hub, and the handler yields the
 responses that the hub delivers.
 
-The hub works in short steps. The steps are charged to a separate account, so the hub takes turns like a caller.
+The hub works in short steps, which are charged to an account of its own. It therefore shares the event loop with the
+callers as if it were one more caller.
 """
 
 import asyncio
@@ -49,7 +50,7 @@ class WatchService(Service):
         # watches.
         self._account = UNMETERED
         self._auth_version = (False, 0)  # (is enabled, auth revision) when all watches were last checked
-        self._is_idle = False  # True while there is no stream, so that the hub need not track the store's changes.
+        self._is_idle = False  # True while there is no stream. The hub then need not track the store's changes.
         backend.add_apply_listener(self._on_applied)
         backend.cannot_apply_listeners.add(self._end_streams)
 
@@ -249,7 +250,7 @@ class _WatchCall:
             self.stream.allow_next_delivery()
             self._service.wake()
             responses = await self._waiter
-            if responses != []:  # an empty delivery asks the stream to wait for memory
+            if responses != []:  # with an empty list, the hub asks this call to wait for free memory
                 return responses
             await self.context.account.wait_until(self.context.account.can_build_large_response)
         raise self._error

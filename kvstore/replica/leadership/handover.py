@@ -34,8 +34,8 @@ from kvstore.replica.leadership.member_state import Impairment, MemberState, pub
 # A member that lacks more slots than this has not caught up. It is neither preferred as leader nor promoted to voter,
 # because it would have to fetch those slots before it could be of use.
 CAUGHT_UP_LAG_SLOTS_MAX: Final = 128
-# The longest round trip that a successor may have, in election timeouts. The round trip must fit into an election
-# timeout, with a margin.
+# A member is preferred as a successor only if its round trip to the leader takes at most this fraction of an election
+# timeout. The rest of the timeout is a safety margin.
 _PROMPT_TIMEOUTS: Final = 0.75
 _BACKOFF_MAX: Final = 64  # the largest factor by which repeated handovers lengthen the wait
 # These two durations are in election timeouts, and are multiplied by `Handover._backoff`.

@@ -38,7 +38,7 @@ _SUSPICION_TIMEOUTS: Final = 10  # how long `SLOW_DISK` and `NO_PROGRESS` last a
 class Fitness(enum.IntEnum):
     """How well a node would lead, from worst to best."""
 
-    RETIRING = enum.auto()  # about to stop or pause, whatever the other nodes do
+    RETIRING = enum.auto()  # about to stop or pause, even if no other node can take over
     STALLED = enum.auto()  # cannot make progress at the moment
     DEGRADED = enum.auto()  # can lead, but its disk is slow or nearly full
     HEALTHY = enum.auto()
@@ -48,7 +48,7 @@ class Serves(enum.IntEnum):
     """Which calls a node answers, from fewest to most."""
 
     NOTHING = enum.auto()
-    WITHOUT_APPLYING = enum.auto()  # serializable reads, lease renewals and its status
+    WITHOUT_APPLYING = enum.auto()  # serializable reads, lease renewals and status requests
     EVERYTHING = enum.auto()
 
 
@@ -186,7 +186,7 @@ class Health:
 
     @property
     def is_cluster_stopping(self) -> bool:
-        """Whether the leader reports that it is stopping, and that no healthy quorum remains."""
+        """Whether the leader reports both that it is stopping and that no healthy quorum remains."""
         if self._paxos.leader is None:  # a successor may be about to take over
             return False
         leader = MemberState.decode(self._leader_context)
@@ -315,8 +315,8 @@ class Health:
         """Return whether this node's clients would be better off on another node. For the leader, the answer is no.
 
         If this node cannot serve every call, its clients should leave, provided that the leader is fit to lead. If this
-        node can still serve every call, its clients should leave only if a quorum is healthy. Without that condition,
-        trouble on most nodes would put the whole load on the one node that remains.
+        node can still serve every call, its clients should leave only if a quorum is healthy. Otherwise, if most nodes
+        were impaired, all their clients would move to the few healthy nodes.
         """
         if self._paxos.is_leader:
             return False
@@ -326,11 +326,11 @@ class Health:
         return judge(leader.impairments).may_lead
 
     def _is_stuck(self, progress: ClusterProgress, wait_s: float) -> bool:
-        """Return whether this leader has got nothing decided for `wait_s`, although a quorum could have voted.
+        """Return whether this leader has decided no slot for `wait_s`, although a quorum could have voted.
 
         A member counts towards that quorum only if it has caught up, is able to vote, and has answered a heartbeat that
-        was sent after the `wait_s` had passed. If such members are not a quorum, the leader is not to blame: any other
-        leader would also have to wait for the members that are down, behind or unable to vote.
+        was sent after the `wait_s` had passed. If too few members qualify, the leader is not to blame: any other leader
+        would also have to wait for the members that are down, behind or unable to vote.
         """
         if progress.waiting_since is None:
             return False

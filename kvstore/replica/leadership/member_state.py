@@ -21,7 +21,7 @@ class Impairment(enum.IntEnum):
     LOW_DISK_SPACE = 1
     NO_ROOM_FOR_SNAPSHOT = 2
     SLOW_DISK = 3
-    NO_PROGRESS = 4  # as leader, it was in touch with a quorum but got nothing decided
+    NO_PROGRESS = 4  # while it was the leader, it decided no slot although it could reach a quorum
     # A sync of the log is overdue. It has been running for an election timeout, plus the time that a write normally
     # waits for the cluster's disks.
     STALLED_LOG = 5

@@ -237,7 +237,7 @@ def _unused_node_id(current: ClusterConfiguration) -> NodeId:
 
 
 def _add(current: ClusterConfiguration, change: AddMember) -> ClusterConfiguration | Refusal:
-    """Add a learner. If its node id belonged to a removed member, it gets the next generation of that id."""
+    """Add a learner. If a removed member had the same node id, the learner gets the next generation of that id."""
     node_id = change.node_id or _unused_node_id(current)
     if not 0 < node_id <= NODE_ID_MAX:
         return Refusal(RefusalReason.INVALID, f"node id {node_id} is not from 1 to {NODE_ID_MAX}")
@@ -288,7 +288,10 @@ def _join(current: ClusterConfiguration, join: Join) -> ClusterConfiguration | R
 
 
 def _replace_member(current: ClusterConfiguration, member: AcceptorId, join: Join) -> ClusterConfiguration | Refusal:
-    """Drop `member` and add the joining node as its next generation, if the request justifies a replacement."""
+    """Drop `member`, and add the joining node with the next generation of the same node id.
+
+    Return a refusal if the request does not justify a replacement.
+    """
     # If the storage ids match, the joining node has the log of a member that is already a voter. But a voter's data
     # directory records that the node has joined, so the voter itself would not ask again. The request must come from an
     # old copy of that directory.

@@ -148,8 +148,9 @@ class Membership:
             return
         self.configuration = configuration
         self.has_work = True
-        # If this node was removed, the leader's replies can no longer reach it. So do not wait for them, and complete
-        # each local request that the new configuration lists in `change_ids` as carried out.
+        # If this node was removed, the leader's replies can no longer reach it, so do not wait for them. The new
+        # configuration's `change_ids` shows which changes have been made. Report success for the local requests that it
+        # lists.
         if self._config.acceptor_id not in configuration.members:
             for change_id in configuration.change_ids:
                 self._complete(change_id, ChangeOutcome(configuration))
@@ -338,9 +339,9 @@ class Coordinator:
         slots below it with no-ops.
         """
         if self._paxos.may_reconfigure:
-            # `may_reconfigure` implies that this node has decided every slot that earlier leaders decided. No leader
-            # proposes more than `reconfig_delay_slots` slots beyond its own `decided_end`, so no earlier leader has
-            # proposed at or after `end`.
+            # `may_reconfigure` implies that this node has decided every slot that earlier leaders decided. A leader
+            # proposes only in the `reconfig_delay_slots` slots that start at its own `decided_end`. So no earlier
+            # leader has proposed at or after `end`.
             end = self._paxos.status().decided_end + self._paxos.config.reconfig_delay_slots
             self._earlier_proposals_end = min(self._earlier_proposals_end, end)
 
@@ -357,7 +358,8 @@ class Coordinator:
 
     def _is_settled(self, current: ClusterConfiguration, progress: ClusterProgress) -> bool:
         """Return whether `current` is in effect on this leader, and on the disks of a quorum of its voters."""
-        # In its heartbeat replies, each member reports the epoch that is in effect in the state on its disk.
+        # In its heartbeat replies, each member reports `durable_epoch`: the epoch of the newest configuration that the
+        # member has put into effect and synced to disk.
         durable = [
             member for member, report in progress.reports.items() if _state(report).durable_epoch >= current.epoch
         ]
@@ -482,7 +484,7 @@ class Coordinator:
         return None  # The missing heartbeat replies may still arrive.
 
     def _refuse_if_other_change_pending(self, change_id: str) -> Refusal | None:
-        """Return a refusal if a different requested change is in progress, or None if this request should wait."""
+        """Return a refusal if another request's change is in progress. Otherwise return None, and the request waits."""
         if self._paxos.pending_configuration is None:
             return None
         change_ids = ClusterConfiguration.of(self._paxos.pending_configuration).change_ids

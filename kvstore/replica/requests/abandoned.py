@@ -44,7 +44,7 @@ class AbandonedWrites(OrderedDict[tuple[int, int], int]):
             callback()
 
     def when_settled(self, callback: Callable[[], None]) -> None:
-        """Call `callback` once each write that is abandoned now has been applied or given up as lost.
+        """Call `callback` when all the currently abandoned writes have been applied or given up as lost.
 
         The callback must not use the replica.
         """

@@ -113,7 +113,7 @@ class Applier:
 
     @property
     def is_full(self) -> bool:
-        """Whether the replica must stop taking in new slots to bound its memory."""
+        """Whether the backlog is so large that the replica must stop accepting slots, to limit its memory use."""
         return self._backlog_bytes >= self._config.backlog_bytes_max
 
     def may_end_lease(self, lease_id: int) -> bool:

@@ -16,8 +16,8 @@ from kvproto.command_pb2 import Origin
 
 from kvstore.paxos.types import AcceptorId, Configuration
 
-# A node whose clock is this close to the cluster's time uses its own reading, because a peer's reading is delayed by
-# the network.
+# If a node's clock is this close to the cluster's time, the node uses its own clock, because the readings of its peers'
+# clocks are delayed by the network.
 _TOLERANCE_MS: Final = 1000
 # The state records the latest time of any applied batch. That time is set back only if it is more than this far ahead
 # of the voters' clocks. If it is less far ahead, the clocks will soon catch up with it.
@@ -108,11 +108,11 @@ class ClusterClock:
         return None if upper_ms is None else time_ms
 
     def _read(self, configuration: Configuration) -> tuple[int, int | None]:
-        """Return the cluster's time, and the time to which `stamp` would set the state's time back.
+        """Return the cluster's time, and the target time for a reset.
 
-        The second value is used if the time that is recorded in the state is far in the future. It is no earlier than
-        the local clock, and no earlier than the clocks of some majority. It is None while fewer than a majority of the
-        clocks are known.
+        If the time that is recorded in the state is far in the future, `stamp` orders a *reset*, which sets it back to
+        the target time. The target is no earlier than the local clock, and no earlier than the clocks of some majority.
+        The target is None while fewer than a majority of the clocks are known.
         """
         local_ms = self.local_ms()
         monotonic_ms = self._monotonic_ms()

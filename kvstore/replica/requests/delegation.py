@@ -68,7 +68,8 @@ class Delegation:
         self._leases: dict[int, _Times] = {}
         self._next_recall_at = inf
         self._unapplied: deque[ProposedBatch] = deque()
-        self._inherited_end = 0  # all leases that other leaders delegated below this slot have been inherited
+        # This node has inherited every lease that another leader delegated in a slot below this slot.
+        self._inherited_end = 0
 
     def __contains__(self, lease_id: int) -> bool:
         return lease_id in self._leases
@@ -137,8 +138,8 @@ class Delegation:
         """The slot after the latest applied batch of any other ballot."""
         clock = self._store.leases.clock
         end = clock.other_ballots_end if clock.ballot == self._paxos.ballot else clock.batches_end
-        # The lease clock records a batch as soon as its application begins. The cap leaves out a batch that is only
-        # partly applied.
+        # The lease clock records a batch as soon as the store starts to apply it. Cap the result at `applied_end`, to
+        # leave out a batch that is only partly applied.
         return min(end, self._store.applied_end)
 
     def _find_inherited(self) -> list[int]:

@@ -41,10 +41,11 @@ from kvstore.state.leases import TICK_MS, ballot_of
 from kvstore.state.reader import StoreReader
 
 RENEWAL_INTERVAL_S: Final = 0.1
-"""The longest time that a renewal waits, on its node and again on the leader, to be batched with other renewals.
+"""The longest time that a renewal waits to be batched with other renewals.
 
-A lease lasts slightly longer than its TTL (see `lifetime_ms`). Even for the shortest TTL, that margin is longer than
-this wait. So the wait cannot make a lease expire whose holder has renewed it in time.
+A renewal can wait twice: first on its own node, and then on the leader. A lease lasts slightly longer than its TTL (see
+`lifetime_ms`). Even for the shortest TTL, that margin is longer than both waits together. So if a holder renews its
+lease in time, the waits cannot make the lease expire.
 """
 
 _NO_LEASE: Final = -1  # the TTL reported for a lease that does not exist
@@ -56,9 +57,8 @@ _EXPIRIES_MAX: Final = 256  # per batch
 _OUTAGE_MS: Final = TICK_MS + 100
 _GRACE_S: Final = 1.0  # the grace period after an outage, in which holders can renew before leases expire
 # After an outage, a new leader postpones expiries for a grace period. But a lease that is more than this far past its
-# deadline expires even during a grace period. Without this limit, no lease would ever expire under a series of leaders
-# that each last less than a grace period. A single outage and its grace period never make a lease more overdue than
-# this.
+# deadline expires even during a grace period. Without this limit, no lease would ever expire if each leader in turn
+# lasted less than a grace period. A single outage and its grace period never take a lease beyond this limit.
 _OVERDUE_MAX_MS: Final = 2000
 
 
@@ -230,7 +230,8 @@ class LeaseManager:
         # On the leader, the renewal of a delegated lease moves from `_confirming` to `_confirmed`.
         self._confirming: dict[ReadId, _ReceivedRenewal] = {}
         self._confirming_count = 0  # the number of leases in `_confirming` and `_confirmed`
-        self._confirmed: list[tuple[Slot, _ReceivedRenewal]] = []  # with the index from `Paxos.confirm_ballot`
+        # Each confirmed renewal, with the log index that the result of `Paxos.confirm_ballot` gave for it.
+        self._confirmed: list[tuple[Slot, _ReceivedRenewal]] = []
 
         # Any other renewal moves from `_queued` through `_in_flight` to `_decided`.
         self._queued: deque[_ReceivedRenewal] = deque()
@@ -239,7 +240,8 @@ class LeaseManager:
         self._renewed_at = -inf  # when renewals were last proposed
         self._in_flight: tuple[ProposedBatch, list[_ReceivedRenewal]] | None = None
         self._decided: deque[tuple[int, list[_ReceivedRenewal]]] = deque()  # waiting for their slot to be applied
-        self._grace_end = -inf  # no expiry is proposed before this time
+        # Until this time, the only expiries proposed are for leases that are overdue by `_OVERDUE_MAX_MS`.
+        self._grace_end = -inf
 
     def dispatch(self, leader: AcceptorId, now: float) -> None:
         """Send the queued renewals to `leader`, which may be this node."""
@@ -345,7 +347,7 @@ class LeaseManager:
             received.append(renewal)
             renew |= dict.fromkeys(renewal.lease_ids)
         received += self._take_repeated(renew)
-        self._has_urgent = bool(self._queued)  # renewals that did not fit into this batch must not wait again
+        self._has_urgent = bool(self._queued)  # send the renewals that did not fit into this batch without another wait
         if renew:
             self._renewed_at = now
         expire: list[int] = []
@@ -354,8 +356,8 @@ class LeaseManager:
             grace_ms = _OVERDUE_MAX_MS if now < self._grace_end else 0
             expire = self._store.leases.due(clock_ms - grace_ms, count_max=_EXPIRIES_MAX)
         # This call of `due` is only for its side effect: it recomputes the earliest deadline of any lease. The lease
-        # with that deadline may have been delegated since, and so have no deadline anymore. If no deadline is left, no
-        # empty batch is needed.
+        # that had the earliest deadline may have been delegated in the meantime, and a delegated lease has no deadline.
+        # If no deadline is left, no empty batch is needed.
         elif now >= self._next_tick_at():
             self._store.leases.due(0, count_max=1)
         command = UpdateLeases(renew=renew, expire=expire)

@@ -200,7 +200,7 @@ class Router:
 
     @property
     def _is_behind(self) -> bool:
-        """Whether to hold back proposals, so that they do not outrun applying, logging or garbage collection."""
+        """Whether to hold back proposals, because applying, logging or garbage collection has fallen behind."""
         return self._applier.has_backlog or self._log_queue.is_full or self._scheduler.is_collection_owed
 
     def flush_writes(self, now: float) -> None:
@@ -310,7 +310,7 @@ class Router:
             self._send(leader, Forward(message_id, outgoing.batch))
 
     def _next_forward_at(self) -> float:
-        """Return when to forward the queued writes, which until then wait for their batch to grow.
+        """Return when to forward the queued writes. Until then, they wait for more writes to join their batch.
 
         `Proposals` describes the batching policy.
         """

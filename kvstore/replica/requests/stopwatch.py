@@ -17,11 +17,10 @@ from kvstore.paxos.types import Payload
 from kvstore.state.reader import StoreReader
 
 _LATE_MAX_MS: Final = 600
-"""The margin in the limit on how far the lease clock can advance while no slot is decided.
+"""While no slot is decided, the lease clock may advance by at most `tick_ms` plus this margin.
 
-All batches that are proposed between two decisions advance the lease clock by at most `tick_ms` plus this margin in
-total. A longer gap means a stall or an outage. No holder could renew its lease during that time, so the rest of the gap
-is not counted.
+The limit applies to the total of all batches that are proposed between two decisions. A longer gap between decisions
+means a stall or an outage. No holder could renew its lease during that time, so the rest of the gap is not counted.
 
 For example, while a lease with the shortest TTL (2 s) has a deadline, `tick_ms` is 400, so a gap counts as at most 1 s.
 A holder that renews three times per TTL always has at least 1.5 s left, so no single gap makes its lease expire.
@@ -71,10 +70,10 @@ class Stopwatch:
         return int(max(0, capped_ms))
 
     def stamp(self, origin: Origin, now: float) -> None:
-        """Record the elapsed time in a batch that is about to be proposed, and restart the stopwatch.
+        """Write the elapsed time into a batch that is about to be proposed, and restart the stopwatch.
 
-        `origin` is the batch's header. Its `decided_end` tells the lease clock that all slots below it were proposed
-        before the measured interval began.
+        `origin` is the batch's header. This also sets `origin.decided_end`, which tells the lease clock that all lower
+        slots were proposed before the measured interval began.
         """
         origin.elapsed_ms = self.elapsed_ms(now)
         origin.decided_end = self._decided_end

@@ -15,8 +15,8 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvstore.paxos.types import AcceptorId
 from kvstore.state.transactions.put_batch import count_requests
 
-# A small batch stops waiting for more writes this long after the previous batch was taken. In a busy cluster within one
-# region, batches become due sooner than this anyway.
+# A small batch waits for more writes, but only until this much time has passed since the previous batch was taken. In a
+# busy cluster within one region, batches become due sooner than this anyway.
 _BATCH_INTERVAL_S: Final = 0.025
 # If round trips are long, small batches wait longer than `_BATCH_INTERVAL_S`, so that at most this many of them are
 # sent per round trip. They thus use at most half of the 16 slots that a leader may have in flight by default.
@@ -119,9 +119,10 @@ class WriteQueue:
         return self._taken_at + max(_BATCH_INTERVAL_S, round_trip_s / _BATCHES_PER_ROUND_TRIP)
 
     def take(self, now: float) -> ProposedBatch | None:
-        """Dequeue a batch and count an attempt for each of its local writes. Return None if no wanted item is queued.
+        """Dequeue a batch, and increment `attempts` of each local write in it.
 
-        An item that exceeds a limit by itself gets a batch of its own.
+        Items whose `is_wanted` is false are dropped. Return None if no other item is queued. An item that exceeds a
+        limit by itself gets a batch of its own.
         """
         self._taken_at = now
         proposal = ProposedBatch(CommandBatch(), [])

@@ -34,7 +34,7 @@ from kvstore.replica.storage.quota import Quota
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 from kvstore.state.transactions.put_batch import count_requests
 
-_CANCELLED_MAX = 1024  # cancelled requests tolerated in the queue before it is purged
+_CANCELLED_MAX = 1024  # the queue is not purged while it holds at most this many cancelled requests
 
 
 class WriteTracker:
@@ -65,7 +65,7 @@ class WriteTracker:
         self._session = 0  # 0 while none is open
         # All of the node's own sessions. Expired sessions are included, because their writes still get results.
         self._own_sessions: set[int] = set()
-        self._own_open_request_id = 0  # the id of the latest request to open such a session
+        self._own_open_request_id = 0  # the id of the latest request to open the node's own session
         self._next_sequence = 1
         # An ordered set of the writes that have no sequence number yet. They wait for the session to open, or for
         # earlier writes to get their results.
@@ -239,7 +239,11 @@ class WriteTracker:
         return True
 
     def forget_applied_forwards(self) -> None:
-        """Stop tracking the oldest forwards if all their writes have been applied, without waiting for a timeout."""
+        """Stop tracking the forwards whose writes have all been applied, instead of waiting for their timeouts.
+
+        This goes from the oldest forward to the newest, and stops at the first forward that still has an unsettled
+        write.
+        """
         self.forwards.forget_oldest_while(lambda sent: not any(map(self._is_unsettled, sent)))
 
     def _is_unsettled(self, write: Write) -> bool:
@@ -254,7 +258,7 @@ class WriteTracker:
             local.clear()  # so that a later call does not requeue them twice
 
     def _requeue(self, sent: list[Write]) -> None:
-        """Give up the latest attempt of these writes as lost, and requeue the writes that still need a result."""
+        """Treat the latest attempt of each write as lost, and requeue the writes that still need a result."""
         for write in sent:
             write.is_in_flight = False
             self.abandoned.settle(write.entry)
@@ -263,7 +267,7 @@ class WriteTracker:
     # Results
 
     def on_applied(self, batch: CommandBatch, results: Sequence[Result]) -> None:
-        """Add to `responses` the results of an applied batch that local clients are waiting for."""
+        """Take the results of an applied batch, and add to `responses` each result that a local client waits for."""
         if self.abandoned:
             for entry in batch.entries:
                 self.abandoned.settle(entry)

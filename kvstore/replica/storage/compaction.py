@@ -78,8 +78,8 @@ class CounterSampler:
     def resume(self, *, paused_s: float) -> None:
         """Continue after a pause of `paused_s`, which does not count towards the age of the samples.
 
-        The value that `poll` last returned is put back, so the next `poll` returns it again unless a newer sample has
-        become old enough.
+        The next `poll` repeats the value that `poll` last returned, unless a newer sample has become `age_s` old by
+        then.
         """
         self._samples = deque(_Sample(taken_at + paused_s, value) for taken_at, value in self._samples)
         if self._last_returned is not None:
@@ -143,8 +143,8 @@ class AutoCompactor:
     def resume(self, *, paused_s: float) -> None:
         """Continue after a change of leader. `paused_s` is how long there was no leader.
 
-        After this call, `poll` may return a revision that has expired before, because the old leader may have failed
-        before it proposed that compaction.
+        After this call, `poll` may return a revision that had already expired under the old leader, because the old
+        leader may have failed before it proposed that compaction.
         """
         self._proposed_revision = 0
         if self._sampler is not None:

@@ -121,9 +121,10 @@ class CorruptionCheck:
         # Each activation of a CORRUPT alarm triggers a comparison of hashes. This is the slot of the latest such
         # comparison. A match at an earlier slot does not clear this node's alarm.
         self._alarm_slot = Slot(0)
-        self._last_split_slot: Slot | None = None  # the last check that raised the alarm for lack of a majority
-        self._last_cleared_slot: Slot | None = None  # the last check that cleared the alarm
-        self._check_started = False  # whether an activation has triggered a check since the last `recheck`
+        # The slot of the last check that raised the alarm because no hash had a majority.
+        self._last_split_slot: Slot | None = None
+        self._last_cleared_slot: Slot | None = None  # the slot of the last check that cleared the alarm
+        self._check_started = False  # whether a CORRUPT alarm has triggered a check since the last `recheck`
         self._backoff_s = _RECHECK_MIN_S
         self.recheck_at = inf  # when `recheck` is due: `inf` means never, and `-inf` immediately
         self.reload_alarms()

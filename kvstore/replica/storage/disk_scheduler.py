@@ -20,16 +20,19 @@ from kvstore.state.store import StoreMaintainer
 _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
-# The interval for slots that only keep leases alive. They never stop while a lease exists, and each commit rewrites
-# whole pages. A longer interval would save little more, and leave more slots to decide again after a crash.
+# The commit interval for slots that only keep leases alive. Such slots keep coming as long as a lease exists, and each
+# commit rewrites whole pages. A longer interval would save little more, and would leave more slots to decide again
+# after a crash.
 _IDLE_COMMIT_INTERVAL_S: Final = 5.0
 
 _GC_INTERVAL_S: Final = 0.01  # the pause between two steps of garbage collection
-# The rows to search or delete per step, plus two for each row written since the previous step. Each written row must
-# later be searched once and deleted once.
+# A step searches or deletes this many rows, plus two rows for each row written since the previous step. The factor is
+# two because each written row must later be searched once and deleted once.
 _GC_ROWS: Final = 384
 _GC_EXTRA_ROWS_MAX: Final = 4096  # the most rows that a step collects in addition to `_GC_ROWS`
-_GC_WRITES_MIN: Final = 32  # scattered writes per checkpoint; a slow cloud volume needs a quarter of a second for them
+# The lowest limit on scattered disk writes per checkpoint, and also the initial limit. A slow cloud volume needs a
+# quarter of a second for this many writes.
+_GC_WRITES_MIN: Final = 32
 _GC_CHECKPOINT_S: Final = 0.1  # the target duration of a checkpoint during collection
 _GC_OWED_BYTES_MAX: Final = 4 * _COMMIT_BYTES_MAX  # bounds the wait of the writes that follow a huge delete
 
@@ -68,8 +71,8 @@ class GarbageCollectionScheduler:
     def must_wake(self) -> bool:
         """Whether collection is idle, but has new work.
 
-        There is new work after a compaction. There is also work if a client's request, such as `Defragment`, has freed
-        space up to the limit on disk writes, because that request can continue only after a checkpoint.
+        There is new work after a compaction. There is also work if a client's request, such as `Defragment`, has
+        reached the limit on disk writes while freeing space. That request can continue only after a checkpoint.
         """
         is_compacted = self._store.compacted_revision != self._compacted_revision
         return self.next_deadline == inf and (is_compacted or self._writes.is_at_limit)
@@ -92,7 +95,8 @@ class GarbageCollectionScheduler:
         extra_rows = min(2 * (store.key_change_count - self._key_change_count), _GC_EXTRA_ROWS_MAX)
         self._key_change_count = store.key_change_count
         self._writes.limit = self._writes_max
-        # Leave a new compaction to the next step: it could cover just-applied changes that watchers have yet to read.
+        # If there was a compaction since the previous step, do not collect its garbage until the next step. That
+        # garbage may include changes that were just applied, and that watchers have yet to read.
         with store.pin(self._compacted_revision):
             has_more = store.collect_garbage(
                 rows_max=_GC_ROWS + (_GC_EXTRA_ROWS_MAX if is_urgent else extra_rows),
@@ -102,12 +106,15 @@ class GarbageCollectionScheduler:
             if not has_more:
                 has_more = store.vacuum()
         if not store.has_garbage or store.is_garbage_collection_blocked:
-            self._writes.owed_bytes = 0  # otherwise writes would wait for the end of a read or a transfer
+            # Collection has finished, or is blocked. Client writes wait while `owed_bytes` is positive, so reset it.
+            # Otherwise they would wait for the end of the read or snapshot transfer that blocks collection.
+            self._writes.owed_bytes = 0
         self._compacted_revision = store.compacted_revision
 
         if not has_more:
             self.next_deadline = inf
-            self._writes.limit = _GC_WRITES_MIN  # the disk may be slower next time
+            # Start low again, because the disk may be slower at the next collection.
+            self._writes.limit = _GC_WRITES_MIN
             self._writes_max = _GC_WRITES_MIN
             return True
         self.next_deadline = now + _GC_INTERVAL_S
@@ -131,9 +138,10 @@ class GarbageCollectionScheduler:
         return index.live_bytes + index.history_in_database.total_bytes
 
     def on_checkpointed(self, now: float, *, duration_s: float) -> None:
-        """Adapt the limit on disk writes to the duration of the checkpoint that has just ended, and start a pause.
+        """Adapt the limit on disk writes to how long the checkpoint took, and pause collection for twice that time.
 
-        Neither is done if collection is idle, or has added only a few disk writes to the checkpoint.
+        Both steps are skipped if collection is idle, or if it added fewer than `_GC_WRITES_MIN` disk writes to the
+        checkpoint.
         """
         if self._writes.count >= _GC_WRITES_MIN and self.next_deadline < inf:
             factor = _GC_CHECKPOINT_S / max(duration_s, _GC_CHECKPOINT_S / 2)  # the factor is at most 2

@@ -41,7 +41,7 @@ class LogQueue:
         self._encode_record = encode_record
         self._bytes_max = bytes_max
 
-        # The work that waits for the log, and the sync in progress
+        # The queued work, and the records of the sync that is in progress
         self._records: list[Record] = []
         self._records_bytes = 0
         self._syncing_records: tuple[Record, ...] = ()  # appended to the log, but not durable yet
@@ -88,7 +88,7 @@ class LogQueue:
 
     @property
     def is_full(self) -> bool:
-        """Whether the replica must stop taking in new slots to bound its memory."""
+        """Whether the queue is so large that the replica must stop accepting slots, to limit its memory use."""
         return self._records_bytes >= self._bytes_max
 
     @property

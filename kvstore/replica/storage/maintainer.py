@@ -73,7 +73,8 @@ class Maintainer:
         self._quota = quota
         self._time_ms = time_ms
         self.compactor = AutoCompactor(config.history, store, quota)
-        # Tells what `applied_end` was one session TTL ago. A session that no slot has used since then is expired.
+        # Finds the value that `applied_end` had one session TTL ago. A session expires if it was last used before that
+        # slot.
         self._slot_sampler = CounterSampler(age_s=config.session_ttl_s)
 
         self._has_recalled = False  # whether the compactor has read the ages of the existing revisions

@@ -46,8 +46,8 @@ _HISTORY_SHARE_MIN: Final = 1 / 64
 # The rate to which writes are slowed at `Pressure.SAVE_ROOM`. It is about a tenth of the rate at which a small machine
 # sends a snapshot.
 _SLOWED_BYTES_PER_S: Final = 4 << 20
-# The key index's quota limits memory. Part of that memory is left free by the current keys, and history may use all of
-# that part except for this fraction.
+# The key index's quota limits memory. History may use the memory that the current keys leave free under that quota,
+# except for this fraction of it.
 _INDEX_RESERVE_SHARE: Final = 1 / 4
 
 
@@ -239,7 +239,7 @@ class Quota:
 
 
 def _without_denied(entries: Iterable[Entry], auth: Auth) -> Iterator[Entry]:
-    """Yield the entries that are not certain to be denied. The puts of a put batch are judged one by one."""
+    """Yield the entries, except those that are certain to be denied. Each put of a put batch is judged separately."""
     for entry in entries:
         command = entry.WhichOneof("command")
         if command is None or auth.permits(entry.principal, getattr(entry, command)) is not False:

@@ -42,7 +42,7 @@ class _PromisePages:
     next_page_start: Slot | None
     accepted: dict[Slot, AcceptedEntry] = field(default_factory=dict)
     start_slot: Slot = Slot(0)
-    """The acceptor reported that every slot below `start_slot` is decided, or has been truncated from its log."""
+    """According to the acceptor's promise, every slot below `start_slot` is decided or truncated from its log."""
 
     def add_page(self, page: Promise) -> bool:
         """Add `page` unless it is a duplicate or out of order, and return whether it completes the promise."""
@@ -79,9 +79,9 @@ class _PendingRead(NamedTuple):
 
     arrival_round: _HeartbeatRound  # the leader's newest heartbeat round when the read arrived
     required: Slot  # the highest `decided_end` of any node when the read arrived
-    # The follower that requested the read index. Before the leader returns the index, a quorum must confirm that it
-    # still leads, and the request counts as this follower's confirmation. `voucher` is None if the read came from the
-    # leader's own client, or if the follower had promised a higher ballot than the leader.
+    # The follower that requested the read index. Its request counts as one confirmation that the leader still leads.
+    # `voucher` is None if the read came from the leader's own client, or if the follower had promised a ballot above
+    # the leader's.
     voucher: AcceptorId | None
 
 
@@ -102,10 +102,9 @@ class _Node:
     """For each peer, the latest of this node's heartbeat rounds that the peer has acknowledged."""
     reads: dict[ReadId, _PendingRead] = field(default_factory=dict)
     requests_sent: dict[int, tuple[Ballot, Slot]] = field(default_factory=dict)
-    """For each ReadIndex message that this node has sent, a pair of values as of the time of sending.
+    """For each ReadIndex message that this node has sent, the pair (ballot, slot) at the time of sending.
 
-    The key is the message id. The pair holds the ballot that this node had promised, and the highest `decided_end` of
-    any node.
+    The key is the message id. The ballot is this node's promise, and the slot is the highest `decided_end` of any node.
     """
     request_received: dict[AcceptorId, int] = field(default_factory=dict)
     """For each peer, the message id of the latest ReadIndex that this node has received from it."""
@@ -310,8 +309,7 @@ class ConsensusChecker:
         that quorum:
 
         - A peer counts if it has replied to a heartbeat round that began after the read arrived.
-        - The follower that asked for the index counts even without a reply to a heartbeat. It does not count in this
-          way if, at the time of its request, it had promised a higher ballot than the leader.
+        - The follower that asked for the index counts, unless it had already promised a ballot above the leader's.
         - The leader's own acceptor counts, unless it has promised another node's ballot.
 
         One call of `Paxos.take_effects` can return both `ready` and decisions that change the voters. The read may then
@@ -467,8 +465,9 @@ class ConsensusChecker:
         own_record = node.records.get(slot)
         if isinstance(own_record, LearnRecord):
             # The node has already copied the decided value of this slot from a peer, so skip the check. A correct
-            # leader can propose a different value only if the decided value was chosen in a higher ballot. Such a
-            # proposal is harmless: a quorum has promised the higher ballot, so no quorum can accept the proposal.
+            # leader may still propose a different value here, but only if the decided value was chosen in a ballot
+            # above the leader's. That proposal is harmless: a quorum has promised the higher ballot, so the proposal
+            # cannot be chosen.
             return
 
         highest = (

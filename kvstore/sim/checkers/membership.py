@@ -32,7 +32,7 @@ class AcceptorLogChecker:
     def __init__(self, tracker: InvariantTracker) -> None:
         self._fail = tracker.fail
         self._checks = tracker.checks
-        # The machine and the log generation with which each acceptor first ran.
+        # For each acceptor, the log on which it first ran: (machine id, number of the log on that machine's disk).
         self._logs: dict[AcceptorId, tuple[MachineId, int]] = {}
         # The acceptors that were removed or replaced, whose ids must never be used again.
         self._retired: set[AcceptorId] = set()
@@ -101,7 +101,7 @@ class ReconfigurationChecker:
         # The number of configurations checked so far. The initial configuration is not a change, and needs no check.
         self._checked = 1
         self._durable_ends: dict[AcceptorId, int] = {}
-        """For each acceptor, the first slot whose effects a power loss could remove from its database."""
+        """Each acceptor's `applied_end` at its last reported checkpoint. The slots below it survive a power loss."""
         self._refused: set[str] = set()  # the ids of the change requests that were refused
         self.completed = dict.fromkeys(MEMBERSHIP_CHANGE_KINDS, 0)
 
@@ -131,7 +131,7 @@ class ReconfigurationChecker:
             self._check_acknowledgement(event.acceptor, event.outcome.configuration)
 
     def _is_durable(self, configuration: ClusterConfiguration, acceptor_id: AcceptorId) -> bool:
-        """Return whether the acceptor has durably applied all slots before `configuration` takes effect."""
+        """Return whether the acceptor has durably applied all slots below the `from_slot` of `configuration`."""
         return self._durable_ends.get(acceptor_id, 0) >= self._configurations[configuration.epoch - 1].from_slot
 
     def _check_transition(self, previous: ClusterConfiguration, chosen: ClusterConfiguration) -> None:
@@ -153,9 +153,9 @@ class ReconfigurationChecker:
             self.completed["promotions"] += 1
             if voter not in previous.learners or not self._is_durable(previous, voter):
                 self._fail("Reconfiguration", f"{name} makes acceptor {voter} a voter before it has caught up")
-        # A removal takes two steps: it demotes the voter to a learner (listed in `leaving`), and later drops the
-        # learner. So if a voter disappears in one step, the change must be a replacement. A replacement must also add a
-        # successor, which has the same node id and a new acceptor id. The successor starts as a learner that awaits
+        # A removal never drops a voter directly. It first demotes the voter to a learner (listed in `leaving`), and
+        # later drops the learner. Only a replacement drops a voter directly, and it must add a successor in the same
+        # change. The successor has the same node id and a new acceptor id, and starts as a learner that awaits
         # promotion (listed in `promoting`).
         for voter in set(previous.voters) - set(chosen.members):
             if chosen.acceptor_id_of(node_id_of(voter)) not in chosen.promoting:
@@ -170,8 +170,8 @@ class ReconfigurationChecker:
     def _check_acknowledgement(self, acceptor_id: AcceptorId, configuration: ClusterConfiguration) -> None:
         """Check that a change is complete and durably in effect when a node acknowledges it."""
         self._checks["Reconfiguration"] += 1
-        # If the change removes the answering node itself, that node may acknowledge the change before it is durably in
-        # effect. The node cannot wait for that, because it has stopped voting and is about to exit.
+        # A node that is itself being removed may acknowledge its removal before the removal is durably in effect. It
+        # cannot wait any longer, because it has stopped voting and is about to exit.
         if acceptor_id not in configuration.members:
             return
         if configuration.leaving or not self.is_durably_in_effect(configuration):

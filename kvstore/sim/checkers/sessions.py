@@ -63,15 +63,13 @@ class SessionModel:
     def must_know_outcome(self, session: int, sequence: int) -> bool:
         """Return whether the store must still be able to answer a write that a node is waiting for.
 
-        A node submits the writes of clients without a session through a session of its own. The node can learn the
-        outcome of such a write as long as that session exists and the write's response has not been evicted.
+        When a client has no session, the node submits the client's writes through the node's own session. The node can
+        learn the outcome of such a write as long as that session exists and the write's response has not been evicted.
 
-        The store evicts responses for three reasons, and only the first can affect a response that the node still
-        awaits:
+        The store evicts responses for three reasons. Only the first can affect a response that the node still awaits:
 
         - The session's cached responses exceed the limit in bytes.
-        - The session has too many cached responses. But the node never has more pending writes than the store caches
-          responses.
+        - The session has too many cached responses. But the node keeps its number of pending writes within that limit.
         - The session's owner has acknowledged the response. But the node acknowledges only responses that it no longer
           awaits.
         """

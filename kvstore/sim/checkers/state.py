@@ -40,9 +40,9 @@ class _Node:
     # The `applied_end` of the latest commit. A restart must find this commit on disk, unless the power was lost.
     sqlite_committed_end: int = 0
     reads: dict[object, tuple[Slot, int]] = field(default_factory=dict)
-    """For each pending read, a pair of values as of the read's arrival.
+    """For each pending read, the pair (slot, count) at the time of the read's arrival.
 
-    The pair holds the highest `decided_end` of any node, and the number of leadership confirmations that had been
+    The slot is the highest `decided_end` of any node. The count is the number of leadership confirmations that had been
     started in the whole cluster.
     """
     pending_confirmations: dict[ReadId, int] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class StateChecker:
         # The first response to each write, and the slot that produced it.
         self._responses: dict[_WriteId, tuple[Slot, _EncodedResponse]] = {}
         self._cancelled: dict[_WriteId, MachineId] = {}
-        """The writes that a node reported as never proposed, each with the node that reported it."""
+        """Maps each write that was reported as "not proposed" to the node that reported it."""
         self._sessions = SessionModel(limits)
         self.leases = LeaseChecker(tracker, read_clocks)
         # Leadership confirmations are numbered from 1 across the cluster, in the order in which they start.
@@ -198,8 +198,8 @@ class StateChecker:
         # A put batch is one entry that holds several puts. Each put is checked as a request of its own.
         entries = expand_put_batches(batch.entries)
         for index, (entry, result, response) in enumerate(zip(entries, responses, encoded, strict=True)):
-            # Record each session that a node has requested, whether for itself or for a client. Such a request contains
-            # the node's `acceptor_id`. Only entries that a test has built by hand lack that field.
+            # Record each session that a node has opened, whether for itself or for a client. The node puts its
+            # `acceptor_id` in the request, so this condition excludes only entries that a test has built by hand.
             if isinstance(result, RetrySessionOpened) and entry.open_session.acceptor_id:
                 self._opened_sessions.add(result.session)
             if (entry.session, entry.sequence) not in self._responses:
@@ -224,7 +224,7 @@ class StateChecker:
         self._client_sessions.add(session)
 
     def is_duplicate(self, slot: Slot, index: int, entry: Entry) -> bool:
-        """Return whether the same request appears earlier in the log."""
+        """Return whether the request at position `index` of `slot` also appears earlier in the log."""
         return self._first_positions.get((entry.session, entry.sequence)) != (slot, index)
 
     def _check_same_response(self, slot: Slot, entry: Entry, result: CommandResult, response: _EncodedResponse) -> None:
@@ -302,7 +302,7 @@ class StateChecker:
     def on_unknown_outcome(self, machine_id: MachineId, entry: Entry) -> None:
         """Check that a node was right to tell a client that the outcome of a write is unknown.
 
-        The node may say so only if the store has dropped the write's session or its cached response.
+        That answer is allowed only if the store has dropped the write's session or the write's cached response.
         """
         self._checks["Exactly once"] += 1
         if self._sessions.must_know_outcome(entry.session, entry.sequence):

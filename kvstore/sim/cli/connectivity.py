@@ -49,7 +49,7 @@ class Graph:
 
     @property
     def quorum_connected(self) -> tuple[int, ...]:
-        """The nodes that have links in both directions to a majority."""
+        """The nodes that have two-way links to a majority of the nodes, counting themselves."""
         peer_counts = Counter(a for a, b in self.links if (b, a) in self.links)
         peers_needed = self.nodes // 2  # a node counts towards its own majority
         return tuple(node for node in range(1, self.nodes + 1) if peer_counts[node] >= peers_needed)

@@ -42,7 +42,7 @@ class WriteRounds:
 
     With a single proposer, the script shows the steady state of Multi-Paxos. With several proposers, they all campaign
     for the leadership in every round, and preempt each other ("Paxos Made Simple", section 2.4). With `faults`, the
-    rounds are paced at one per election timeout, and the cluster must converge once the faults end.
+    script slows down to one round per election timeout, and the cluster must converge once the faults end.
     """
 
     rounds: int

@@ -152,7 +152,7 @@ class Layout:
             self._extend_time_scale(point, y)
 
     def _advance_time(self, at: float, y: float) -> float:
-        """Return `y` moved down for the time since the previous point, compressing a long idle period."""
+        """Return `y` plus the pixels for the time since the previous point, which are at most `_IDLE_MAX_PX`."""
         elapsed_s = at - self._times[-1] if self._times else 0.0
         elapsed_px = elapsed_s * _PX_PER_S
         if elapsed_px > 3 * _IDLE_MAX_PX:
@@ -189,9 +189,9 @@ class Layout:
             self._times.append(point.at)
             self._ys.append(y)
         elif isinstance(point.item, Mark) and point.item.kind in _TRANSITIONS:
-            # An earlier point has the same time, and a time can be mapped to only one position. This mark changes the
-            # node's state, for example to leader, and the bar that shows the state (`StateSpan`) is positioned by time.
-            # Map the time to this mark's position, so that the bar lines up with the mark.
+            # An earlier point has the same time, but a time can have only one position. Use the position of this mark,
+            # because the mark starts or ends a `StateSpan`, such as a leader's bar. Spans are positioned by time, and
+            # must line up with their marks.
             self._ys[-1] = y
 
     def _make_label(self, point: TimelinePoint) -> tuple[Label, range]:

@@ -375,8 +375,8 @@ class Recording:
     def _record_promise(self, node: MachineId, ballot: Ballot) -> None:
         cause = self._find_cause(node, lambda message: isinstance(message, Prepare) and message.ballot == ballot)
         # A promise is normally shown on the line of its Prepare. But the Prepare may arrive while an earlier vote is
-        # still being written to disk, and that vote may be shown on a later line than the Prepare. The vote would then
-        # seem to come after the promise, and to break it. To avoid that, give the promise a separate line at the
+        # still being written to disk, and that vote may be shown on a later line than the Prepare. The trace would then
+        # suggest that the node broke its promise by voting. To avoid that, give the promise a separate line at the
         # current time.
         if self._line_time(cause) < self._last_record_shown_at[node]:
             cause = None
@@ -442,7 +442,7 @@ class Recording:
                 kind = MarkKind.LEADER
                 text = f"becomes leader at {ballot}"
                 triggers = (Promise,)
-            case Role.CANDIDATE:  # With a Transfer, the leader asks its successor to campaign.
+            case Role.CANDIDATE:  # A node campaigns after a pre-vote, or when the leader sends it a Transfer.
                 kind = MarkKind.CANDIDATE
                 text = f"becomes candidate at {ballot}"
                 triggers = (PreVoteReply, Transfer)
@@ -473,7 +473,7 @@ class Recording:
             self.points[index : index + 2] = role, sent
 
     def _find_cause(self, node: MachineId, predicate: Callable[[AnyMessage], bool]) -> Arrow | None:
-        """Return the latest matching message delivered to `node` within `CAUSE_WINDOW_S`."""
+        """Return the latest matching message that `node` received in the last `CAUSE_WINDOW_S` seconds."""
         for arrow in reversed(self._deliveries[str(node)]):
             assert arrow.ended_at is not None
             if arrow.ended_at < self.now - CAUSE_WINDOW_S:

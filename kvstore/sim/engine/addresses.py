@@ -1,4 +1,4 @@
-"""The addresses of simulated machines, and the initial cluster that they form."""
+"""The addresses of the simulated machines, and the description of the initial cluster."""
 
 from collections.abc import Mapping
 from random import Random

@@ -24,8 +24,8 @@ from kvstore.sim.events import LogReset, LogWriteLost, LogWritePersisted, LogWri
 FREE_MIN_BYTES: Final = 8 << 20
 """The value of `--disk-free-min-mib` on the simulated nodes, in bytes."""
 _CAPACITY_BYTES: Final = 1 << 40
-# The disk space that every log write uses in addition to its values. On a real disk, a write takes at least one page of
-# the log. Applying the write later takes a page of the state database too.
+# The overhead of each log write, in bytes of disk space. On a real disk, even a small write takes a page of the log,
+# and later a page of the state database.
 _COMMIT_BYTES: Final = 32 << 10
 
 
@@ -105,8 +105,8 @@ class SimulatedDisk:
         self.acceptor_id: AcceptorId | None = None
         self.is_rolled_back = False
         self._log: MemoryAcceptorLog | None = None
-        # The write that awaits a sync, if there is one. It is always the first commit since the last sync.
-        # `lose_unsynced_commits` relies on that order: it treats this write as lost only if no commit is kept.
+        # The write that awaits a sync, if there is one. It is always the first commit since the last sync, so
+        # `lose_unsynced_commits` treats it as lost only if `keep` is 0.
         self._unsynced_write: LogWrite | None = None
         # The time at which all syncs that were started so far will have ended.
         self.busy_until = 0.0

@@ -57,7 +57,7 @@ class InstrumentedPaxos(Paxos):
         return proposal_id
 
     def confirm_leadership(self, now: float, asker: Asker | None = None) -> ReadId:
-        """Start the heartbeat round that confirms leadership for a read index request, and report the request."""
+        """Start confirming the leadership for a read, and report that a read index was requested."""
         read_id = super().confirm_leadership(now, asker)
         self._on_read_index_requested(read_id, None if asker is None else asker.acceptor_id)
         return read_id

@@ -2,13 +2,13 @@
 
 `SimulatedDisk` keeps its log in these files, which are modeled on SQLite. Recent transactions stay in the write-ahead
 log (WAL) until a checkpoint moves them to the database. Corruption in the WAL silently loses all later transactions,
-while corruption in the database affects only the record itself. Detecting corruption is left to the production code
+while corruption in the database affects only the damaged record. Detecting corruption is left to the production code
 that opens the log. The records are numbered in order, and a record's number is called its *sequence*.
 
-The node detects lost records by comparing the end of the log with the high-water mark, which a separate file stores.
-The node cannot detect the loss of records that are newer than the mark, so the corruption faults never choose those
-records. A real node has the same weakness, because it syncs the mark a few milliseconds after the log. If a real drive
-lost both the latest synced transactions and the marks that cover them, the node would not notice.
+The node detects lost records by comparing the end of the log with the high-water mark, which a separate file stores. It
+cannot detect the loss of records that are newer than the mark, so the corruption faults never choose those records. A
+real node cannot detect such a loss either. It syncs the mark a few milliseconds after the log, so it would not notice
+if the drive lost both the latest synced transactions and the marks that cover them.
 """
 
 from collections import deque
@@ -66,7 +66,7 @@ class _HighWaterFile(MemoryHighWater):
         self.mark = rng.choice(self._marks).mark
 
     def _sync(self) -> None:
-        """Forget the marks that a newer, durable mark has replaced."""
+        """Forget the marks that are older than the latest durable mark."""
         until = self._scheduler.now - _MARKS_SYNCED_WITHIN_S
         while len(self._marks) > 1 and self._marks[1].at <= until:
             self._marks.popleft()
@@ -97,7 +97,7 @@ class LogFiles:
         self._high_water = _HighWaterFile(scheduler)
         self._disk = MemoryDisk(high_water=self._high_water)
         self._wal: list[int] = []
-        """For each commit since the last checkpoint, the sequence of its first record."""
+        """For each commit since the last checkpoint, the number of the commit's first record."""
         self._backups: deque[_Backup] = deque(maxlen=_BACKUPS_MAX)
         """Old copies of the log, from which `roll_back_log` and `roll_back_directory` restore.
 
@@ -252,7 +252,7 @@ class LogFiles:
             del self._disk.records[lost]
 
     def _sequences_up_to_mark(self) -> list[int]:
-        """Return the sequences of the records up to the high-water mark. The node can detect the loss of only these."""
+        """Return the numbers of the records up to the high-water mark. The loss of later records is undetectable."""
         mark = self._high_water.mark
         return [] if mark is None else [sequence for sequence in self._disk.records if sequence <= mark.sequence]
 

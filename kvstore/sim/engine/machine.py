@@ -141,7 +141,8 @@ class Machine:
         # Whether this node has rejected a handshake because it could not confirm that the caller is a member. If so,
         # `link_lost` lets that caller dial again.
         self.has_unknown_caller = False
-        self._received_epoch = 0  # the highest configuration epoch in any join reply to the current process
+        # The highest configuration epoch that the current process has received in a join reply.
+        self._received_epoch = 0
         self.reported_epoch = 0
         self._tasks: BackgroundTasks | None = None  # None while the node is down
         self.is_in_service = False
@@ -196,7 +197,7 @@ class Machine:
             self.start()
 
     def on_disk_full(self) -> None:
-        """Handle a full disk as the server does: close the databases as a crash would, and start again later.
+        """Handle a full disk as the server does: close the databases without committing, and restart later.
 
         The machine counts as down while it waits for free disk space.
         """
@@ -589,11 +590,11 @@ class Machine:
         self.run_on_replica(lambda replica, now: replica.heard_from(sender, now, is_bulk=is_bulk))
 
     def shake_hands(self, other: "Machine") -> bool:
-        """Let two nodes dial each other, and return whether both were accepted."""
+        """Let this node and `other` dial each other, and return whether both handshakes were accepted."""
         # A node normally accepts a peer's handshake only after it has called that peer and learned the peer's start id.
-        # So `other` must call this node before this node's handshake can succeed. This node would reject that first
-        # call, because it has not called `other` yet. The call's only effect is therefore that `other` learns the start
-        # id, and `meet` simulates just that.
+        # One of the two nodes has to call first, and here that is `other`. Its first handshake would be rejected,
+        # because this node has not called `other` yet. The call would only tell `other` this node's start id, and
+        # `meet` simulates just that.
         other.meet(self)
         accepted = [self.dial(other), other.dial(self)]
         if all(accepted):
@@ -604,7 +605,7 @@ class Machine:
     def dial(self, listener: "Machine") -> bool:
         """Send a handshake to the machine `listener`, and return whether the handshake was accepted.
 
-        Nothing is sent unless this node's member list has a member on that machine. If the reply shows that this node's
+        Nothing is sent unless this node expects to find a member on that machine. If the reply shows that this node's
         log is an old copy, this node discards its log and restarts.
         """
         member = self.meet(listener)
@@ -664,8 +665,8 @@ class Machine:
     def _on_diverged(self, other: "Machine", slot: int) -> None:
         """Disconnect this node from `other`, because their histories differ at `slot`.
 
-        Each of the two nodes then counts the voters that may still share its history. If those voters are too few to
-        form a quorum, the node shuts down.
+        Each of the two nodes then counts the voters that may still share its history. A node shuts down if it counts
+        too few for a quorum.
         """
         ours = self.process.log.acceptor_id
         theirs = other.process.log.acceptor_id
@@ -733,8 +734,8 @@ class Machine:
             acceptor = self.process.peer_acceptors[peer]
             self.process.divergence.on_link_lost(acceptor)
             self.run_on_replica(lambda replica, now: replica.link_lost(acceptor, now))
-            # Earlier, this node rejected a caller that was not in its member list, and so had no address at which it
-            # could be confirmed. A node that cannot reach a quorum may accept such a caller after all (see
+            # Earlier, this node rejected a caller that was not in its member list, because it had no address at which
+            # to confirm that caller. A node that cannot reach a quorum may accept such a caller after all (see
             # `Confirmations`). The loss of this link may have left this node without a quorum, so let the caller dial
             # again.
             if self.has_unknown_caller:

@@ -373,21 +373,21 @@ class Network:
         ]
 
     def is_connected(self, one: MachineId, other: MachineId) -> bool:
-        """Return whether all four connections of a pair are up."""
+        """Return whether all four connections between two machines are up (consensus and bulk, in each direction)."""
         return all(connection.up for connection in self.connections(one, other))
 
     def break_connection(self, one: MachineId, other: MachineId, *, detected_after_s: float | None) -> None:
-        """Reset all four connections of a pair; see `reset`."""
+        """Reset all four connections between two machines; see `reset`."""
         self.reset(self.connections(one, other), detected_after_s=detected_after_s)
 
     def reset(self, connections: Sequence[Connection], *, detected_after_s: float | None) -> None:
         """Break connections, losing the messages in flight.
 
         Args:
-            detected_after_s: The time until both ends are notified of the reset, or None for no notification. The
-                notification is also skipped if the connection has been redialed by the time that it is due. Without a
-                notification, the sender notices the reset when it redials, and the receiver only sees a new connection
-                replace the old connection.
+            detected_after_s: The time until both ends are notified of the reset, or None for no notification. A
+                connection that has been redialed in the meantime gets no notification either. Without a notification,
+                the sender notices the reset when it redials, and the receiver only sees a new connection replace the
+                old connection.
         """
         for connection in connections:
             connection.resets += 1

@@ -173,7 +173,7 @@ class SimulatedProcess:
         self._consensus = machine.consensus
         self._state_checker = machine.state_checker
         self._trace = machine.trace
-        # The trace has reported that the slots below this slot are synced to the state database (`StateCheckpointed`).
+        # The `end` of the last `StateCheckpointed` event that this process has emitted.
         self._traced_durable_end = 0
 
         self.log = log
@@ -189,10 +189,10 @@ class SimulatedProcess:
         self._traced_applied_end = Slot(self.store.applied_end)
         # The clock is set to a random reading whenever the node starts, so its hash serves as a random start id.
         start_id = hash(machine.clock.now())
-        # A node can apply a slot before the slot's record is synced to its acceptor log. It then saves a copy of the
-        # record in the state database. If a crash kept such records from reaching the log, `recover_replica` appends
-        # the copies to the log. List the records first, so that the machine can report them to the consensus checker as
-        # durable.
+        # A node can apply a slot before the slot's record is synced to its acceptor log. In that case, it saves a copy
+        # of the record in the state database. If a crash kept such records from reaching the log, `recover_replica`
+        # appends the copies to the log. Collect these records before that call, so that the machine can report them to
+        # the consensus checker as durable.
         self.completed_records = missing_records(log, self.store)
         self.replica = recover_replica(
             self.log,
@@ -218,7 +218,7 @@ class SimulatedProcess:
         self.divergence = Divergence(self._acceptor_id)
         self.peer_machines = machines_of_peers(self.log)
         self.peer_acceptors: dict[MachineId, AcceptorId] = {}
-        """For each other machine, the acceptor on it to which this process was most recently connected."""
+        """Maps each peer machine to the acceptor that ran there when this process last connected to it."""
 
         self.failpoint: Failpoint | None = None
         self._ended = False
@@ -257,7 +257,10 @@ class SimulatedProcess:
     def _make_paxos(
         self, config: PaxosConfig, durable: RecoveredState, *, rng: Random, now: float
     ) -> InstrumentedPaxos:
-        """Create the Paxos instance for `recover_replica`, and keep it and its recovered state for the checkers."""
+        """Create the Paxos instance for `recover_replica`.
+
+        The instance and the recovered state are also saved in attributes, for the checkers.
+        """
         self.recovered = durable
         self.paxos = InstrumentedPaxos(
             config,
@@ -516,10 +519,10 @@ class SimulatedProcess:
     # Hooks for the checkers
 
     def _on_effects(self, effects: Effects) -> None:
-        """Report the decided slots and confirmed reads in one batch of Paxos output to the checkers."""
-        # The decisions in `effects` may change the voters, but a read in the same `effects` may have been confirmed by
-        # the earlier voters, which is correct. To look up the earlier voters, the consensus checker needs the node's
-        # `decided_end` from before these decisions.
+        """Tell the checkers about the decided slots and the confirmed reads in `effects`."""
+        # The decisions in `effects` may change the voters. A read in the same `effects` is still valid if the old
+        # voters confirmed it. To look up the old voters, the consensus checker needs the node's `decided_end` from
+        # before these decisions.
         decided_end_before_paxos_output = self._consensus.decided_end_of(self._acceptor_id)
         for decided in effects.decided:
             self._consensus.on_decide(self._acceptor_id, decided)

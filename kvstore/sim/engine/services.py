@@ -195,8 +195,8 @@ class SimulatedNode(ClientRequests):
     def _start_to_completion(self, call: Call, serve: Callable[[], Awaitable[Reply]]) -> None:
         """Start a call that keeps running even if its client cancels it.
 
-        If a bug keeps the call from ever completing, the call therefore stays in `pending_requests`. The simulation
-        then reports a violation of liveness.
+        This way, a call that hangs because of a bug stays in `pending_requests`, and the simulation reports a violation
+        of liveness.
         """
         self.start(object(), serve, call.respond)
 

@@ -25,7 +25,7 @@ class WatchServer:
             fragment_bytes_max=rng.choice((1, 100, 2 << 20)),
             inbox_bytes_max=rng.choice((1, 32 << 20)),  # changes not yet matched to watches
             feed_bytes_max=rng.choice((1, 5000, 32 << 20)),  # matched events that are kept for slow watches
-            page_rows_max=rng.choice((1, 5, 1000)),  # history that is read at once for a watch that is catching up
+            page_rows_max=rng.choice((1, 5, 1000)),  # the rows of history that a lagging watch reads at a time
             cached_pages_max=rng.choice((0, 1, 8)),
             step_matches_max=rng.choice((1, 1000)),  # this limit and the next bound the work of one `hub.step()`
             step_responses_max=rng.choice((1, 64)),

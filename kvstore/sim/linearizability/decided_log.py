@@ -117,8 +117,9 @@ class _LogChecker:
         self._by_write_id: dict[tuple[int, int], _Execution] = {}
         self._by_revision: dict[int, _Execution] = {}
         self._matched_revisions: set[int] = set()
-        # The reads that have not been checked yet, by the revision that they returned. A write that has no write id and
-        # changed nothing, such as a failed compare-and-swap, is checked like a read and is listed here too.
+        # The reads that have not been checked yet, keyed by the revision in their response. Some writes are checked
+        # like reads, and are listed here too: the writes without a write id that changed nothing, such as a failed
+        # compare-and-swap.
         self._unchecked_reads: dict[int, list[Request]] = defaultdict(list)
         for request in requests:
             if request.response is not None and not request.changed_state and not request.write_id:
@@ -126,7 +127,10 @@ class _LogChecker:
         self._check_reads()
 
     def replay(self, slot: int, command: Command) -> None:
-        """Apply a command to the model, unless it is a retry. Then check the reads that returned the new revision."""
+        """Apply a command to the model, unless it is a retry.
+
+        If the command creates a revision, check the reads whose responses report that revision.
+        """
         write_id = (command.session, command.sequence)
         is_retry = write_id in self._by_write_id
         if command.rejected or is_retry or isinstance(command.action, NoKeyChange):
@@ -160,7 +164,7 @@ class _LogChecker:
         if execution.changed_state:
             self._matched_revisions.add(execution.response.revision)
         if execution.command.action != request.action:
-            # The log holds a write that no client requested.
+            # The logged write has this request's write id but a different action, so no client requested it.
             self._report(Anomaly.PHANTOM_WRITE, [request], request.action, execution.command.action, execution)
         elif request.failed:
             self._report(Anomaly.FAILED_WRITE_APPLIED, [request], "not in the log", request.action, execution)
@@ -201,7 +205,7 @@ class _LogChecker:
                 self._report(classify_extra_write(requests), requests[:2], "one request per change", command, execution)
 
     def _check_reads(self) -> None:
-        """Check the reads that returned the model's current revision."""
+        """Check the reads whose responses report the model's current revision."""
         for request in self._unchecked_reads.pop(self._model.revision, ()):
             self._check_response(request, self._model.dry_run(request.action))
 

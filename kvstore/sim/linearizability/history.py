@@ -4,7 +4,7 @@ An operation has one of three outcomes:
 
 - `Response`: it took effect exactly once, between its invocation and its return.
 - `Failed`: it did not take effect and never will.
-- `Unknown`: it may take effect at most once, at any time after its invocation.
+- `Unknown`: it takes effect either once, at any time after its invocation, or never.
 
 Operations with the same (session, sequence) are attempts of one `Request`. The request must take effect at most once,
 and all its successful attempts must get the same response. A retry without a session is a separate request. In that
@@ -204,9 +204,8 @@ class Request:
             case Delete():
                 return bool(response.count)
             case CompareAndSwap():
-                # A successful compare-and-swap creates a revision, unless it deletes a key that does not exist. It is a
-                # deletion if `value` is None. The key did not exist if the comparison with an `expected` version or
-                # revision of 0 has succeeded.
+                # A successful compare-and-swap creates a revision, unless it deletes a key that does not exist. In that
+                # case `value` is None (a deletion), and `expected` is 0 (the version and revision of a missing key).
                 return bool(response.succeeded) and (action.value is not None or action.expected != 0)
 
     @property

@@ -52,13 +52,13 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class CompareAndSwap:
-    """A transaction that writes `value` to `key` if the key's field named by `compare` equals `expected`.
+    """A transaction that writes `value` to `key` if a field of the key equals `expected`.
 
-    If `value` is None, the transaction deletes the key instead. For a missing key, the version and both revisions are
-    0, and every comparison of the value fails.
+    `compare` says which field is compared. If `value` is None, the transaction deletes the key instead of writing it.
+    For a missing key, the version and both revisions are 0, and every comparison of the value fails.
 
     Only the lock service sets `queue`, which is the key prefix of a lock's waiters. The oldest key with that prefix
-    holds the lock. If `key` is that oldest key, the transaction fails even if the comparison holds.
+    holds the lock. If `key` is that oldest key, the transaction fails even if the comparison succeeds.
     """
 
     key: bytes

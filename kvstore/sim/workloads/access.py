@@ -29,8 +29,8 @@ def manage_access(client: Client, *, timeout_s: float) -> Script:
     """Create the users and enable authentication, then grant and revoke permissions at random."""
     for command in _setup():
         reply = None
-        # Retry until the store answers. Also move on if the answer is a rejection, such as "the user already exists".
-        # Such a rejection can mean that an earlier attempt was applied, and only its reply was lost.
+        # Retry until the store answers. A rejection, such as "the user already exists", counts as an answer too. It can
+        # mean that an earlier attempt was applied, and only its reply was lost.
         while not isinstance(reply, AuthStatusResponse | Rejection):
             if client.stopping:
                 return

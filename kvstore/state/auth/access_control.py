@@ -209,9 +209,9 @@ class Auth:
         if permissions.is_root:
             return
         permitted = permissions.readable if read else permissions.writable
-        # Check one key per permitted interval. If that key is permitted, so are the lease's other keys in the interval,
-        # and the loop jumps to the interval's end. Each put with a lease runs this check, so checking every key would
-        # make n puts with the same lease take n² checks.
+        # Check only one key in each permitted interval, and then jump to the interval's end, because the lease's other
+        # keys in the interval are permitted too. Each put with a lease runs this method. If it checked every key, n
+        # puts with the same lease would take n² checks.
         start: bytes | None = b""
         while start is not None:
             keys = self._keyspace.index.lease_page(lease_id, start, 1)
@@ -443,7 +443,7 @@ class Auth:
             )
 
     def _set_password(self, user: User, password_hash: str | None) -> None:
-        """Store the user with a new password and a new password principal, which invalidates the old principal."""
+        """Store the user's new password, and assign a new `password_id`, which invalidates the old `password_id`."""
         self._last_principal += 1
         self._put_user(user._replace(password_id=self._last_principal, password_hash=password_hash))
 

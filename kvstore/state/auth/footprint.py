@@ -41,7 +41,7 @@ class Footprint:
         # `_add` fills in the next four attributes, from which `is_serializable` and `read_keys` are derived.
         self._allows_stale: list[bool] = []  # for each range, whether it is serializable
         self._keys: list[bytes] = []  # the keys whose values may be read
-        self._reads = 0  # the number of compares, extensions and operations that read a value
+        self._reads = 0  # counts all compares, all extensions, and the other operations that read a value
         self._is_simple = True  # no range of keys and no nested transaction
 
         self._add(txn)

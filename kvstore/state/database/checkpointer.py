@@ -66,9 +66,9 @@ class Checkpointer:
 
     def is_due(self) -> bool:
         """Return whether the WAL has grown by `CHECKPOINT_BYTES` since the last checkpoint."""
-        # SQLite does not report how much of the WAL is in use. So compute which frame (the WAL's entry for one page) is
-        # the last one after a growth of `CHECKPOINT_BYTES`. That frame has been written if it has the same salt as the
-        # WAL's header.
+        # SQLite does not report how much of the WAL is in use. So compute which frame (the WAL's entry for one page)
+        # the WAL reaches once it has grown by `CHECKPOINT_BYTES`, and check whether that frame has been written. A
+        # frame has been written if it has the same salt as the WAL's header.
         try:
             salt = self._read_salt(_HEADER_SALT_OFFSET)
             frames = CHECKPOINT_BYTES // self._page_bytes

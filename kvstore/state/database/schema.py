@@ -175,7 +175,7 @@ def check_untrusted_schema(connection: sqlite3.Connection) -> None:
 
 
 def _definitions(connection: sqlite3.Connection) -> dict[str, str]:
-    """Return the name of each object in the schema, keyed by its SQL text without spaces and quotes."""
+    """Map the SQL text of each object in the schema, with spaces and quotes removed, to the object's name."""
     rows = _read_schema(connection)
     return {re.sub(r'[\s"\[\]]', "", str(sql)): name for _, name, _, sql in rows if sql is not None}
 

@@ -103,8 +103,8 @@ _MISSING_ROW_RULES: Final = (
         "gap in row ids",
         "t.id > 1 AND t.revision > :compacted_revision AND NOT EXISTS (SELECT 1 FROM revisions WHERE id = t.id - 1)",
     ),
-    # The next rule exempts a row with version 1, which created its key. Its predecessor, if any, is a tombstone that
-    # garbage collection may have deleted.
+    # The next rule exempts a row with version 1, because such a row created its key. The key's preceding row, if any,
+    # is then a tombstone that garbage collection may have deleted.
     _Rule(
         "previous row of the key is missing",
         "t.version != 1 AND t.revision > :compacted_revision"

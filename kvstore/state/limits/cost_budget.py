@@ -45,7 +45,7 @@ _KEY_POINTS: Final = 20  # to read a key
 _SCAN_POINTS: Final = 4 * _KEY_POINTS  # to start a scan
 _HISTORY_POINTS: Final = 8  # to look up an older row
 _POINTS_MAX: Final = READ_KEYS_MAX * _KEY_POINTS  # the limit for one command
-# A command up to this many points can count as *small*. Small commands are accepted even after the slot has reached its
+# The most points that a *small* command may cost. Small commands are accepted even after the slot has reached its
 # limits.
 _SMALL_POINTS: Final = 256 * _KEY_POINTS
 
@@ -64,7 +64,7 @@ The value's length is divided by this number. For example, a skipped value of 1 
 _PAGE_KEYS: Final = 1024  # the most keys that a scan visits between two pauses
 
 _TOMBSTONES_PASSED_MAX: Final = 500_000
-"""The number of compacted tombstones that a slot's scans may skip before the scans run garbage collection."""
+"""Once the scans of one slot have skipped more than this many compacted tombstones, they run garbage collection."""
 
 _REVISION_AND_VERSION: Final = header_fields("revision", "version")
 
@@ -93,8 +93,8 @@ class CostBudget:
 
     def begin_slot(self) -> None:
         """Reset all counters."""
-        # All commands of the slot are charged according to the revision that was compacted when the slot began. If a
-        # command of this slot compacts more history, scans become cheaper only from the next slot on.
+        # All commands of the slot are charged according to the value that `compacted_revision` has now. If a command of
+        # this slot compacts more history, scans become cheaper only from the next slot on.
         self._compacted = self._keyspace.compacted_revision
         self._tombstones_passed = 0
 
@@ -237,7 +237,7 @@ class CostBudget:
     # Measuring
 
     def _charge_key(self, key: bytes, *, with_value: bool, returned: bool) -> int:
-        """Charge for reading one current key, and return the length of the value that was read."""
+        """Charge for reading one key at the current revision. Return the length of the value that was read."""
         header = self._keyspace.live_header(key)
         if header is None:
             return 0
@@ -393,14 +393,14 @@ class CostBudget:
         if not garbage or self._tombstones_passed <= _TOMBSTONES_PASSED_MAX:
             return work_units.skip_tombstones(garbage)
         rows = garbage // 2 + 1
-        # Collect only up to the revision that was compacted when the slot began. If a command of this slot has
+        # Collect only up to the value that `compacted_revision` had when the slot began. If a command of this slot has
         # compacted more history, the slot's scans are still charged for that history, so its rows must remain.
         with self._keyspace.pin(self._compacted):
             gc.step(rows)
         return work_units.for_rows(rows)
 
     def _charge_own_puts(self, request: RangeRequest, puts: list[tuple[bytes, int]]) -> None:
-        """Charge a range for the keys that earlier operations of the same transaction put into it."""
+        """Charge for the keys in the range of `request` that earlier operations of the same transaction have put."""
         keys = interval(request.key, request.range_end)
         start = bisect_left(puts, (keys.start,))
         end = len(puts) if keys.end is None else bisect_left(puts, (keys.end,))

@@ -22,7 +22,7 @@ TXN_TOTAL_OPERATIONS_MAX: Final = 40_000
 """The most compares and operations in one transaction, counting all branches and nested transactions."""
 
 SMALL_COMMAND_BYTES: Final = 64 << 10
-"""A command that reads and returns at most this many bytes can count as *small*.
+"""The most bytes that a *small* command may read, and the most that it may return.
 
 Small commands are exempt from the limits that several commands share, such as the limits of a slot.
 """

@@ -41,14 +41,15 @@ class ScatteredWrites:
     Attributes:
         count: The estimated number of writes.
         limit: The `count` at which garbage collection and vacuuming stop, or inf for no limit.
-        owed_bytes: How much garbage collection must delete before the limit applies, to make up for new rows.
+        owed_bytes: The bytes of garbage that must still be deleted to make up for newly written rows. While this is
+            positive, `limit` does not apply.
     """
 
     def __init__(self) -> None:
         self.count = 0
         self.limit = inf
         self.owed_bytes = 0
-        self._pages: set[tuple[int, int]] = set()  # the pages that have lost rows, as `add_row` numbers them
+        self._pages: set[tuple[int, int]] = set()  # the estimated pages from which rows were deleted; see `add_row`
 
     @property
     def is_at_limit(self) -> bool:
@@ -64,7 +65,7 @@ class ScatteredWrites:
         if (shift, page) not in pages:
             pages.add((shift, page))
             self.count += 1
-            # The page shares its write with each adjacent page that has already changed.
+            # Adjacent pages are written together, so subtract one write for each neighbor that is already counted.
             if (shift, page - 1) in pages:
                 self.count -= 1
             if (shift, page + 1) in pages:
@@ -118,7 +119,8 @@ class GarbageCollector:
         self._keyspace = keyspace
         keyspace.index.on_collected(gc_revision)
         self._pass: _Pass | None = None
-        self._round_rows_max = 0  # a round's search ends with the step that reaches this number of rows
+        # A round stops searching once it has searched at least this many rows. The count is checked after each step.
+        self._round_rows_max = 0
         self.paused_by: set[object] = set()
         self.paused_size_bytes_max = 0
         self._last_paused_at: int | None = None  # the value of `gc_revision` at the last call of `pause`
@@ -142,7 +144,7 @@ class GarbageCollector:
 
     @property
     def unindexed_tombstones_end(self) -> int:
-        """The row id below which tombstones have left the key index, although their rows may still be in the table."""
+        """Tombstones below this row id have been removed from the key index, but may still be in the table."""
         return min(self._pass.next_row, self._pass.first_row_of_revision) if self._pass else 0
 
     @property
@@ -162,21 +164,27 @@ class GarbageCollector:
         if current is None:
             return
         self.step_count += 1
-        self.paused_by.clear()  # the snapshot transfers that asked for a pause cannot be finished now
+        # This step may delete rows, which makes the running snapshot transfers fail. Their pauses are therefore no
+        # longer needed.
+        self.paused_by.clear()
 
         if not current.is_deleting:
             self._search(current, rows_max)
             is_round_full = current.searched_rows >= self._round_rows_max
             current.is_deleting = delete_at_once or is_round_full or current.next_row >= current.row_id_end
             if not current.is_deleting:
-                self._writes.owed_bytes = 0  # otherwise writes would wait for the whole search
+                # Client writes wait while `owed_bytes` is positive. Reset it, or they would wait for the whole search.
+                self._writes.owed_bytes = 0
                 return
         self._delete(current, rows_max)
         if not current.garbage:
             self._end_round(current)
 
     def _begin(self) -> _Pass | None:
-        """Start a pass up to the compacted revision or an older pinned one. Return None if there is nothing to do."""
+        """Start a pass, or return None if there is nothing to collect.
+
+        The pass goes up to the compacted revision, or only up to the oldest pinned revision if that is lower.
+        """
         keyspace = self._keyspace
         revision = min(keyspace.compacted_revision, keyspace.oldest_pinned_revision())
         if revision <= self.gc_revision:
@@ -200,7 +208,8 @@ class GarbageCollector:
             if header.previous:
                 heappush(current.garbage, header.previous)
             else:
-                # A row that frees nothing counts as work too, or writes could wait for a scan of the whole table.
+                # This row reveals no older row to delete, but visiting it still reduces `owed_bytes`. Client writes
+                # wait while `owed_bytes` is positive, so they could otherwise wait for a scan of the whole table.
                 self._writes.owed_bytes -= ROW_OVERHEAD_BYTES + 2 * len(key)
             if not header.version and header.row < current.first_row_of_revision:
                 heappush(current.garbage, header.row)
@@ -215,7 +224,8 @@ class GarbageCollector:
             index.history_in_index.on_collected(last.revision - 1)
         else:
             current.next_row = current.row_id_end
-        # The key index keeps a journal of creations and deletions, to count the keys at past revisions.
+        # The key index keeps a journal of creations and deletions, to count the keys at past revisions. No read needs
+        # the entries for the rows that the search has passed.
         index.discard_journal_before(current.next_row)
 
     def _delete(self, current: _Pass, rows_max: int) -> None:
@@ -223,17 +233,21 @@ class GarbageCollector:
         rows = self._keyspace.rows
         writes = self._writes
         candidates = [heappop(current.garbage) for _ in range(min(rows_max, len(current.garbage)))]
-        # `sizes` lacks the rows that were deleted before a restart, or as tombstones in an earlier round.
+        # `sizes` omits the candidates that no longer exist. Such a row was deleted before a restart, or it was a
+        # tombstone that an earlier round has deleted.
         sizes = rows.data_sizes(candidates)
 
         deleted = []
         freed_bytes = 0
-        is_forced = writes.is_at_limit  # a step that begins at the limit was forced by a command, and ignores the limit
+        # Background collection starts no step once the limit on disk writes is reached. If the limit has been reached,
+        # a command's scan has therefore forced this step, and the step ignores the limit.
+        is_forced = writes.is_at_limit
         for row in candidates:
             if freed_bytes >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
                 heappush(current.garbage, row)
             elif row in sizes:
-                # `pop` skips the second mention of a tombstone that a later row of its key has replaced.
+                # A tombstone can be in `candidates` twice: once because it is a tombstone, and once because a later row
+                # of its key has replaced it. `pop` ensures that the row is counted only once.
                 row_bytes = ROW_OVERHEAD_BYTES + sizes.pop(row)
                 deleted.append(row)
                 freed_bytes += row_bytes
@@ -247,7 +261,8 @@ class GarbageCollector:
         self._round_rows_max = min(self._round_rows_max + current.searched_rows, _ROUND_ROWS_MAX)
         current.searched_rows = 0
         current.is_deleting = False
-        # Never resume beyond the rows of the pass's own revision: a later pass must delete their tombstones.
+        # The tombstones of `current.revision` are left for a later pass to delete. A restart must not skip them, so
+        # `resume_row` never goes beyond the first row of that revision.
         self.resume_row = min(current.next_row, current.first_row_of_revision)
         if current.next_row >= current.row_id_end:
             self.gc_revision = current.revision

@@ -66,7 +66,7 @@ class ChangeReader:
             raise self._database.on_error(error) from error
 
     def _first_row_id(self, revision: int) -> int:
-        """Return the id of the first row of `revision`, without a lookup if the last read ended there."""
+        """Return the id of the first row of `revision`. No lookup is needed if the last read ended just before it."""
         if revision == self._next_revision:
             return self._next_row
         return self._keyspace.first_row_id_after(revision - 1)

@@ -56,9 +56,13 @@ class HistorySize:
         self._collected_bytes = self._totals[0]
 
     def on_deleted(self, size_bytes: int, revision: int) -> None:
-        """Stop counting `size_bytes` of the history up to `revision`, while garbage collection deletes the rest."""
-        # `size_bytes` can include tombstones that the previous pass has kept, but that `on_collected` has already
-        # stopped counting. The limit keeps them from lowering the count below the history that remains.
+        """Record that garbage collection has deleted `size_bytes` of the history up to `revision`.
+
+        More of that history may remain. `on_collected` is called once all of it has been deleted.
+        """
+        # `size_bytes` can include tombstones that the previous pass of garbage collection left in the table.
+        # `on_collected` has already counted those tombstones as deleted. Because they are counted twice, cap the sum at
+        # the total size of the history up to `revision`.
         self._collected_bytes = min(self._collected_bytes + size_bytes, self._totals[self._last_mark(revision)])
 
     @property

@@ -57,7 +57,7 @@ class RowHeader(NamedTuple):
     lease: int
     previous: int  # id of the key's preceding row, or 0
     value_length: int
-    skip_link: int  # id of the key's last earlier row with a `skip_count` of 0, or 0 if there is none
+    skip_link: int  # id of the key's nearest earlier row whose `skip_count` is 0, or 0 if there is none
     skip_count: int  # the row's position among the key's rows, modulo `KEY_CHANGES_PER_SKIP_LINK`
 
 
@@ -201,9 +201,9 @@ _ROWS_PER_FETCH = 128
 _HEADERS = "SELECT t.id, header_checksum, header, t.key"
 _RECORDS = "SELECT t.id, record_checksum, record"
 _CHANGES = f"{_HEADERS}, record_checksum, record"
-# An SQL condition that is true if a row's id and its `_SQL_FIELDS` columns match the same fields of its packed header,
-# which take the header's first 52 bytes. The comparison with '' checks that all the columns hold numbers: in SQLite,
-# every number is less than any text.
+# An SQL condition that is true if a row's id and its `_SQL_FIELDS` columns match their copies in the first 52 bytes of
+# the packed header. The comparison with '' checks that all the columns hold numbers: in SQLite, every number is less
+# than any text.
 _COPIES_MATCH = (
     f"max({', '.join(_SQL_FIELDS)}) < '' AND"
     f" hex(substr(header, 1, 52)) = printf('{'%016X' * 6}%08X', t.id, {', '.join(_SQL_FIELDS)})"
@@ -516,9 +516,9 @@ class HistoryTable:
                     if not version:
                         headers[position] = b""
                 elif version == 1 and previous < row_id_end:
-                    # This row created the key, and the key's preceding row, if any, is old enough for the read. That
-                    # preceding row can only be a tombstone, so the key did not exist. Do not read the tombstone,
-                    # because garbage collection may have deleted it.
+                    # This row is too new for the read, and it created the key. The key's preceding row, if any, is old
+                    # enough, but can only be a tombstone. So the key did not exist at that point. Do not read the
+                    # tombstone, because garbage collection may have deleted it.
                     headers[position] = b""
                 else:
                     next_rows[position] = skip_link if skip_link >= row_id_end else previous
@@ -629,7 +629,10 @@ def expected_row_count(connection: sqlite3.Connection, *, next_row_id: int) -> i
 
 
 def check_row_count(connection: sqlite3.Connection, *, count: int, last: int, next_row_id: int) -> None:
-    """Raise `StateCorrupt` if a full scan has missed rows. The scan found `count` rows, the last with id `last`."""
+    """Raise `StateCorrupt` if a full scan has missed rows.
+
+    `count` is the number of rows that the scan found, and `last` is the id of the last of those rows.
+    """
     expected = expected_row_count(connection, next_row_id=next_row_id)
     if (count, last) != (expected, next_row_id - 1):
         raise StateCorrupt(f"found {count} rows up to id {last}, expected {expected} up to id {next_row_id - 1}")

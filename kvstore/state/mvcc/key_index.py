@@ -47,7 +47,7 @@ _ROW: Final = header_slice("row")
 _REVISION: Final = header_slice("revision")
 _VERSION: Final = header_slice("version")  # 0 in a tombstone
 _LEASE: Final = header_slice("lease")
-_ZERO: Final = bytes(8)  # any of these fields with the value 0
+_ZERO: Final = bytes(8)  # the bytes of any of the fields above when its value is 0
 _LENGTH: Final = header_slice("value_length")
 _VERSION_LEASE_LENGTH: Final = header_fields("version", "lease", "value_length")  # faster than three slices
 
@@ -136,7 +136,7 @@ class KeyIndex:
 
     @property
     def key_count_with_deleted(self) -> int:
-        """The number of keys that have rows."""
+        """The number of keys in the index, including deleted keys."""
         return len(self._live) + len(self._deleted)
 
     def newest_rows(self) -> Iterator[tuple[bytes, int]]:
@@ -271,9 +271,9 @@ class KeyIndex:
         is_live = version != 0
         row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
 
-        # If the key has no earlier row, the new row supersedes nothing, so the size of the history does not grow.
-        # Normally a tombstone counts as history itself. A tombstone without an earlier row is not counted, because it
-        # belongs to a revision that has already been compacted.
+        # A row that supersedes an earlier row adds to the size of the history. A key's first row adds nothing, even if
+        # it is a tombstone. Other tombstones do count as history, but a tombstone without an earlier row belongs to a
+        # revision that has already been compacted.
         if old_header is not None:
             self._count_history(key, old_header, header)
             if old_header[_VERSION] == _ZERO:

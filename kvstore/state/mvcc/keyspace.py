@@ -188,7 +188,7 @@ class Keyspace:
                 self.index.set(key, header)
 
     def _advance_to(self, revision: int) -> None:
-        """Make `revision` the current one, and all rows so far visible to reads."""
+        """Make `revision` the current revision, and make all rows written so far visible to reads."""
         self._first_unfinished_row = self.rows.next_row_id
         self.revision = revision
 
@@ -220,7 +220,7 @@ class Keyspace:
         return self.rows.pairs(map(self._finished_header, keys), bytes_max, as_records=as_records)
 
     def _finished_header(self, key: bytes) -> bytes | None:
-        """Return the key's packed header from before the write transaction in progress, or None."""
+        """Return the packed header that the key had before the current write transaction began, or None."""
         packed = self.index.get(key)
         if packed and self.rows.next_row_id > self._first_unfinished_row:
             (packed,) = finish(self.rows.walk_back([packed], self._first_unfinished_row))
@@ -273,7 +273,7 @@ class Keyspace:
             yield keys
 
     def lease_key_pages(self, lease_id: int) -> Iterator[list[bytes]]:
-        """Yield the keys of a lease in order, like `live_key_pages`."""
+        """Yield the keys of a lease in sorted pages. The caller may delete the keys that it has already received."""
         start = b""
         while keys := self.index.lease_page(lease_id, start, _PAGE_ROWS):
             yield keys
@@ -295,8 +295,8 @@ class Keyspace:
                         keys[key] = None
                     yield work_units.for_rows(1, len(key))
 
-            # Next, look at the keys that have changed since the scan began. Each of them has a last row from before the
-            # scan, which shows the lease that the key had at the start. `replaced` maps the id of that row to the key.
+            # Next, look at the keys that have changed since the scan began. For each such key, the last row from before
+            # the scan shows which lease the key had at the start. `replaced` maps the id of that row to the key.
             for page in self.pages_by_id(range(row_id_end, self.rows.next_row_id)):
                 replaced = {
                     header.previous: key for key, header in page if header.version != 1 and header.previous < row_id_end

@@ -192,9 +192,8 @@ class RangeScan:
                     held_bytes -= sort()
                 if held_bytes > RANGE_BYTES_MAX and self._bytes_max is None:
                     held_bytes -= sort()
-                    # Fail if the rows that remain after the sort are still close to `RANGE_BYTES_MAX`, that is, if an
-                    # eighth more would exceed it. Otherwise each further row could exceed the limit again and cause
-                    # another sort.
+                    # Fail if the remaining rows plus a margin of one eighth exceed `RANGE_BYTES_MAX`. Without the
+                    # margin, each further row could exceed the limit again and cause another sort.
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
                     yield work_units.for_rows(1, size)
@@ -217,7 +216,7 @@ class RangeScan:
         return page
 
     def _add(self, keys: Sequence[bytes], headers: Sequence[bytes]) -> Resumable[None]:
-        """Append pairs to the response, up to the request's limit, in parts of about `_PAGE_BYTES`."""
+        """Append pairs to the response until the request's limit is reached, in parts of about `_PAGE_BYTES` each."""
         if len(keys) > self._remaining:
             self._more = True
             keys = keys[: self._remaining]

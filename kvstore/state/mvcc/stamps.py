@@ -131,7 +131,7 @@ class Stamps:
         last_key = None
         header = None
         with keyspace.pin(compacted):
-            # Sort by key and newest first, so that one walk back through a key's rows finds all its changes.
+            # Group the changes by key, newest first, so that one walk back through a key's rows finds them all.
             for key, revision in sorted(set(changes), reverse=True):
                 if key != last_key:
                     packed = keyspace.index.get(key)

@@ -93,11 +93,12 @@ class Timeline:
     def find_divergence(self, peer: TimelineTail) -> int | None:
         """Compare a peer's timeline with this node's timeline.
 
+        `peer` holds only the peer's newest runs, so no comparison is possible if the peer is more than `TAIL_RUNS_MAX`
+        runs ahead. In that case, the peer finds any divergence when it makes the same comparison with this node's runs.
+
         Returns:
-            None if no difference is found. Otherwise a slot number: the two nodes have applied different values in that
-            slot or in an earlier slot. The result is also None if the peer is more than `TAIL_RUNS_MAX` runs ahead,
-            because `peer` holds only the peer's newest runs. In that case, the peer finds any divergence when it makes
-            the same comparison with this node's runs.
+            None if no difference is found or no comparison is possible. Otherwise a slot number: the two nodes have
+            applied different values in that slot or in an earlier slot.
         """
         end = min(self._applied_end, peer.applied_end)
         our_run = last_run_below(self._runs, end)

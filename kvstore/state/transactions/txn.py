@@ -63,7 +63,7 @@ _OPERAND_FIELDS: dict[int, str] = {
     Compare.VALUE: "value",
     Compare.LEASE: "lease",
 }
-# For each target other than the value, the field of `RowHeader` that holds the actual value.
+# For each target of a compare except VALUE, the field of `RowHeader` that the compare examines.
 _HEADER_FIELDS = _OPERAND_FIELDS | {Compare.MOD: "revision"}
 
 

@@ -161,8 +161,8 @@ def _check_and_parse(
     failure_count = len(failure)
 
     longest_list = max(compare_count, success_count, failure_count)
-    # A put with a TTL is sent as two operations, a lease grant and a put, but should count as only one. If a list is
-    # too long, count again without the grants.
+    # A put with a TTL is sent as two operations, a lease grant and a put, but should count as only one. So if the
+    # compares or a branch exceed the limit, count again without the grants.
     if operations_max < longest_list <= 2 * operations_max:
         longest_list = max(compare_count, _count_without_grants(success), _count_without_grants(failure))
     # etcd has no depth limit and so no error for it. Nesting that is too deep is reported as too many operations.

@@ -98,10 +98,10 @@ _URLS: Final[Mapping[str, tuple[str, ...]]] = {
 
 
 HEAD_BYTES_MAX: Final = 16 << 10  # a message's head is its request or status line and its headers
-# The time that a client has to send a request. A large upload gets more time while it makes progress.
+# How long a client may take to send a request. A large upload gets more time while it makes progress.
 REQUEST_TIMEOUT_S: Final = 30.0
 ANONYMOUS_TIMEOUT_S: Final = 10.0
-"""The time that a caller who has not logged in has to send a request, and again to read the response."""
+"""The timeout for a caller who has not logged in. It applies separately to sending a request and reading a response."""
 IDLE_TIMEOUT_S: Final = 300.0  # how long a connection may be idle between two requests
 
 _WRITE_BYTES: Final = 512 << 10  # a larger body is written in parts
@@ -357,8 +357,8 @@ class HttpConnection(asyncio.Protocol):
         target = self._request.target
         is_health_check = target.startswith(HEALTH_PATHS) and len(target) <= _HEALTH_URL_BYTES_MAX
         # On a busy node, a health check would wait for several turns of other callers. So if the first request of a
-        # connection is a health check, it runs immediately and is not charged. Such checks are still not free: each
-        # needs a new connection, and the caller is charged for opening that connection.
+        # connection is a health check, it runs immediately and is not charged. This gives a caller no unlimited time:
+        # each such check needs a new connection, and the caller is charged for opening it.
         account = UNMETERED if is_health_check and self._is_new else self.account
         self._is_new = False
         self._handler_task = account.spawn(self._handle_request(self._request, bytes(self._body)))

@@ -25,10 +25,9 @@ _COMMIT_BYTES_MAX: Final = 4 << 20
 # after a crash.
 _IDLE_COMMIT_INTERVAL_S: Final = 5.0
 
-_GC_INTERVAL_S: Final = 0.01  # the pause between two steps of garbage collection
-# A step searches or deletes this many rows, plus two rows for each row written since the previous step. The factor is
-# two because each written row must later be searched once and deleted once.
-_GC_ROWS: Final = 384
+_GC_INTERVAL_S: Final = 0.01  # The number of rows that a step searches. For each row written since the previous step, it searches two more, so that
+# collection keeps up with the writes although some steps only delete.
+_GC_ROWS: Final = 256
 _GC_EXTRA_ROWS_MAX: Final = 4096  # the most rows that a step collects in addition to `_GC_ROWS`
 # The lowest limit on scattered disk writes per checkpoint, and also the initial limit. A slow cloud volume needs a
 # quarter of a second for this many writes.

@@ -25,6 +25,7 @@ class _Pass:
     next_row: int
     first_row_of_revision: int  # the id of the first row of `revision`; only earlier tombstones are deleted
     row_id_end: int
+    uncounted_rows: range  # the rows of the previous pass's revision, whose tombstones the quota no longer counts
     # The state of the current round:
     searched_rows: int = 0
     garbage: list[int] = field(default_factory=list)  # a heap of the ids of the rows to delete
@@ -153,7 +154,7 @@ class GarbageCollector:
         return self._pass is None and self._keyspace.oldest_pinned_revision() <= self.gc_revision
 
     def step(self, rows_max: int, *, delete_at_once: bool = False) -> None:
-        """Search up to `rows_max` rows, delete up to `rows_max` rows, or both, in the caller's transaction.
+        """Search up to `rows_max` rows, delete up to twice as many, or both, in the caller's transaction.
 
         Large or scattered rows end the step early.
 
@@ -176,7 +177,9 @@ class GarbageCollector:
                 # Client writes wait while `owed_bytes` is positive. Reset it, or they would wait for the whole search.
                 self._writes.owed_bytes = 0
                 return
-        self._delete(current, rows_max)
+        # A searched row reveals up to two rows of garbage. Deleting twice as many rows lets a process finish its first
+        # round in a single step.
+        self._delete(current, 2 * rows_max)
         if not current.garbage:
             self._end_round(current)
 
@@ -191,11 +194,15 @@ class GarbageCollector:
             return None
         self.first_intact_revision = max(self.first_intact_revision, revision)
         # The rows of `gc_revision` are visited again, because the previous pass kept their tombstones.
+        revisited = range(
+            keyspace.first_row_id_after(self.gc_revision - 1), keyspace.first_row_id_after(self.gc_revision)
+        )
         return _Pass(
             revision,
-            next_row=max(keyspace.first_row_id_after(self.gc_revision - 1), self.resume_row),
+            next_row=max(revisited.start, self.resume_row),
             first_row_of_revision=keyspace.first_row_id_after(revision - 1),
             row_id_end=keyspace.first_row_id_after(revision),
+            uncounted_rows=revisited,
         )
 
     def _search(self, current: _Pass, rows_max: int) -> None:
@@ -239,6 +246,7 @@ class GarbageCollector:
 
         deleted = []
         freed_bytes = 0
+        counted_bytes = 0
         # Background collection starts no step once the limit on disk writes is reached. If the limit has been reached,
         # a command's scan has therefore forced this step, and the step ignores the limit.
         is_forced = writes.is_at_limit
@@ -251,10 +259,12 @@ class GarbageCollector:
                 row_bytes = ROW_OVERHEAD_BYTES + sizes.pop(row)
                 deleted.append(row)
                 freed_bytes += row_bytes
+                if row not in current.uncounted_rows:
+                    counted_bytes += row_bytes
                 writes.owed_bytes -= row_bytes
                 writes.add_row(row, row_bytes)
         rows.delete(deleted)
-        self._keyspace.index.history_in_database.on_deleted(freed_bytes, current.revision)
+        self._keyspace.index.history_in_database.on_deleted(counted_bytes, current.revision)
 
     def _end_round(self, current: _Pass) -> None:
         """Record the progress of a round whose garbage has all been deleted, and end the pass after its last round."""

@@ -60,9 +60,7 @@ class HistorySize:
 
         More of that history may remain. `on_collected` is called once all of it has been deleted.
         """
-        # `size_bytes` can include tombstones that the previous pass of garbage collection left in the table.
-        # `on_collected` has already counted those tombstones as deleted. Because they are counted twice, cap the sum at
-        # the total size of the history up to `revision`.
+        # The marks are approximate, so without this limit `garbage_bytes` could become negative.
         self._collected_bytes = min(self._collected_bytes + size_bytes, self._totals[self._last_mark(revision)])
 
     @property

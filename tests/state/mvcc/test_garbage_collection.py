@@ -178,3 +178,32 @@ def test_step_deletes_a_bounded_number_of_bytes() -> None:
     store.commit_to_sqlite(NOTHING_UNLOGGED)
 
     assert 45 < len(row_ids(store)) < 60
+
+
+def test_one_step_per_start_finishes_a_pass_over_deleted_keys() -> None:
+    """Each tombstone reveals two rows of garbage: the tombstone itself, and the value that it hides."""
+    store = new_store()
+    run_in_one_slot(store, *(put(b"%d" % number) for number in range(50)), delete(b"0", b"z"), put(b"z"))
+    run(store, compact(store.revision))
+    for _ in range(11):
+        store = crash_and_reopen(store)
+        store.collect_garbage(rows_max=10)
+    assert not store.has_garbage
+    assert len(row_ids(store)) == 1
+
+
+def test_tombstones_that_the_previous_pass_kept_do_not_hide_new_garbage() -> None:
+    store = new_store()
+    run_in_one_slot(store, *(put(b"old/%d" % number) for number in range(200)), delete(b"old/", b"old0"))
+    run(store, compact(store.revision))
+    collect_garbage(store)
+    tombstones = row_ids(store)
+    run_in_one_slot(store, *(put(b"hot") for _ in range(100)))
+    run(store, compact(store.revision))
+    history = store.key_index.history_in_database
+    garbage_bytes = history.garbage_bytes(store.compacted_revision)
+
+    while len(row_ids(store) & tombstones) > 50:
+        store.collect_garbage(rows_max=10)
+
+    assert history.garbage_bytes(store.compacted_revision) == garbage_bytes > 0

@@ -25,8 +25,8 @@ _ANONYMOUS_EVENTS_MAX: Final = 32
 # A connection's account is not charged for buffers that total at most this size, which is enough for one small call.
 # The fixed amount of memory that is charged for every connection covers them.
 _UNCOUNTED_BYTES: Final = 4 << 10
-# Large responses are written in pieces of this size. About one piece waits in the socket's write buffer, and another in
-# the kernel.
+# Large responses are written in pieces of this size. Roughly one piece at a time waits in the socket's write buffer,
+# and one more in the kernel.
 _PIECE_BYTES: Final = 128 << 10
 _PIECES_PER_FLUSH: Final = 8
 _LINGER_S: Final = 1.0
@@ -108,7 +108,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
             self._calls.end_all(Code.UNAVAILABLE, reason)
             self._connection.close(text=reason)
         self.flush()
-        # Output is left in the write buffer, so the client is not reading. Abort the connection, because waiting for
+        # If output is left in the write buffer, the client is not reading. Abort the connection, because waiting for
         # the client to read and disconnect would keep that buffer in memory.
         if self._transport.get_write_buffer_size():
             self.abort()

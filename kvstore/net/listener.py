@@ -3,13 +3,14 @@
 A connection counts toward the limit as soon as it is accepted, before any TLS handshake. This module has its own accept
 loop, because `loop.create_server` cannot count that early, and may accept a whole backlog before any of our code runs.
 
-At the limit, a new connection replaces an existing connection, which is *evicted*. That connection must be anonymous,
-be idle, or belong to a caller with more than half of all connections. If there is no such connection, the new
-connection is closed.
+At the limit, a new connection replaces an existing connection, which is *evicted*. Only a connection that is anonymous,
+is idle, or belongs to a caller with more than half of all connections can be evicted. If there is no such connection,
+the new connection is closed.
 
 A connection is *anonymous* until its caller logs in. A port's anonymous connections share one budget of time and
-memory, the *anonymous pool* (see `kvstore.callers`). Accepting, the TLS handshake and all input before the login are
-charged to that pool. While the pool's memory is used up, new connections wait in the kernel.
+memory, the *anonymous pool* (see `kvstore.callers`). The pool is charged for accepting a connection, for its TLS
+handshake, and for all its input before the login. While the pool's memory is used up, new connections wait in the
+kernel.
 """
 
 import asyncio
@@ -50,8 +51,8 @@ _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
 """Approximate memory of an idle connection."""
 _TLS_BYTES: Final = 40 << 10  # the additional memory of a connection with TLS
-# At the connection limit, connections that have not logged in are evicted first if they number more than the limit
-# divided by this constant. For example, with a limit of 800, they are evicted first if there are more than 100 of them.
+# At the connection limit, connections that have not logged in are evicted first if they take more than 1/8 of the
+# limit. With a limit of 800, that is more than 100 such connections.
 _ANONYMOUS_DIVISOR: Final = 8
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
@@ -76,9 +77,9 @@ class ConnectionLimits(NamedTuple):
 
 
 def connection_limits() -> ConnectionLimits:
-    """Divide `RLIMIT_NOFILE` among the client port, the peer port, and a reserve that includes the metrics port.
+    """Divide `RLIMIT_NOFILE` among the client port, the peer port and a reserve.
 
-    The reserve covers databases, snapshots, outgoing peer connections and the runtime.
+    The reserve covers the metrics port, databases, snapshots, outgoing peer connections and the runtime.
     """
     descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if descriptors == resource.RLIM_INFINITY:
@@ -103,7 +104,8 @@ def is_wildcard(host: str) -> bool:
 def bind_socket(address: str) -> socket.socket:
     """Bind a socket to `HOST:PORT` or `unix://PATH`.
 
-    As in etcd, a wildcard host covers both IPv4 and IPv6, and a name with addresses of both families means IPv4.
+    As in etcd, a wildcard host covers both IPv4 and IPv6. If a host name has both IPv4 and IPv6 addresses, IPv4 is
+    used.
 
     Raises:
         OSError: If the address is in use or does not belong to this machine.
@@ -146,7 +148,7 @@ class _Connection:
     host: str
     accepted_at: float
     grace_from: float = math.inf
-    """The loop time from which the client has `_LOGIN_GRACE_S` to log in.
+    """The loop time at which the client's period for logging in (`_LOGIN_GRACE_S`) begins.
 
     It is infinity while this node is delaying the connection's set-up, so that the delay does not use up the client's
     time.
@@ -162,7 +164,7 @@ class _Connection:
         return None if since is None else max(since, self.accepted_at)
 
     def evict(self, reason: str) -> None:
-        """Close the connection, in the way that suits how far it has been set up."""
+        """Close the connection. How it is closed depends on how far it has been set up."""
         protocol = self._protocol()
         if protocol is not None:
             protocol.evict(reason)
@@ -345,7 +347,7 @@ class Listener:
                 self._evict(oldest, "kvstore: too many connections have not logged in; make a call after connecting")
 
     async def _admit(self, host: str, *, port: int) -> bool:
-        """Return whether another connection from `host` fits, evicting an idle one if necessary."""
+        """Return whether a new connection from `host` may stay. At the limit, first try to evict another connection."""
         arrived_at = asyncio.get_running_loop().time()
         while len(self._connections) >= self._limit:
             fields = {"port": port, "limit": self._limit, "remote": host}
@@ -377,8 +379,8 @@ class Listener:
     def _connection_of_hoarder(self, *, for_host: str) -> dict[_Connection, float]:
         """If one caller holds over half of the connection limit, return one of its connections to evict.
 
-        The result maps that connection to the time at which it was accepted. It is empty if there is no such caller, or
-        if the caller is `for_host`, the host of the new connection.
+        The result maps that connection to the time at which it was accepted. The result is empty if there is no such
+        caller. It is also empty if that caller is the host from which the new connection comes (`for_host`).
         """
         callers = [child for child in self._scheduler.root.children.values() if isinstance(child, Group)]
         caller = max(callers, key=lambda group: group.connections)
@@ -457,9 +459,9 @@ class Listener:
     async def _wait_to_start(self, account: Account) -> None:
         """Wait for a time slice in which to begin a TLS handshake.
 
-        If many connections from the same host are waiting, the handshakes that are already in progress go first. A
-        handshake takes several steps, and the first step is costly. Without this rule, the node could run the first
-        step of thousands of handshakes before it finished any of them, and the handshakes would time out.
+        If many connections from the same host are waiting, the handshakes that are already in progress go first.
+        Otherwise the node could run the costly first step of thousands of handshakes before it finished any of them,
+        and the handshakes would time out.
         """
         starting = self._starting.setdefault(account.host, asyncio.Semaphore(_STARTING_MAX))
         is_crowded = starting.locked()

@@ -39,7 +39,7 @@ def is_ip_address(host: str) -> bool:
 
 
 async def resolve_listener(address: str) -> str:
-    """Replace the name in `HOST:PORT`, if any, by the IP address to bind. Raises the errors of `look_up`."""
+    """If `HOST:PORT` has a host name, replace it with the IP address to bind. Raises the errors of `look_up`."""
     host, _, port = address.rpartition(":")
     if address.startswith(unix.SCHEME) or is_wildcard(host) or is_ip_address(host):
         return address
@@ -59,7 +59,10 @@ class Resolver:
         self._addresses: dict[str, list[str]] = {}
 
     async def resolve(self, host: str) -> list[str]:
-        """Return a host's IP addresses, like `look_up`. If this is cancelled, the lookup continues for a later call."""
+        """Return a host's IP addresses, like `look_up`.
+
+        If this call is cancelled, the lookup keeps running, so that a later call can use its result.
+        """
         if is_ip_address(host):
             return [host]
         if host not in self._lookups:

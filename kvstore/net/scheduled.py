@@ -45,8 +45,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
     find this object with `scheduled_transport`.
 
     Args:
-        peername: The address that `accept` returned. The socket no longer knows it once the connection has been reset,
-            although its input can still be read.
+        peername: The address that `accept` returned. It is passed in because a socket that has been reset no longer
+            knows the address, even though the socket's input can still be read.
     """
 
     _socket: asyncio.Transport
@@ -60,8 +60,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._is_waiting = False  # whether `_steps` wait for their turn; the socket is not read meanwhile
         self._is_paused = False  # whether the layer above has called `pause_reading`
         self._memory_wait: asyncio.Task[None] | None = None
-        # The most free memory that a partly received request waits for, even if it needs more. A larger amount might
-        # never be free all at once.
+        # A partly received request waits for at most this much free memory, even if it needs more. A larger amount
+        # might never be free all at once.
         self._awaitable_bytes = account.scheduler.memory.gauge.usable_bytes // 2
 
     def defer(self, step: Callable[[], object]) -> None:
@@ -76,7 +76,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         """Reserve memory for the `missing_bytes` that partly received requests still lack.
 
         If there is not enough memory, stop reading until there is. Without the reservation, the node's memory could
-        fill up with parts of requests, none of which can be served.
+        fill up with incomplete requests, none of which could ever be completed.
         """
         account = self.account
         size = _UPLOAD_COPIES * missing_bytes
@@ -98,7 +98,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
     def can_expect(self, missing_bytes: int) -> bool:
         """Return whether `expect(missing_bytes)` could reserve the memory that it needs, either now or after a wait.
 
-        Waiting counts as an option only if the reservation is at most half of the node's usable memory.
+        A reservation of more than half of the node's usable memory must be possible now, without a wait.
         """
         size = _UPLOAD_COPIES * missing_bytes
         reserved_bytes = self.account.reserved_bytes

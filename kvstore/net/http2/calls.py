@@ -233,7 +233,7 @@ class Calls:
             self.cancel(stream_id)
 
     def on_window_update(self, stream_id: int, increment: int) -> None:
-        """Handle a stream's WINDOW_UPDATE, and call `on_send_queue_drained` if all its queued data can be sent."""
+        """Handle a stream's WINDOW_UPDATE. If that empties the stream's send queue, call `on_send_queue_drained`."""
         self._check_not_idle(stream_id)
         stream = self.streams.get(stream_id)
         if stream is None:

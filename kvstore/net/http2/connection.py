@@ -180,7 +180,8 @@ class ServerConnection:
         progress = self._received_bytes // UPLOAD_PROGRESS_BYTES
         for stream_id, stream in self.calls.streams.items():
             has_incomplete_message = stream.reader is not None and stream.reader.incomplete_bytes
-            # While the server has not consumed a stream's earlier messages, flow control may be blocking the client.
+            # Skip a stream with earlier messages that the server has not consumed, because flow control may be blocking
+            # the client.
             if has_incomplete_message and not stream.unconsumed_bytes:
                 parts.add(("message", stream_id, stream.messages_received, progress))
         if not self._has_settings:
@@ -257,7 +258,10 @@ class ServerConnection:
         return offset
 
     def _try_whole_request(self, stream_id: int, data: bytes, begin: int, end: int) -> bool:
-        """Handle a final DATA frame if `data[begin:end]` is its call's only message. Return whether it was handled."""
+        """Handle a call's final DATA frame if `data[begin:end]` is that call's only message.
+
+        Return whether the frame was handled.
+        """
         stream = self.calls.streams.get(stream_id)
         if stream is None or not stream.awaits_first_message:
             return False

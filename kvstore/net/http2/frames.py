@@ -27,7 +27,7 @@ PRIORITY_FLAG: Final = 0x20
 FRAME_HEADER_BYTES: Final = 9
 PRIORITY_BYTES: Final = 5
 FRAME_BYTES_MAX: Final = 16384
-"""The largest payload accepted, which is the default and minimum of SETTINGS_MAX_FRAME_SIZE."""
+"""The largest payload that is accepted. It equals the default and minimum value of SETTINGS_MAX_FRAME_SIZE."""
 
 unpack_frame_header: Final = Struct(">HBBBL").unpack_from
 """Returns (length >> 8, length & 255, type, flags, stream id including the reserved bit)."""

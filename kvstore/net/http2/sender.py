@@ -258,9 +258,9 @@ class Sender:
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
         """Send as much of one stream's queue as the windows allow, and return whether the queue is now empty.
 
-        `_drain` returns all streams whose queues it has emptied, but here it cannot empty any other stream's queue, so
-        its result is ignored. Other streams are waiting only while the connection's window or `room_bytes` is used up,
-        and in that case `_drain` sends nothing.
+        The result of `_drain`, the streams whose queues it has emptied, can be ignored here, because it never includes
+        another stream. Other streams are waiting only while the connection's window or `room_bytes` is used up, and in
+        that case `_drain` sends nothing.
         """
         if stream.send_window > 0:
             self._awaiting_connection_window[stream_id] = stream

@@ -180,8 +180,8 @@ class Stream:
 class CallStarted(NamedTuple):
     """A new call.
 
-    This is emitted just before the call's first `MessageReceived` or `HalfClosed`. If `Calls.starts_early` selects the
-    call, it is emitted as soon as the headers arrive.
+    This is normally emitted just before the call's first `MessageReceived` or `HalfClosed`. For a call that
+    `Calls.starts_early` selects, it is emitted earlier, as soon as the headers arrive.
     """
 
     stream_id: int

@@ -33,7 +33,7 @@ _PEM: Final = serialization.Encoding.PEM
 
 
 def ensure_certificates(path: Path, *, nodes: Iterable[int], users: Iterable[str] = ("root",)) -> CertsDirectory:
-    """Create the certificates for a local cluster that are missing from `path`, and renew the expired ones."""
+    """Make sure that `path` has the certificates for a local cluster: create missing ones, and renew expired ones."""
     directory = CertsDirectory(path)
     authority = Authority(path) if directory.ca.cert.exists() else Authority.create(path)
     for node_id in nodes:
@@ -46,7 +46,7 @@ def ensure_certificates(path: Path, *, nodes: Iterable[int], users: Iterable[str
 
 
 class Authority:
-    """The CA in a certificate directory. Issuing a certificate again replaces it, together with its key.
+    """The CA in a certificate directory. Issuing a certificate again replaces the old certificate and its key.
 
     Args:
         path: A directory with `ca.crt` and `ca.key`. During a CA rotation, `ca.crt` also holds other certificates.

@@ -133,7 +133,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         """Record the other side's certificate. Return the reason to reject it, or None to accept it."""
         der = self._ssl.getpeercert(binary_form=True)
         if der is None:
-            return None  # OpenSSL permits this only for clients, and only if certificates are optional
+            return None  # no certificate: OpenSSL permits that only for a client, and only if certificates are optional
         config = self._credentials.config
         try:
             certificate = Certificate.from_der(der)

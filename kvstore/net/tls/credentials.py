@@ -2,9 +2,11 @@
 
 New files take effect only if they are usable together, so a half-finished or mistaken rotation changes nothing.
 
-A reload leaves established connections open, with two exceptions. A connection is closed if its certificate has been
-revoked. And whenever the revocation list gains an entry, all connections whose certificates have expired are closed
-too.
+A reload leaves established connections open, with two exceptions:
+
+- A connection is closed if its certificate has been revoked.
+- Whenever the revocation list gains an entry, all connections whose certificates have expired are closed. Such a
+  certificate cannot be checked against the list, because revocation lists leave out expired certificates.
 """
 
 import asyncio
@@ -65,7 +67,7 @@ class LoadedFiles:
 
 
 class _Chain(NamedTuple):
-    """The serial numbers of a connection's certificate chain, and when the other side's own certificate expires."""
+    """The serial numbers in a connection's certificate chain, and the expiry of the other side's own certificate."""
 
     serials: set[Serial]
     expires: datetime
@@ -75,9 +77,9 @@ class TlsCredentials:
     """The current TLS state of one port.
 
     Args:
-        check_own_names: Checks the names in this node's certificate. A failure is only a warning, because the node may
-            have other names too. However, a reload never replaces a certificate that passes with a certificate that
-            fails.
+        check_own_names: Checks the names in this node's certificate. A failure normally causes only a warning, because
+            the node may have other names too. But if the current certificate passes the check, a reload refuses a new
+            certificate that fails it.
         clients: Receives the certificate of each accepted connection, in order to warn before it expires.
 
     Attributes:
@@ -104,7 +106,7 @@ class TlsCredentials:
         self.handshake_failures = 0
         self._crl_content: bytes | None = None
         self._revoked: frozenset[Serial] = frozenset()
-        # The certificate chain of each connection, so that `reload` can abort it after a revocation.
+        # The certificate chain of each connection, so that `reload` can abort the connection after a revocation.
         self._connections: WeakKeyDictionary[asyncio.WriteTransport, _Chain] = WeakKeyDictionary()
         self._load_revocations()
 
@@ -140,8 +142,8 @@ class TlsCredentials:
         """Adopt the files on disk if they have changed. If they are unusable, log why and keep the current files."""
         previously_revoked = self._revoked
         failure = None
-        # Load the revocation list and the certificates separately, so that a failure of either does not block the
-        # other.
+        # Load the revocation list and the certificates separately, so that if one fails to load, the other is still
+        # loaded.
         for load in (self._load_revocations, self._reload_certificates):
             try:
                 await run_in_own_thread(load)  # the files may be on a mount that hangs
@@ -191,7 +193,7 @@ class TlsCredentials:
     def _check_replacement(self, loaded: LoadedFiles) -> str | None:
         """Return why clients or other nodes would reject the new certificate in `loaded`, or None.
 
-        A check is ignored if the current certificate fails it too.
+        A failed check is ignored if the current certificate fails the same check.
         """
         checks: list[Callable[[LoadedFiles], str | None]] = [
             lambda files: self._check_own_names(files.certificate),
@@ -203,9 +205,9 @@ class TlsCredentials:
         # against this node's allowlist.
         if self.config.verify_own_certificate:
             checks.append(lambda files: self.disallowed_name_reason(files.certificate))
-        # Check that the CA file trusts the new certificate, unless the CA file has changed too. If the operator has
-        # removed a CA from the file, the reload must succeed even if that CA signed this node's certificate. Otherwise
-        # the node would keep trusting the removed CA.
+        # Check that the CA file trusts the new certificate. Skip this check if the CA file has changed too, because the
+        # operator may have removed the CA that signed this node's certificate. If that reload failed, the node would
+        # keep trusting the removed CA.
         if loaded.authorities == self.current.authorities:
             checks.append(lambda files: files.trust_problem)
 

@@ -20,7 +20,7 @@ from kvstore.net.tls.certificate import EXPIRY_WARNING, Certificate
 logger = logging.getLogger(__name__)
 
 WARNING_INTERVAL_S: Final = 3600.0
-# The limit on the common names that are remembered from handshakes, and on the warnings in one interval.
+# At most this many common names are remembered from handshakes, and at most this many warnings are logged per interval.
 _NAMES_MAX: Final = 100
 
 
@@ -29,8 +29,8 @@ class ExpiringClients:
 
     def __init__(self) -> None:
         self._long_lived: WeakKeyDictionary[asyncio.BaseTransport, Certificate] = WeakKeyDictionary()
-        # By common name, the certificates that were overdue at a handshake, each with the time until which it is
-        # reported.
+        # The certificates that were overdue at a handshake, by common name. Each comes with the time at which it stops
+        # being reported.
         self._presented: dict[str, tuple[Certificate, datetime]] = {}
         self._warned: set[str] = set()  # the common names that have been logged in this interval
 

@@ -18,11 +18,11 @@ from kvstore.state.slots.timeline import Run, TimelineTail
 
 
 class LogHandshaker:
-    """Creates a node's handshakes, and verifies those of its peers.
+    """Creates a node's handshakes, and verifies its peers' handshakes.
 
     Args:
         log: The node's acceptor log. It supplies the node's identity, and stores each peer's highest log sequence.
-        store: The node's state, whose timeline is compared with each peer's. None if it has no state yet.
+        store: The node's state, whose timeline is compared with each peer's. None if the node has no state yet.
         start_id: A random number that identifies this start of the node.
         address: The peer address that the node advertises.
         release: The release of the node's software.

@@ -36,8 +36,8 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.handshake import PROTOCOL_VERSION
 
 _POLL_INTERVAL_S: Final = 0.1
-# A mismatch with another node, such as in `--peers`, is no longer reported to the operator once this many polls of each
-# peer have passed without finding the mismatch again.
+# For how many rounds of polling a mismatch with another node, such as in `--peers`, is still reported to the operator
+# after it was last seen.
 _DIFFERENCE_LIFETIME_POLLS: Final = 30
 _DIFFERENCES_MAX: Final = 16
 
@@ -55,13 +55,13 @@ class BootstrapFailure:
     """This node cannot join the configured cluster. `reason` is a message for the operator."""
 
     reason: str
-    needs_replacement: bool = False  # the cluster knows this node with another data directory
+    needs_replacement: bool = False  # in the cluster's records, this node has a different data directory
     cluster_exists: bool = False  # a peer belongs to a cluster that was formed without this data directory
 
 
 @dataclass(frozen=True, slots=True)
 class HelloQuery:
-    """A `Hello` request, with the version of the sender's set of known storage ids when the request was built.
+    """A `Hello` request, and the version that the sender's set of known storage ids had when it built the request.
 
     `ids_version` counts the changes of that set. A reply confirms the set only if the set has not changed since.
     """
@@ -133,8 +133,8 @@ class ClusterBootstrap:
         # A *difference* is a message for the operator about a mismatch with another node. This maps each difference to
         # the number of further `make_query` calls after which the message is forgotten.
         self._differences: dict[str, int] = {}
-        # The latest peer that has reported a cluster of fewer than half of the nodes in `peers`, formed without this
-        # node. The dict has at most one entry, which maps the message in `_differences` to that peer's address.
+        # The latest peer to report a cluster that excludes this node and has fewer than half of the nodes in `peers`.
+        # The dict has at most one entry, which maps the message in `_differences` to that peer's address.
         self._smaller_cluster: dict[str, str] = {}
         self._finish_if_confirmed()
 
@@ -145,7 +145,7 @@ class ClusterBootstrap:
 
     @property
     def smaller_cluster_address(self) -> str | None:
-        """The address of a peer that recently reported a cluster formed without this node, or None."""
+        """The address of a peer that recently reported a cluster that does not include this node, or None."""
         for difference, address in self._smaller_cluster.items():
             if difference in self._differences:
                 return address
@@ -275,7 +275,7 @@ class ClusterBootstrap:
         self.outcome = BootstrapFailure(reason)
 
     def _note(self, difference: str) -> None:
-        """Add a message about a mismatch with another node to `differences`, or postpone the message's expiry."""
+        """Add a message about a mismatch with another node to `differences`. If it is there already, renew it."""
         if difference in self._differences or len(self._differences) < _DIFFERENCES_MAX:
             self._differences[difference] = _DIFFERENCE_LIFETIME_POLLS * len(self.other_nodes)
 
@@ -384,8 +384,8 @@ async def bootstrap_cluster(
 
     def report_missing_peers() -> None:
         # A peer can confirm only once it knows the storage ids of all members, so one unreachable node keeps every peer
-        # from confirming. If any peers are unreachable, therefore report only those peers. Otherwise report the peers
-        # that have not confirmed.
+        # from confirming. So if there are unreachable peers, report only them. Otherwise report the peers that have not
+        # confirmed.
         missing = unreachable or bootstrap.waiting_for
         if not missing:
             return

@@ -240,7 +240,7 @@ class SnapshotFetcher:
         return None
 
     async def _transfer_and_resume(self, source: AcceptorId) -> KeyIndex:
-        """Transfer a snapshot, and resume after each interruption as long as the last attempt stored new rows.
+        """Transfer a snapshot. If an attempt is interrupted after it has stored new rows, resume the transfer.
 
         Only the peer that began a transfer can resume it, so this retries with the same `source`.
         """
@@ -351,8 +351,8 @@ class SnapshotFetcher:
         """Report the lack of disk space, and wait for more space instead of repeating a download that would fail."""
         assert self._summary is not None
         room_bytes = self._room_bytes
-        # The snapshot may seem to fit although the download has just run out of space. Waiting for `size_bytes` of free
-        # space would end at once in that case, so wait until that many more bytes are free than now.
+        # Normally, wait until the snapshot's size is free. But that much may be free already, although the download has
+        # just run out of space. In that case, wait until the free space has grown by the snapshot's size.
         needed_bytes = self._summary.size_bytes
         if room_bytes >= needed_bytes:
             needed_bytes += room_bytes

@@ -8,10 +8,10 @@ A transfer keeps the node from deleting data that the receiver still needs:
 - It pauses *garbage collection*, the deletion of compacted history rows.
 - A transfer to a peer also *pins* the log against truncation, because the peer needs the slots after the snapshot.
 
-The pause and the pin make the node's files grow, so each may use at most half of the disk's spare space. Both also
-expire if the receiver stops reading. If the node then deletes data that the receiver needs, the transfer fails, but the
-node does not run out of space. A leader also resumes garbage collection, and lets the transfer fail, before the garbage
-would force it to refuse writes (see `Pressure`).
+The pause and the pin make the node's files grow, so they have limits. Each may use at most half of the disk's spare
+space. Both end if the receiver stops reading. A leader also ends the pause before the garbage would force it to refuse
+writes (see `Pressure`). Beyond these limits, the node may delete data that the receiver needs, and the transfer then
+fails.
 """
 
 import asyncio
@@ -152,7 +152,7 @@ class SnapshotSender:
         self._frame_rows_max = frame_rows_max
 
     async def stream(self, request: pb.SnapshotRequest | None = None) -> AsyncGenerator[bytes, None]:
-        """Yield the current state in chunks of at most 256 KiB. `request` is a peer's, or None for a backup.
+        """Yield the current state in chunks of at most 256 KiB. `request` comes from a peer, or is None for a backup.
 
         Raises:
             SnapshotTransferError: If the state is corrupt or cannot be read, or the receiver was too slow.
@@ -184,8 +184,8 @@ class SnapshotSender:
     async def _wait_until_ready(self) -> None:
         """Wait until a transfer may start.
 
-        No slot may be partly applied. And because a transfer pauses garbage collection, it also waits while collection
-        is urgent, unless collection is paused already.
+        A transfer must wait while a slot is partly applied. It must also wait while garbage collection is urgent,
+        because the transfer would pause the collection. The second rule does not apply if collection is paused already.
         """
         store = self._store
         while True:

@@ -48,9 +48,8 @@ FRAME_ROWS_MAX: Final = 8192
 _FRAME_HEADER: Final = struct.Struct(">cQI")  # kind, length and CRC-32 of the payload
 # The limit on the total size of the keys and values in a history frame. A frame with a single row may exceed it.
 _HISTORY_FRAME_BYTES: Final = 2 << 20
-# The size of SQLite's page cache. Several queries read the rows of each frame, and the cache should let all but the
-# first query avoid reading the file. A cache of twice the size of a frame holds those rows even if the database's pages
-# are half empty.
+# The size of SQLite's page cache. Several queries read the rows of each frame, and only the first should have to read
+# the file. A cache of twice the size of a frame holds those rows even if the database's pages are half empty.
 _CACHE_KIB: Final = 2 * _HISTORY_FRAME_BYTES >> 10
 _HISTORY: Final = "revisions"
 _FIRST_FRAME_ROWS_MAX: Final = 128  # small, because the size of the rows is not known yet
@@ -171,7 +170,7 @@ def _begin(connect: Callable[[], sqlite3.Connection]) -> sqlite3.Connection:
 def _read_frames(
     source: sqlite3.Connection, connect: Callable[[], sqlite3.Connection], summary: Summary, frame_rows_max: int
 ) -> Iterator[Frame]:
-    """Yield all frames, beginning with the open read transaction `source`.
+    """Yield all frames. The first frames are read through `source`, which has an open read transaction.
 
     This is not a method of `SnapshotReader`, because the generator and the reader would then form a reference cycle,
     which would keep the last frame in memory.
@@ -210,11 +209,12 @@ def _read_frames(
 
 
 def _copy_tables(source: sqlite3.Connection) -> bytes:
-    """Return the payload of the `tables` frame: the schema and the rows of all tables except the history.
+    """Return the payload of the `tables` frame: the schema, and the rows of the tables other than the history.
+
+    The payload also has a single history row, the newest, so that the state's counters can be checked against it.
 
     Records that are local to this node (`kvstore.state.slots.unlogged`) are left out. Tables and other schema objects
-    that other programs have created are left out too. The newest history row is included, so that the state's counters
-    can be checked against it.
+    that other programs have created are left out too.
     """
     clauses = {_HISTORY: "ORDER BY id DESC LIMIT 1", "meta": f"WHERE name NOT GLOB '{UNLOGGED_ROWS_GLOB}'"}
     # The loop below copies only objects whose names are in `OWN_NAMES`, but that is not enough to exclude another
@@ -238,7 +238,7 @@ def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: in
         The frame's payload, the `start` of the next frame, and how many rows of this size fit in a frame.
     """
     rows = f"FROM main.{_HISTORY} WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
-    # `rows_max` is an estimate from the size of the previous frame's rows. If the next rows are much larger, the loop
+    # `rows_max` is estimated from the size of the previous frame's rows. If the next rows are much larger, the loop
     # below would scan far more data than fits in a frame, just to measure `rows_max` rows. To prevent that, this query
     # keeps a running total of the sizes of the rows that are larger than expected. The frame ends no later than the row
     # at which the total exceeds half a frame. Small rows are left out of the total, because including them would slow
@@ -361,7 +361,7 @@ class FrameDecoder:
             yield Frame(FrameKind(kind), payload)
 
     def _check_header(self, kind: bytes) -> None:
-        """Check that the stream starts with the magic bytes and a summary, and that later frames are of other kinds."""
+        """Check that the stream starts with the magic bytes and a summary, and that later frames have a valid kind."""
         is_first = bool(self._prefix)
         if is_first:
             if not self._buffer.startswith(self._prefix) or kind != FrameKind.SUMMARY:

@@ -8,8 +8,8 @@ caller, because a node that claims to have moved cannot be distinguished from a 
 
 The call to node 2's address is simply this node's ordinary link to node 2. Every reply to a handshake carries the start
 id of the process that replies, even if the reply is a rejection. Suppose that nodes A and B have just started, and A
-calls first. B rejects A as unconfirmed, but the reply tells A the start id at B's address. So A accepts B's call in
-return, and B learns A's start id from A's reply.
+calls first. B rejects A as unconfirmed, but the reply tells A the start id at B's address. So when B calls A, A accepts
+the call, and B learns A's start id from A's reply.
 """
 
 from dataclasses import dataclass
@@ -87,17 +87,17 @@ class Confirmations:
         # be the leader.
         claimed = handshake.configuration.addresses
         if any(claimed.get(member, address) != address for member, address in configuration.addresses.items()):
-            # The caller's configuration lists a known member at a different address than this node's configuration
-            # does. That member may have moved. But the caller may also belong to a separate cluster that consists of
-            # clones of the members, so do not trust the caller.
+            # The caller and this node have different addresses for a member that both know. That member may have moved.
+            # But the caller may also belong to a separate cluster that consists of clones of the members, so do not
+            # trust the caller.
             return False
         predecessor = configuration.acceptor_id_of(node_id_of(caller))
         if predecessor is not None and predecessor in configuration.storage_ids:
             has_same_address = configuration.addresses[predecessor] == claimed.get(caller)
             return is_cut_off and not has_same_address
-        # If this node is the only voter, it is a quorum by itself, so `is_cut_off` is never true. It must trust an
-        # unknown caller anyway. Its data directory may have been restored from a copy that was made before the cluster
-        # grew, in which case the caller is a real member.
+        # Trust an unknown caller if this node is cut off, or if it is the only voter. A sole voter is a quorum by
+        # itself, so it never counts as cut off. But its data directory may have been restored from a copy that was made
+        # before the cluster grew, in which case the caller is a real member.
         return is_cut_off or set(configuration.voters) == {handshake.to_acceptor_id}
 
 

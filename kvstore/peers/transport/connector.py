@@ -168,9 +168,9 @@ class Connector:
             serialize = rpc.MemberListRequest.SerializeToString
             parse = rpc.MemberListResponse.FromString
             member_list = channel.unary_unary(PATHS["Cluster/MemberList"], serialize, parse)
-            # A node that lags normally delays its answer until it has caught up with the cluster. Ask it to fail at
-            # once instead. This node makes the call while it is starting, and after an outage the other node may be
-            # unable to catch up until this node has started.
+            # If the other node is lagging, it normally delays its answer until it has caught up with the cluster. Ask
+            # it to fail at once instead. This node makes the call while it is starting, and after an outage the other
+            # node may be unable to catch up until this node has started.
             return member_list(rpc.MemberListRequest(), metadata=(("kvstore-fail-fast", "true"),))
 
         return await self._call(address, start, IDLE_TIMEOUT_S)
@@ -227,8 +227,8 @@ class Connector:
 async def _dial(ip_addresses: list[str], port: int, protocol: asyncio.Protocol) -> asyncio.Transport:
     """Try a host's IP addresses in turn, and return the transport of the first connection that succeeds.
 
-    Each address gets only a share of `_DIAL_TIMEOUT_S`, so that an address that drops packets leaves time for the
-    remaining addresses.
+    Each address gets only a share of `_DIAL_TIMEOUT_S`, so that there is still time for the remaining addresses if one
+    address does not answer.
     """
     loop = asyncio.get_running_loop()
     *earlier_addresses, last_address = ip_addresses
@@ -328,7 +328,8 @@ def _private_socket() -> Iterator[tuple[socket.socket, str]]:
 async def _accept_own_process(listening: socket.socket, protocol: asyncio.Protocol) -> None:
     """Accept one connection from this process, and close any connection from another process.
 
-    On Linux, any process can connect to an abstract socket, and could thereby make calls with this node's certificate.
+    On Linux, any process can connect to an abstract socket. Without this check, another process could make calls with
+    this node's certificate.
     """
     # Close the listening socket after one connection, so that grpcio fails at once if it tries to reconnect.
     with listening:

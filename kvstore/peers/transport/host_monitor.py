@@ -1,4 +1,4 @@
-"""Detection of a leader whose host has vanished, having lost its power or its network. Free of I/O.
+"""Detects that the leader's host has vanished, because it has lost power or its network. Free of I/O.
 
 A vanished host closes no connections. Judged by its missing heartbeats alone, it looks like a busy leader, which should
 be given the whole election timeout. But a busy leader's kernel still acknowledges TCP segments. So once a heartbeat is
@@ -24,8 +24,8 @@ _UNANSWERED_PROBES: Final = 5
 # TCP acknowledgement (40 ms on Linux). The series must also end before TCP's first retransmission timeout (200 ms),
 # because after that timeout TCP sends only one segment at a time, at doubling intervals.
 _POLL_INTERVAL_S: Final = 0.025
-# The leader is not reported as vanished until its heartbeat is overdue by at least the election timeout divided by this
-# number. With an election timeout of 1 s, that is 100 ms.
+# The leader is not reported as vanished until its heartbeat is overdue by at least 1/10 of the election timeout. With
+# an election timeout of 1 s, that is 100 ms.
 _PATIENCE_DIVISOR: Final = 10
 _TCP_INFO: Final = struct.Struct("68xII60xII")  # Linux's tcpi_rtt, tcpi_rttvar, tcpi_segs_out and tcpi_segs_in
 

@@ -1,7 +1,7 @@
 """Matches a verified peer certificate with the member that its holder claims to be.
 
-A certificate from `kv-admin certs` contains its node id. Any other certificate must match the host of the member's peer
-address, which this node takes from its own member list or flags.
+A certificate from `kv-admin certs` contains the id of its node. Any other certificate must match the host of the
+member's peer address, which this node takes from its own member list or flags.
 
 A matching host does not prove that the holder is a node, since the CA may also certify clients and other servers. A
 certificate *proves* that its holder is a node if it contains either of these:
@@ -58,7 +58,7 @@ class PeerCertificateChecker:
         self._configuration: ClusterConfiguration | None = None
 
     def set_members(self, configuration: ClusterConfiguration) -> None:
-        """Adopt a newer member list, and drop the overrides of the members that have moved or been removed."""
+        """Adopt a newer member list. If a member has moved or been removed, drop any override of its address."""
         listed: dict[int, str] = {node_id_of(member): address for member, address in configuration.addresses.items()}
         if self._configuration is not None:
             moved_or_removed = self._listed_addresses.items() - listed.items()

@@ -159,7 +159,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
         self._idle_timer = self._loop.call_later(self._handshake_timeout_s, self._check_idle)
 
     def data_received(self, data: bytes) -> None:
-        """Acknowledge incoming bytes if due, and dispatch the events that they complete."""
+        """Dispatch the events that `data` completes, and send an acknowledgement if one is due."""
         if not self._calls.last_stream_id:  # no call has been opened yet
             warn_if_tls_on_plaintext_port(data, self._transport)
 

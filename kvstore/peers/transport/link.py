@@ -87,7 +87,7 @@ class OutboundQueue:
         self.size_bytes += len(encoded)
 
     def take(self, *, bytes_max: int) -> list[bytes]:
-        """Dequeue the oldest messages up to `bytes_max` in total. The first may exceed that limit."""
+        """Dequeue the oldest messages, up to `bytes_max` in total. The first message is taken even if it is larger."""
         messages: list[bytes] = []
         size_bytes = 0
         while self._encoded:
@@ -227,9 +227,9 @@ class PeerLink:
     Args:
         make_handshake: Returns this node's handshake. It must report only durable state. Otherwise a crash could look
             to the peer like a restore from an old copy.
-        on_answer: Called with the peer and the start id in its reply to the handshake, even if the reply is a
-            rejection. It is called before `on_up` or `on_rejected`. It is not called if the reply comes from a
-            different node or cluster.
+        on_answer: Called when the peer replies to the handshake, even with a rejection. The arguments are the peer and
+            the start id from the reply. It is called before `on_up` or `on_rejected`. It is not called if the reply
+            comes from a different node or cluster.
         on_rejected: Called when the peer rejects the handshake, unless the rejection repeats the previous rejection, or
             only says that this node is unconfirmed.
 
@@ -286,7 +286,7 @@ class PeerLink:
 
     @property
     def is_up(self) -> bool:
-        """Whether a stream is open whose handshake the peer has accepted."""
+        """Whether the link has an open stream, and the peer has accepted that stream's handshake."""
         return self._stream is not None
 
     def start(self, spawn: Spawn = asyncio.create_task) -> None:
@@ -398,7 +398,7 @@ class PeerLink:
         self._last_failure[self.address] = reason
 
     async def _run_connection(self) -> str | None:
-        """Dial the next address and use the connection until it ends. Return as `_run_stream` does."""
+        """Dial the next address and use the connection until it ends. The result is described at `_run_stream`."""
         self.address = self._addresses[0]
         self._addresses.rotate(-1)
         self._watchdog.address = self.address
@@ -455,9 +455,9 @@ class PeerLink:
             return self._handle_rejection(
                 HandshakeRejection(f"{self.address} should be node {expected_id}, but is node {actual_id}")
             )
-        # Check the peer's version here too, instead of relying on the peer to reject the handshake. If a peer that is
-        # too old for the cluster version received commands, it would apply them while ignoring the fields that it does
-        # not know.
+        # Check the peer's version here too, instead of relying on the peer to reject the handshake. A peer that is too
+        # old for the cluster version must not receive commands, because it would apply them while ignoring the fields
+        # that it does not know.
         if version_error := check_version(handshake.configuration, node_id_of(self.peer), reply.protocol_version):
             return self._handle_rejection(HandshakeRejection(version_error))
         return await self._serve(call, handshake)

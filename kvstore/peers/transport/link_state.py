@@ -15,7 +15,10 @@ from kvstore.peers.transport.handshake import Channel
 from kvstore.replica.messages import Forward, ForwardRejected
 
 BULK_MESSAGES: Final = (Forward, ForwardRejected, CatchUp, Decided, SnapshotOffer)
-"""Message types sent on the bulk channel. `Decided` answers a `CatchUp`. All others use the consensus channel."""
+"""Message types sent on the bulk channel (`Decided` is the answer to a `CatchUp`).
+
+All other types use the consensus channel.
+"""
 
 
 class Direction(enum.Enum):
@@ -33,9 +36,11 @@ PeerId = TypeVar("PeerId")
 
 
 class LinkState(Generic[PeerId]):
-    """Tracks which peers are usable: both outbound connections and the inbound consensus connection are open.
+    """Tracks which peers are usable.
 
-    The inbound bulk connection is not required, because everything it carries is retried or available from other peers.
+    A peer is usable if three connections are open: the two connections to the peer (consensus and bulk), and the
+    consensus connection from the peer. The bulk connection from the peer is not required, because everything it carries
+    is retried or available from other peers.
 
     Args:
         on_up: Called when a peer becomes usable.

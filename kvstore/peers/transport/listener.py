@@ -138,7 +138,7 @@ class PeerListener:
         self._knows_members = False
         self._accepts_cluster_calls = False
         self._closing = False
-        # The addresses of members that called while this node was starting, and that its member list lacks.
+        # The addresses of members that called while this node was starting, but that this node did not know of yet.
         self.early_callers: dict[NodeId, str] = {}
 
         self._connections: set[InboundConnection] = set()
@@ -178,7 +178,7 @@ class PeerListener:
         self._accepts_cluster_calls = True
 
     def disconnect(self, peer: AcceptorId) -> None:
-        """End the streams of a peer that is no longer acceptable. It learns why from its next handshake."""
+        """End the streams of a peer that is no longer acceptable. The peer learns why when it dials again."""
         for channel in Channel:
             if (stream := self._streams.get((peer, channel))) is not None:
                 stream.reply.end(Code.ABORTED, "the node is no longer a member, or has another history")
@@ -240,8 +240,9 @@ class PeerListener:
     async def _snapshot(self, request: pb.SnapshotRequest, reply: ReplyStream) -> None:
         handshake = handshake_from_wire(request)
         # Unlike `Link`, this call skips `_confirm`, the check that the caller is not a clone of a member. That check
-        # needs the caller to answer this node's handshake, which a node that needs a snapshot in order to start does
-        # not do yet. Skipping the check is safe, because this call only reads, so a clone could change nothing with it.
+        # needs the caller to answer this node's handshake. But the caller may need the snapshot in order to start, and
+        # then it does not answer handshakes yet. Skipping the check is safe, because this call only reads, so a clone
+        # could change nothing with it.
         rejection = self._check_handshake(handshake, reply.connection.certificate)
         if rejection is not None:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
@@ -259,10 +260,10 @@ class PeerListener:
 
     def _verify_member(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
         """Return why the caller is not accepted as a member, or None. This does not detect a clone of a member."""
-        # Verify the handshake before the certificate. That is safe, because `_verify` neither accepts the caller nor
-        # reports anything. With this order, a node that has been replaced is told so and exits, even if its certificate
-        # no longer matches the member's address. The certificate must be checked only if this node would act on the
-        # handshake, by accepting the caller or by recording that the caller has diverged.
+        # Verify the handshake first, and the certificate second. That is safe, because `_verify` neither accepts the
+        # caller nor reports anything. With this order, a node that has been replaced is told so and exits, even if its
+        # certificate no longer matches the member's address. The certificate needs checking only if this node would act
+        # on the handshake, by accepting the caller or by recording that the caller has diverged.
         rejection = self._verify(handshake)
         would_have_effect = rejection is None or rejection.diverged_slot is not None
         if certificate is not None and would_have_effect:
@@ -359,12 +360,12 @@ class PeerListener:
 
 
 def _log_rejection(rejection: HandshakeRejection, connection: InboundConnection, channel: Channel) -> None:
-    # A rejection for a too low incarnation or log sequence needs no warning. The handshake may merely have been
+    # No warning is needed if the handshake's incarnation or log sequence is too low. The handshake may merely have been
     # delayed, and come from a process that has exited since. If the peer really runs on an old copy of its log, the
     # peer itself logs a warning when it gets the rejection.
     may_be_late = rejection.incarnation_seen or rejection.log_sequence_seen
-    # A rejection as unconfirmed needs no warning either, because every caller is unconfirmed until this node has dialed
-    # it in return. `UnconfirmedCallers` tracks the callers that stay unconfirmed.
+    # Nor is a warning needed if the caller is rejected as unconfirmed, because every caller is unconfirmed until this
+    # node has dialed it in return. `UnconfirmedCallers` tracks the callers that stay unconfirmed.
     level = logging.DEBUG if may_be_late or rejection.is_unconfirmed else logging.WARNING
     fields = {"address": str(connection), "channel": channel.value, "reason": rejection.reason}
     logger.log(level, "rejected peer handshake", extra=fields)

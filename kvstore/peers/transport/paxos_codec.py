@@ -38,7 +38,7 @@ def to_wire(message: Message) -> pb.PeerMessage:
 
 
 def from_wire(wire: pb.PeerMessage) -> Message:
-    """Validate and convert a Paxos message. Raises `MalformedMessage`, also for any other kind of peer message."""
+    """Validate and convert a Paxos message. Raise `MalformedMessage` if it is invalid or is not a Paxos message."""
     message: Message = _TABLE.from_wire(wire)
     return message
 
@@ -77,8 +77,8 @@ def _check_decided(message: Decided) -> None:
 _ACCEPTED_ENTRIES: Final = repeated(by_fields(AcceptedEntry, slot=VALUE_SLOT))
 _DECIDED_ENTRIES: Final = repeated(by_fields(DecidedEntry, slot=VALUE_SLOT))
 
-# The codec of each message. A keyword argument other than `check` is the name of a field that needs a special
-# converter.
+# The codec of each message. Each keyword argument of `by_fields`, except `check`, gives a special converter for the
+# field of that name.
 CODECS: Final[dict[type, Codec]] = {
     PreVote: by_fields(PreVote),
     PreVoteReply: by_fields(PreVoteReply, promised=BALLOT_OR_ZERO),

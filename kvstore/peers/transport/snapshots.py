@@ -39,7 +39,7 @@ SnapshotProvider: TypeAlias = Callable[[pb.SnapshotRequest], AsyncGenerator[byte
 """Yields a snapshot in pieces of bounded size. An exception fails the transfer."""
 
 ChunkHandler: TypeAlias = Callable[[bytes], Awaitable[None]]
-"""Consumes the next bytes of a snapshot. An exception ends the transfer and reaches its caller."""
+"""Consumes the next bytes of a snapshot. If it raises an exception, `fetch_snapshot` stops the transfer and fails."""
 
 
 class SnapshotTransferError(Exception):
@@ -49,7 +49,7 @@ class SnapshotTransferError(Exception):
 async def send_snapshot(
     open_snapshot: SnapshotProvider, request: pb.SnapshotRequest, reply: ReplyStream, *, peer: NodeId
 ) -> None:
-    """Stream a snapshot to `peer`, whose handshake the caller has verified, and end the call."""
+    """Stream a snapshot to `peer` and end the call. The peer's handshake must already have been verified."""
     logger.info("sending snapshot", extra={"peer": peer})
     keepalives = asyncio.create_task(_send_keepalives(reply))
     chunk_bytes = _FIRST_CHUNK_BYTES
@@ -111,7 +111,7 @@ async def _receive(call: Any, on_chunk: ChunkHandler, watchdog: Watchdog) -> Non
     The longer the recent chunks took to arrive, the longer `watchdog` waits before it suspects a stalled connection.
     """
     loop = asyncio.get_running_loop()
-    # The longest recent wait for a chunk. It shrinks by up to a quarter with each chunk that arrives sooner.
+    # An estimate of the longest recent wait for a chunk. Each shorter wait lowers the estimate by up to a quarter.
     chunk_interval_s = 0.0
     while True:
         started_at = loop.time()

@@ -14,8 +14,8 @@ follower will vote promptly anyway, it becomes a *stand-in*: it takes the place 
 Accept can then be delayed. A follower that has not yet answered an earlier Accept cannot be a stand-in.
 
 This module only delays and drops messages, as any network may, so it cannot affect safety. In particular, delaying a
-heartbeat cannot cause a stale read: the reply confirms leadership as of the time when the heartbeat was built, not
-delivered.
+heartbeat cannot cause a stale read. The reply confirms leadership as of the time when the heartbeat was built, however
+late the heartbeat is delivered.
 
 "Thrifty" is from Moraru, Andersen and Kaminsky, "There Is More Consensus in Egalitarian Parliaments", 2013.
 """
@@ -33,11 +33,11 @@ from kvstore.replica.messages import Forward, ReadIndex
 DELAY_MAX_S: Final = 0.02
 
 _Position: TypeAlias = tuple[Ballot, int]
-"""A ballot, and a slot or heartbeat number within it."""
+"""A ballot, together with a slot or a heartbeat number of that ballot."""
 
 
 class _FastestMajority:
-    """Tracks the voters whose replies are furthest ahead. It keeps just enough for a majority with the leader."""
+    """Tracks the voters whose replies are furthest ahead: just enough of them to form a majority with the leader."""
 
     def __init__(self) -> None:
         # The position of each voter's latest reply.
@@ -96,7 +96,11 @@ class ThriftySender:
         self._with_clients: dict[AcceptorId, None] = {}
 
     def on_received(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId]) -> None:
-        """Learn from an incoming message which of `voters` are the fastest, or that its sender has clients waiting."""
+        """Learn from an incoming message.
+
+        A vote or heartbeat reply shows which of `voters` are the fastest. A forwarded write or a request for a read
+        index shows that its sender has clients waiting.
+        """
         if type(message) is Accepted:
             # `end` is one past the last slot that the sender voted for in this message.
             self._write_majority.on_reply(sender, (message.ballot, message.end), voters)

@@ -90,8 +90,8 @@ class PeerHandler(Protocol):
         """Note that so many peers belong to another cluster that no quorum is left.
 
         This suggests that this node was started with another cluster's data directory. A peer is not counted if it has
-        completed a handshake with this process before. Such a peer was in the same cluster at first, so the peer has
-        switched clusters, and this node has not.
+        completed a handshake with this process before. In that case it is the peer that has switched clusters, not this
+        node.
         """
 
 
@@ -184,7 +184,10 @@ class PeerTransport:
         )
 
     async def listen(self) -> int:
-        """Open the peer port and return its number. Only `Hello` is served until `connect`. Raises `OSError`."""
+        """Open the peer port and return its number, or raise `OSError`.
+
+        Until `connect` is called, the port serves only `Hello`.
+        """
         return await self._listener.start(self._spawn)
 
     def connect(self, handler: PeerHandler, cluster_id: bytes, configuration: ClusterConfiguration) -> None:
@@ -217,13 +220,13 @@ class PeerTransport:
 
     @property
     def peers(self) -> list[AcceptorId]:
-        """The other members, voters first, except those that were added but have never started."""
+        """The other members, with the voters first. Members that were added but have never started are left out."""
         started = self._configuration.storage_ids  # A member has a storage id only once it has started.
         return [peer for peer in self._configuration.members if peer != self._acceptor_id and peer in started]
 
     @property
     def early_callers(self) -> list[str]:
-        """The addresses of members that dialed this node before `connect`, and were missing from its member list."""
+        """The addresses of members that dialed this node before `connect`, but that this node did not know of yet."""
         return list(self._listener.early_callers.values())
 
     @property
@@ -282,8 +285,8 @@ class PeerTransport:
         """Compare timelines with the peers again if the slots just applied have started a new run.
 
         A *run* is a series of consecutive slots with the same proposer (see `kvstore.state.slots.timeline`). Two
-        timelines can diverge only where a run starts. This method also makes the next frame to each peer carry a fresh
-        handshake. So each peer compares the timelines too, before it acts on this node's next message.
+        timelines can diverge only where a run starts. After a new run has started, the next frame to each peer also
+        carries a fresh handshake. So each peer compares the timelines too, before it acts on this node's next message.
 
         Call this before any client sees the applied slots.
         """
@@ -324,7 +327,7 @@ class PeerTransport:
         return traffic._replace(received=traffic.received + self.bytes_received(peer))
 
     def send_probe(self, peer: AcceptorId) -> None:
-        """Send a member something that its kernel will acknowledge, even if its process is busy."""
+        """Send a probe to a member. The member's kernel acknowledges it even if the member's process is busy."""
         self._links[peer][Channel.CONSENSUS].send_keepalive()
 
     async def close(self, grace_s: float) -> None:
@@ -382,10 +385,10 @@ class PeerTransport:
         id of the peer's cluster if that differs from this node's, and is empty otherwise.
         """
         if (slot := self._handshaker.find_divergence(rejection.timeline)) is not None:
-            # The peer has rejected this node as running on an old copy of its data directory. But since this node sent
-            # the handshake, it has applied slots that differ from the peer's. Report only this divergence. Reporting
-            # the old copy would make this node reset its log and stop voting. Its timeline could lose its quorum that
-            # way, while the peer's timeline has no quorum either.
+            # The peer has rejected this node as running on an old copy of its data directory. But after sending the
+            # handshake, this node has applied slots that differ from the peer's. Report only this divergence. Reporting
+            # the old copy would make this node reset its log and stop voting. This node's timeline could then lose its
+            # quorum, even if the peer's timeline has no quorum either.
             self._handle_divergence(peer, slot)
             return
 

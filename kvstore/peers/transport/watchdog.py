@@ -25,7 +25,7 @@ answers the probe but the watched connection stays silent, the watchdog reports 
 still before the default election timeout has passed.
 """
 
-# After a successful probe, the watched connection may take this multiple of the probe's duration to respond.
+# After a successful probe, the watched connection gets this many times the probe's duration to respond.
 _RECOVERY_PROBES: Final = 3
 
 
@@ -110,7 +110,10 @@ class Watchdog:
                 await self._probe()
 
     async def _probe(self) -> None:
-        """Ping the peer on a new connection, and record the result unless the watched connection responds meanwhile."""
+        """Call `Hello` on a new connection, and record whether the peer has answered.
+
+        Record nothing if the watched connection responds in the meantime.
+        """
         loop = asyncio.get_running_loop()
         self._progressed = False
         started_at = loop.time()

@@ -29,9 +29,10 @@ FRAME_BYTES_MAX: Final = 64 << 20
 IDLE_TIMEOUT_S: Final = 8
 """How long a silent connection is kept.
 
-A `Link` stream is closed sooner if the peer answers `Hello` on a new connection (see `watchdog`).
+A silent `Link` stream is closed sooner if the peer answers `Hello` on a new connection, because that shows that only
+the old connection has stalled (see `watchdog`).
 
-This is also the time limit for connecting and making one call, which together take up to four round trips.
+The constant is also the time limit for connecting and making one call, which together take up to four round trips.
 """
 
 KEEPALIVE_S: Final = 0.2

@@ -25,7 +25,8 @@ _COMMIT_BYTES_MAX: Final = 4 << 20
 # after a crash.
 _IDLE_COMMIT_INTERVAL_S: Final = 5.0
 
-_GC_INTERVAL_S: Final = 0.01  # The number of rows that a step searches. For each row written since the previous step, it searches two more, so that
+_GC_INTERVAL_S: Final = 0.01  # the pause between two steps of garbage collection
+# The number of rows that a step searches. For each row written since the previous step, it searches two more, so that
 # collection keeps up with the writes although some steps only delete.
 _GC_ROWS: Final = 256
 _GC_EXTRA_ROWS_MAX: Final = 4096  # the most rows that a step collects in addition to `_GC_ROWS`

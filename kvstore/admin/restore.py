@@ -98,8 +98,11 @@ class BackupIdentity(NamedTuple):
         return is_same_history and end <= self.progress.applied_end and self.restored_from == older.restored_from
 
 
-def verify_backup(backup: Path) -> BackupIdentity:
-    """Check a backup's checksums and structure without restoring it, or raise `UnusableBackup` or `OSError`."""
+def verify_backup(backup: Path, *, only_identity: bool = False) -> BackupIdentity:
+    """Check a backup's checksums and structure without restoring it, or raise `UnusableBackup` or `OSError`.
+
+    With `only_identity`, read and check only the beginning of the file, which is enough for the result.
+    """
     identity = None
     try:
         with backup.open("rb") as source:
@@ -115,6 +118,8 @@ def verify_backup(backup: Path) -> BackupIdentity:
                         runs = tuple(Run(slot, digest) for slot, _, digest in RUNS.read(tables, "ORDER BY first_slot"))
                         restored_from = describe_restored_backup(tables)
                         identity = BackupIdentity(read_progress(tables), runs, restored_from, cluster_id)
+                    if only_identity:
+                        break
     except _DAMAGE as error:
         raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
     if identity is None:

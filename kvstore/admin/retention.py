@@ -10,7 +10,7 @@ so two runs never delete each other's new backups.
 
 import re
 import secrets
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -23,7 +23,7 @@ from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import read_cluster_id, verify_backup
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 
-_NAME: Final = re.compile(r"kvstore-(?P<time>\d{8}T\d{6}Z)((-(?P<cluster>[0-9a-f]{16}))?-[0-9a-f]{8})?\.db")
+_NAME: Final = re.compile(r"kvstore-\d{8}T\d{6}Z((-[0-9a-f]{16})?-[0-9a-f]{8})?\.db")
 _TIME: Final = "%Y%m%dT%H%M%SZ"
 
 
@@ -36,32 +36,43 @@ def refuse_folder_of_backups(directory: Path) -> None:
     """Raise `AdminError` if `directory` holds backups and is not a node's data directory.
 
     This catches a user who passes a folder of backups instead of one backup. The message lists the newest backup of
-    each cluster, for the user to choose from. `kv-admin restore` does not choose the newest backup by itself, because
-    all nodes must be restored from the same file, and a newer backup could appear between the restores of two nodes.
+    each history, for the user to choose from. Backups are ordered by their position in the log, since a clock can be
+    wrong. `kv-admin restore` does not choose the newest backup by itself, because all nodes must be restored from the
+    same file, and a newer backup could appear between the restores of two nodes.
     """
     if holds_store(directory):
         return
-    newest = {cluster_id: path for _, cluster_id, path in sorted(_dated_backups(directory))}
+    identities = {}
+    problems = []
+    for path in sorted(filter(_is_backup, directory.glob("*.db")), reverse=True):
+        try:
+            identities[path] = verify_backup(path, only_identity=True)
+        except (UnusableBackup, OSError) as error:
+            problems.append(str(error))
+    newest: list[Path] = []
+    for path in sorted(identities, key=lambda path: -identities[path].progress.applied_end):
+        if not any(identities[later].continues(identities[path]) for later in newest):
+            newest.append(path)
+
+    hints = []
     if newest:
-        which = "the newest is" if len(newest) == 1 else "the newest of each cluster are"
-        paths = ", ".join(map(str, newest.values()))
-        raise AdminError(f"{directory} is a folder of backups, so specify one of its files; {which} {paths}")
+        which = "the newest is" if len(newest) == 1 else "they are from different histories, and the newest of each are"
+        hints.append(f"{which} {', '.join(map(str, newest))}")
+    if hints or problems:
+        raise AdminError(
+            "; ".join([f"{directory} is a folder of backups, so specify one of its files", *hints, *problems])
+        )
 
 
-def _dated_backups(directory: Path) -> Iterator[tuple[str, int, Path]]:
-    """Yield the time, the cluster id and the path of each backup.
-
-    The time comes from the file's name if possible, because copying a file changes its modification time.
-    """
-    for path in directory.glob("*.db"):
-        with suppress(OSError):
-            if match := _NAME.fullmatch(path.name):
-                yield match["time"], int(match["cluster"] or "0", 16), path
-            elif path.is_file():
-                with path.open("rb") as file:
-                    is_backup = file.read(len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC
-                if is_backup:
-                    yield f"{datetime.fromtimestamp(path.stat().st_mtime, UTC):{_TIME}}", read_cluster_id(path), path
+def _is_backup(path: Path) -> bool:
+    """Return whether a file has the name of a backup, or begins like a backup."""
+    if _NAME.fullmatch(path.name):
+        return True
+    with suppress(OSError):
+        if path.is_file():
+            with path.open("rb") as file:
+                return file.read(len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC
+    return False
 
 
 def prepare_backup_path(directory: Path) -> Path:

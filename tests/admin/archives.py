@@ -122,7 +122,7 @@ def foreign_backup(slots: int) -> bytes:
         with closing(open_state(state := path.with_name("state.db"))) as connection:
             store = Store(connection)
             for slot in range(slots):
-                store.apply(slot, CommandBatch(entries=[Entry(put=put(b"foreign", b"value"))]))
+                store.apply(slot, CommandBatch(origin={"start_id": 1}, entries=[Entry(put=put(b"foreign", b"value"))]))
             store.commit_to_sqlite(NOTHING_UNLOGGED)
         write_backup(state, path)
         return path.read_bytes()

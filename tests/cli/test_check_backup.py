@@ -22,6 +22,7 @@ from kvstore.state.database.connection import open_state
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
 from kvstore.system import platform
+from tests.admin.archives import foreign_backup
 from tests.state.helpers import put
 
 RELEASES = Path(__file__).parents[1] / "releases"
@@ -158,18 +159,22 @@ def test_folder_of_backups_is_refused_with_the_newest_of_each_cluster(backup: Pa
 
     folder = backup.parent
     monkeypatch.chdir(folder.parent)
-    older = Path(shutil.copy(backup, folder / "z.db"))
-    os.utime(older, (0, 0))
     (folder / "other.db").write_text("not a backup")
     shutil.copy(backup, folder / "unfinished.db.01234567.part")
     assert named_backups() == [backup]
 
-    # A copy has a new modification time, so the time in a name counts instead.
-    scheduled = [
-        Path(shutil.copy(backup, folder / f"kvstore-{day}T000000Z-{cluster * 16}-01234567.db"))
-        for day, cluster in (("20200102", "a"), ("20200103", "b"), ("20200101", "a"))
-    ]
-    backup.unlink()
-    older.unlink()
-    assert named_backups() == scheduled[:2]
-    assert run(scheduled[0]).exit_code == 0
+    # Neither the time in a name nor the modification time counts, because a wrong clock may have set both.
+    older = backup.rename(folder / "kvstore-20990101T000000Z-01234567.db")
+    with closing(open_state(folder.parent / "state.db")) as connection:
+        store = Store(connection)
+        store.apply(1, CommandBatch(entries=[Entry(put=put(b"key", b"newer"))]))
+        store.commit_to_sqlite(NOTHING_UNLOGGED)
+    write_backup(folder.parent / "state.db", newer := folder / "kvstore-20200101T000000Z-01234567.db")
+    os.utime(newer, (0, 0))
+    assert named_backups() == [newer]
+
+    (foreign := folder / "z.db").write_bytes(foreign_backup(slots=1))
+    assert named_backups() == [newer, foreign]
+    older.write_bytes(older.read_bytes()[:100])  # it is now unknown how new this backup is, so the message names it
+    assert named_backups() == [newer, older, foreign]
+    assert run(newer).exit_code == 0

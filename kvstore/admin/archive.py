@@ -23,7 +23,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from itertools import pairwise, takewhile
 from math import inf
@@ -46,6 +46,8 @@ from kvstore.recovery.replica import load_configurations
 from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import UnknownCommand
+from kvstore.state.mvcc.stamps import describe_ambiguous_time
+from kvstore.state.resumable import finish
 from kvstore.state.slots.timeline import Run, TimelineTail
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
@@ -55,6 +57,8 @@ MANIFEST: Final = "archive.json"
 RETENTION: Final = "retention.json"
 # An archiver that cannot read the cluster's log appends this to its id in the manifest's `owner` field.
 CUT_OFF_SUFFIX: Final = "/cut-off"
+# The times in file names come from several nodes. A difference of up to this much does not indicate a wrong clock.
+CLOCK_TOLERANCE_MS: Final = 60_000
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
 _GARBAGE_ROWS: Final = 10_000  # compacted rows to delete in one step
@@ -314,6 +318,23 @@ def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]
     return files if is_covered or is_time_of_a_file else []
 
 
+def _revision_before_clock_was_set_back(files: list[File], time_ms: int, *, now_ms: int) -> int | None:
+    """If the times of the segments pass `time_ms` and later fall back, return the revision before they first pass it.
+
+    Otherwise return None. Times after `now_ms` are ignored, because they come from a clock that was ahead.
+    """
+    segments = [file for file in files if file.kind != "base"]
+    revision = None
+    peak_ms = 0
+    for previous, file in pairwise([*segments[:1], *segments]):
+        if time_ms < file.time_ms <= now_ms:
+            revision = revision or previous.revision
+            peak_ms = max(peak_ms, file.time_ms)
+        elif file.time_ms <= min(time_ms, peak_ms - CLOCK_TOLERANCE_MS):
+            return revision
+    return None
+
+
 class _UnusableFile(AdminError):
     """A restore failed because of `file`, and may succeed without that file."""
 
@@ -403,7 +424,8 @@ class Archive:
 
         If `to` is a time, the replay stops before the first batch with a later timestamp. If a file is unusable, the
         restore begins again without that file, for example from an older base. If the remaining files cannot reach
-        `to`, the restore fails. It never falls back to a different revision or time.
+        `to`, the restore fails. It never falls back to a different revision or time. It also fails if `to` is a time
+        that a wrong clock has made ambiguous.
 
         Args:
             progress: Called with the number of files replayed, and their total.
@@ -497,6 +519,8 @@ class Archive:
             replay.run(store, map_ahead(read, files[1:], lambda file: self._versions[file].size_bytes))
             if isinstance(to, int):
                 self._warn_of_omitted_auth_change(to, store.applied_end, read)
+            elif to is not None:
+                self._refuse_ambiguous_time(_unix_ms(to), store)
 
         try:
             with ExitStack() as cleanup:
@@ -511,6 +535,16 @@ class Archive:
         except OutdatedData:
             # Report the base's URL, instead of the path of its downloaded copy.
             raise OutdatedData(location.describe(base.name)) from None
+
+    def _refuse_ambiguous_time(self, time_ms: int, store: Store) -> None:
+        """Raise `AdminError` if `store`, which was restored to a Unix time, may hold writes from after that time."""
+        now_ms = max(_unix_ms(datetime.now(UTC)), self._manifest.time_ms)
+        earliest = finish(store.earliest_revision_in_steps(time_ms, now_ms=now_ms))
+        # The store's stamps give the exact revision, unless a compaction has discarded them. The file names remain.
+        if earliest is None or earliest < store.compacted_revision:
+            earliest = _revision_before_clock_was_set_back(self._files, time_ms, now_ms=now_ms) or earliest
+        if earliest is not None and earliest < store.revision:
+            raise AdminError(describe_ambiguous_time(earliest, store.revision))
 
     def _warn_of_omitted_auth_change(self, revision: int, end: int, read: Callable[[File], LogReadResponse]) -> None:
         """Warn if the restored store lacks a change to users, roles or authentication that followed `revision`.

@@ -46,6 +46,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from kvstore.admin.archive import (
+    CLOCK_TOLERANCE_MS,
     CUT_OFF_SUFFIX,
     MANIFEST,
     RETENTION,
@@ -87,9 +88,6 @@ _RECONCILE_MAX_S = 60.0
 _RETRY_MIN_S = 5.0
 _RETRY_MAX_S = 900.0
 
-# A new base is due unless there is a recent base. A base with a time in the future still counts as recent, but only if
-# it is less than this far ahead of the cluster's clock.
-_CLOCK_TOLERANCE_MS: Final = 60_000
 _RELEASE_WAIT_S: Final = 2.0  # After an error, how long the archiver tries to give up its claim before it exits anyway.
 # `_find_tip` lists the files of the last 1,000 slots, then of the last 30,000 slots, and only then all files.
 _RECENT_SLOTS: Final = (1_000, 30_000)
@@ -684,7 +682,8 @@ class Archiver(Collector):
         bases = list(new_bases)
         if report.span and report.is_whole:
             bases += report.span.bases
-        has_recent_base = any(-_CLOCK_TOLERANCE_MS < now_ms - base.time_ms < self._base_interval_ms for base in bases)
+        # A base with a time in the future counts as recent only if it is barely ahead of the cluster's clock.
+        has_recent_base = any(-CLOCK_TOLERANCE_MS < now_ms - base.time_ms < self._base_interval_ms for base in bases)
         since_drill_ms = abs(now_ms - self._manifest.drill_ms)
         due = {
             "base": not has_recent_base,

@@ -24,6 +24,7 @@ from kvstore.api.base import Service
 from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.state.mvcc.history_scans import Usage
+from kvstore.state.mvcc.stamps import describe_ambiguous_time
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 _CHANGES_MAX: Final = 1000  # the most changes in one StampList request
@@ -54,9 +55,12 @@ class HistoryService(Service):
         """Return the revision that was current at a time, and the period that the retained history covers.
 
         `request.time_ms` is a Unix time or, with `is_relative`, an offset from now. For a time in the future, the
-        response has no revision.
+        response has no revision. A time that a wrong clock has made ambiguous is refused.
         """
         await self._waits.wait_for_read_index(context)
+        return await self._pacer.run(lambda: self._find_revision(request), context.account)
+
+    def _find_revision(self, request: RevisionAtRequest) -> Resumable[RevisionAtResponse]:
         store = self._backend.store
         now_ms = self._backend.time_ms()
         origin_ms = now_ms if request.is_relative else 0
@@ -64,7 +68,7 @@ class HistoryService(Service):
         # The leader writes the stamps, and its time may be a little ahead of this node's time. The newest stamp must
         # not count as being in the future.
         now_ms = max(now_ms, store.stamps.time_ms)
-        return RevisionAtResponse(
+        response = RevisionAtResponse(
             header=self._header(),
             revision=store.stamps.revision_at(time_ms) if time_ms <= now_ms else None,
             time_ms=time_ms,
@@ -72,6 +76,11 @@ class HistoryService(Service):
             oldest_time_ms=store.stamps.oldest_time_ms(),
             now_ms=now_ms,
         )
+        if response.revision:
+            earliest = yield from store.earliest_revision_in_steps(time_ms, now_ms=now_ms)
+            if earliest is not None:
+                raise ApiError(Code.OUT_OF_RANGE, describe_ambiguous_time(earliest, response.revision))
+        return response
 
     async def usage(self, request: UsageRequest, context: Context) -> UsageResponse:
         """Report the number of keys and bytes for each sub-prefix of the requested prefix, largest first."""

@@ -369,6 +369,10 @@ class StoreReader:
             self.auth.check_get(principal, key)
         return (yield from self._read(self._stamps.find(changes)))
 
+    def earliest_revision_in_steps(self, time_ms: int, *, now_ms: int) -> Resumable[int | None]:
+        """Find out whether a wrong clock has made a Unix time ambiguous. See `Stamps.earliest_revision_at`."""
+        return self._read(self._stamps.earliest_revision_at(time_ms, now_ms=now_ms))
+
     def usage_in_steps(self, prefix: bytes) -> Resumable[dict[bytes, Usage]]:
         """Measure the space that the keys under `prefix` take. See `measure_usage`."""
         return self._read(measure_usage(self._keyspace, prefix))

@@ -19,6 +19,7 @@ from unittest import mock
 import pytest
 import yaml
 from kvclient import Client, KvError
+from kvclient.errors import OutOfRange
 
 from kvstore.admin import restore as restore_module
 from kvstore.admin.archive import MANIFEST, Archive, File, Manifest, read_segment
@@ -577,6 +578,51 @@ def test_wrong_clock_loses_nothing(rig, jumps_h, restarts):
     assert rig.restore(1)[1] == {}
     rig.put("d", hours=6.1)
     assert rig.files("base")[-1].revision == rig.restore(to_datetime(round(rig.metric(RESTORABLE) * 1000)))[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("history", ["archived", "archived later", "compacted"])
+def test_time_that_a_clock_has_shown_twice_is_refused(rig, history):
+    def in_hours(hours: float):
+        return to_datetime(round((start_s + hours * 3600) * 1000))
+
+    start_s = time.time()
+    for rig.clock_offset_h in (1, 2, 3, 4):  # revisions 2 to 5
+        rig.put("right")
+    rig.clock_offset_h = 1.5
+    assert rig.client.put("k", "written while the clock is behind").revision == 6
+    assert list(rig.client.history("k"))[3].time < in_hours(2)  # the cluster's time has been set back
+    if history == "compacted":
+        rig.client.maintenance.compact(6)
+    if history != "archived later":
+        rig.step()
+    for rig.clock_offset_h in (5, 6):
+        rig.put("right")
+
+    assert [rig.restore(in_hours(hours))[0] for hours in (1.25, 5.5)] == [2, 7]
+    if history == "archived later":  # no file has the wrong time, so the replay stops before the clock was set back
+        assert rig.restore(in_hours(2.5))[0] == 3
+    else:
+        with pytest.raises(AdminError, match=r"revision 3\b.*revision 6\b"):
+            rig.restore(in_hours(2.5))
+    assert rig.restore(3)[0] == 3
+    if history != "compacted":
+        with pytest.raises(AdminError, match=r"revision 5\b.*revision 6\b"):
+            rig.restore(in_hours(4.5))
+        for command in (
+            partial(rig.client.get, "k", revision=in_hours(2.5)),
+            partial(rig.client.rollback, "k", "3.5h"),
+        ):
+            with pytest.raises(OutOfRange, match=r"revision 3\b.*revision 6\b"):
+                command()
+        assert [rig.client.revision_at(in_hours(hours)) for hours in (1.25, 5.5)] == [2, 7]
+
+
+def test_archiver_logs_its_time_zone(kv_client, directory):
+    command = [script_path("kv-admin"), "archive", kv_client.endpoints[0], str(directory), "--once"]
+    environment = os.environ | {"TZ": "IST-5:30"}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=WAIT_S)
+    assert "+0530 INFO" in result.stderr
 
 
 def test_drill_finds_silent_decay(rig, directory):

@@ -9,6 +9,7 @@ import pytest
 from kvclient import AsyncClient, Compacted, ResourceExhausted
 
 from kvstore.peers.snapshot.stream import FrameDecoder
+from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.server.node.disk_thread import DiskThread
 from tests.metrics import scrape
 from tests.virtual.cluster import VirtualCluster
@@ -218,3 +219,15 @@ async def test_garbage_collection_yields_to_writes_on_slow_volumes(virtual_clust
     for _ in range(10):
         await probe()
     assert [node.replica.promised for node in nodes] == ballots
+
+
+async def test_every_node_logs_that_the_time_was_set_back(virtual_cluster, monkeypatch, caplog) -> None:
+    client = virtual_cluster.client()
+    await client.put("key", "value")
+    local_ms = ClusterClock.local_ms
+    monkeypatch.setattr(ClusterClock, "local_ms", lambda clock: local_ms(clock) - 3 * 3_600_000)
+    for _ in range(5):  # the nodes exchange the readings of their clocks each second
+        await asyncio.sleep(1)
+        await client.put("key", "value")
+    steps_s = [record.set_back_s for record in caplog.records if hasattr(record, "set_back_s")]
+    assert steps_s == pytest.approx([3 * 3600] * 3, abs=5)

@@ -1,4 +1,4 @@
-"""Logs changes for which the replica yields no step: the NOSPACE alarm, early compaction and promotion to voter."""
+"""Logs changes for which the replica yields no step, such as the NOSPACE alarm and a promotion to voter."""
 
 import logging
 from collections.abc import Callable
@@ -20,6 +20,7 @@ class Notices:
         self._status = status
         self._has_nospace_alarm = False
         self._has_compacted_early = False
+        self._last_reset_ms: tuple[int, int] | None = None
         self._awaits_promotion = status().is_learner
 
     def report_nospace_alarm(self) -> None:
@@ -37,7 +38,15 @@ class Notices:
             logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
 
     def report_one_time_events(self) -> None:
-        """Log the first time that history is compacted early to stay below a quota, and a promotion to voter."""
+        """Log the first early compaction, a promotion to voter, and each time that the cluster's time is set back."""
+        reset_ms = self._store.stamps.last_reset_ms
+        if reset_ms is not None and reset_ms != self._last_reset_ms:
+            self._last_reset_ms = before_ms, after_ms = reset_ms
+            logger.warning(
+                "the cluster's time was set back; check the nodes' clocks, and use revisions instead of times to read "
+                "or restore the history around this point",
+                extra={"set_back_s": (before_ms - after_ms) // 1000, "revision": self._store.revision},
+            )
         if self._replica.compactor.early_count and not self._has_compacted_early:
             self._has_compacted_early = True
             logger.warning("compacting history early to stay below a quota; raise the quota to keep more")

@@ -282,6 +282,18 @@ class HistoryTable:
             return time_ms, author
         raise StateCorrupt(f"row {row} is missing")
 
+    def times(self, rows: range) -> list[tuple[int, int]]:
+        """Return the stored time and the revision of each existing row with an id in `rows`, in order."""
+        if rows.stop > self._first_buffered_row:
+            self.flush()
+        query = f"SELECT t.id, time_ms, revision, {_STAMP_MATCHES} {_BETWEEN}"
+        times = []
+        for row, time_ms, revision, is_intact in self._connection.execute(query, (rows.start, rows.stop)).fetchall():
+            if not is_intact:
+                raise _mismatch(row)
+            times.append((time_ms, revision))
+        return times
+
     def append(
         self,
         key: bytes,

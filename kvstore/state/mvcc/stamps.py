@@ -9,6 +9,10 @@ corrected, new stamps would keep the wrong time until the real time caught up wi
 situation therefore orders a *reset*, which sets the time of new stamps back to the correct time. The existing rows
 cannot be corrected, because rows never change. Instead, the reset is recorded in a separate table, and a row from
 before the reset is reported with at most the time of the reset.
+
+A leader cannot tell clocks that have been corrected from clocks that have fallen behind, so clocks that are behind
+cause a reset too. The existing rows had the correct times in that case, and the binary search finds too late a
+revision. `Stamps.earliest_revision_at` detects this from the times that the rows still store.
 """
 
 from bisect import bisect_left
@@ -34,6 +38,7 @@ RESTORE: Final = -3
 CAUSES: Final = {NO_AUTHOR: "", LEASE_EXPIRY: "(lease expiry)", IMPORT: "(import)", RESTORE: "(restore)"}
 
 _TIME_MAX_MS: Final = 253_402_300_799_000  # the end of the year 9999, beyond which dates cannot be formatted
+_ROWS_PER_STEP: Final = 256
 
 
 class Stamp(NamedTuple):
@@ -53,14 +58,31 @@ class _Reset(NamedTuple):
     time_ms: int
 
 
-class _RowStamp(NamedTuple):
+class RowStamp(NamedTuple):
+    """The revision of a row, its reported Unix time, and the id of its author."""
+
     revision: int
     time_ms: int
     author: int
 
 
+def describe_ambiguous_time(earliest: int, latest: int) -> str:
+    """Return the error message for a time at which any revision from `earliest` to `latest` may have been current."""
+    return (
+        "the time is ambiguous, because the cluster's clock was set back. If the clock was behind afterwards, the time "
+        f"means revision {earliest} or a revision soon after it. If the clock had been ahead and was corrected, the "
+        f"time means revision {latest}. Give a revision instead of the time"
+    )
+
+
 class Stamps:
-    """A read-only view of the stamps. `time_ms` is the Unix time of the latest batch, or 0 before the first."""
+    """A read-only view of the stamps.
+
+    Attributes:
+        time_ms: The Unix time of the latest batch, or 0 before the first.
+        last_reset_ms: The Unix times before and after the latest reset that this object has applied, for the node's
+            log. It is not part of the replicated state.
+    """
 
     def __init__(self, database: Database, keyspace: Keyspace, time_ms: int) -> None:
         self._database = database
@@ -69,6 +91,7 @@ class Stamps:
         resets = TIME_RESETS.read(self._connection, "ORDER BY revision")  # this also sorts the resets by time
         self._resets = [_Reset(*row) for row in resets]
         self.time_ms = time_ms
+        self.last_reset_ms: tuple[int, int] | None = None
 
     def _capped(self, revision: int, time_ms: int) -> int:
         """Return the time to report for `revision`, whose rows store the time `time_ms`.
@@ -80,11 +103,11 @@ class Stamps:
             return time_ms
         return min(time_ms, self._resets[index].time_ms)
 
-    def _read(self, row: int) -> _RowStamp:
+    def _read(self, row: int) -> RowStamp:
         """Return the revision, the capped time and the author id of the row with the id `row`."""
         time_ms, author = self._keyspace.rows.stamp(row)
         revision = self._header(row).revision
-        return _RowStamp(revision, self._capped(revision, time_ms), author)
+        return RowStamp(revision, self._capped(revision, time_ms), author)
 
     def _header(self, row: int) -> RowHeader:
         (packed,) = self._keyspace.rows.headers([row])
@@ -111,16 +134,76 @@ class Stamps:
         with self._database.translated_errors():
             return self._read(self._first_readable_row()).time_ms
 
+    def _rows_until(self, time_ms: int) -> range:
+        """Return the ids of the readable rows whose reported time is `time_ms` or earlier."""
+        rows = range(self._first_readable_row(), self._keyspace.first_row_id_after(self._keyspace.revision))
+        return rows[: bisect_left(rows, True, key=lambda row: self._read(row).time_ms > time_ms)]
+
+    def last_change_at(self, time_ms: int) -> RowStamp | None:
+        """Return the stamp of the newest change made at or before a Unix time, or None if the history has none."""
+        with self._database.translated_errors():
+            rows = self._rows_until(time_ms)
+            return self._read(rows[-1]) if rows else None
+
     def revision_at(self, time_ms: int) -> int | None:
         """Return the newest revision made at or before a Unix time, or None if that revision has been compacted."""
-        keyspace = self._keyspace
-        with self._database.translated_errors():
-            rows = range(self._first_readable_row(), keyspace.first_row_id_after(keyspace.revision))
-            # Count the rows that were written at or before `time_ms`.
-            count = bisect_left(rows, True, key=lambda row: self._read(row).time_ms > time_ms)
-            if count:
-                return self._read(rows[count - 1]).revision
-        return 1 if keyspace.compacted_revision <= 1 else None
+        change = self.last_change_at(time_ms)
+        if change is not None:
+            return change.revision
+        return 1 if self._keyspace.compacted_revision <= 1 else None
+
+    def earliest_revision_at(self, time_ms: int, *, now_ms: int) -> Resumable[int | None]:
+        """Return the earliest revision that may have been current at an ambiguous time, or None for any other time.
+
+        The latest such revision is `revision_at(time_ms)`. For example, revisions 2 and 3 are made at 10:00 and 11:00.
+        At 12:00, the clock is set back to 09:00, and revision 4 is made. Then the clock is corrected. `revision_at`
+        returns 4 for both 10:30 and 11:30. This method returns 2 for 10:30, and 3 for 11:30.
+
+        Stored times after `now_ms`, the present time, are ignored. They come from a clock that was ahead, and the reset
+        was right to lower them.
+        """
+        rows = self._rows_until(time_ms)
+        if not rows:
+            return None
+        latest = self._header(rows[-1]).revision
+        # `candidate` is the last revision before the stored times first pass `time_ms`, and `made_by_ms` is the time by
+        # which the clock says that it was made.
+        candidate = latest
+        made_by_ms = self.time_ms if self.time_ms <= time_ms else self._keyspace.rows.stamp(rows[-1])[0]
+        peak = (0, 0)  # the highest stored time up to `candidate`, and its revision
+        previous_ms = 0
+        for page in self._pages_of_lowered_rows(time_ms):
+            for stored_ms, revision in self._keyspace.rows.times(page):
+                if time_ms < stored_ms <= now_ms:
+                    candidate, made_by_ms = revision - 1, previous_ms
+                    break
+                if peak[0] <= stored_ms <= time_ms:
+                    peak = (stored_ms, revision)
+                previous_ms = stored_ms
+            if candidate != latest:
+                break
+            yield work_units.for_rows(len(page))
+
+        # If an earlier revision has a later time, the clock was behind when `candidate` was made. The revisions after
+        # the peak may then have been made after `time_ms`.
+        peak_ms, peak_revision = peak
+        earliest = peak_revision if peak_ms > made_by_ms else candidate
+        return earliest if earliest < latest else None
+
+    def _pages_of_lowered_rows(self, time_ms: int) -> list[range]:
+        """Return the ids of the rows that each reset to `time_ms` or earlier has lowered, and of the row before them.
+
+        These rows cannot be searched by bisection. A reset can replace earlier resets, so the stored times of its rows
+        may rise and fall several times.
+        """
+        pages: list[range] = []
+        for reset in self._resets:
+            if reset.time_ms <= time_ms and reset.revision >= self._keyspace.compacted_revision:
+                earlier = self._rows_until(reset.time_ms - 1)
+                start = earlier[-1] if earlier else earlier.start
+                rows = range(start, self._keyspace.first_row_id_after(reset.revision))
+                pages += (rows[index : index + _ROWS_PER_STEP] for index in range(0, len(rows), _ROWS_PER_STEP))
+        return pages
 
     def find(self, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:
         """Return the stamp of each (key, revision), or an empty stamp if the history has no such change."""
@@ -200,6 +283,7 @@ class Stamper(Stamps):
 
         The new reset replaces every recorded reset whose time is `time_ms` or later.
         """
+        self.last_reset_ms = (self.time_ms, time_ms)
         self.time_ms = time_ms
         revision = self._keyspace.revision
         self._resets = [reset for reset in self._resets if reset.time_ms < time_ms]

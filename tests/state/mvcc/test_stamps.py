@@ -67,6 +67,35 @@ def test_reset_lowers_only_the_times_that_were_ahead() -> None:
     assert times(store) == times(crash_and_reopen(store)) == [1000, 5000, 5000, 5500, 5500, 5500, 5500]
 
 
+@pytest.mark.parametrize("seed", seeds(range(20), "simulator"))
+def test_time_gives_the_true_revision_or_a_range_that_contains_it(seed: int) -> None:
+    rng, store = Random(seed), new_store()
+    true_times_ms = range(100_000, 140_000, 1000)
+    # In the middle of the run, some writes are made with a clock that is behind, by a different amount each time.
+    errors_ms = {time_ms: rng.randrange(50_000, 60_000) for time_ms in rng.sample(true_times_ms[5:-5], 8)}
+    for true_ms in true_times_ms:
+        time_ms = true_ms - errors_ms.get(true_ms, 0)
+        apply_at(store, time_ms, put(), resets_time=time_ms < store.stamps.time_ms)
+    store = crash_and_reopen(store)
+    wrong_count = 0
+    for true_revision, true_ms in enumerate(true_times_ms, 2):
+        latest = store.stamps.revision_at(true_ms + 500)
+        earliest = finish(store.earliest_revision_in_steps(true_ms + 500, now_ms=150_000))
+        assert (earliest or latest) <= true_revision <= latest
+        assert earliest is None or true_ms <= max(errors_ms)
+        wrong_count += latest != true_revision
+    assert wrong_count
+
+
+def test_clock_that_was_far_ahead_makes_no_later_time_ambiguous() -> None:
+    store = new_store()
+    for time_ms, resets_time in ((1000, False), (10**9, False), (5000, True), (7000, False)):
+        apply_at(store, time_ms, put(), resets_time=resets_time)
+    assert times(store) == [1000, 5000, 5000, 7000]
+    for time_ms in (5000, 6000, 8000):
+        assert finish(store.earliest_revision_in_steps(time_ms, now_ms=9000)) is None
+
+
 def test_author_is_the_user_or_the_cause_and_outlives_the_user() -> None:
     store = new_store()
     store.import_keys([KeyValue(key=b"old", create_revision=2, mod_revision=2, version=1)], [(7, 2)], 2, time_ms=500)

@@ -19,6 +19,7 @@ from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.replica.requests.delegation import Delegation
 from kvstore.replica.requests.leases import LeaseManager, Renewals
 from kvstore.replica.requests.stopwatch import Stopwatch
+from kvstore.replica.storage.compaction import CounterSampler
 from kvstore.state import leases
 from kvstore.state.apply import Executor
 from kvstore.state.leases import LeaseClock, LeaseTable
@@ -103,6 +104,11 @@ MUTANTS: Final = (
         Edit(ClusterClock.since_ms, "origin.boot_id == self._boot_id", "False"),
         Edit(ClusterClock.since_ms, "min(wall_ms, uptime_ms)", "wall_ms"),
         test=f"{_DOWNTIME}::test_clock_that_is_set_forward_ends_no_lease",
+    ),
+    Mutant(
+        "counts a jump of the clock towards the age of the history",
+        Edit(CounterSampler.recall, "min(interval_s, longest_s)", "interval_s"),
+        test=f"{_DOWNTIME}::test_start_with_a_wrong_clock_compacts_nothing",
     ),
     Mutant(
         "loses a sole voter's downtime while replaying its log",

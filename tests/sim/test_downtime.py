@@ -51,7 +51,25 @@ def test_retention_follows_the_stamps_across_short_runs() -> None:
     for _ in range(8):
         revisions.append(write(world, 1, b"key", b"value").header.revision)
         close_for(world, 10.0)
-        assert world.machines[1].store.compacted_revision == (revisions[-4] if len(revisions) >= 4 else 0)
+        # One of the pauses does not count, because it could be a jump of the clock.
+        assert world.machines[1].store.compacted_revision == (revisions[-5] if len(revisions) >= 5 else 0)
+
+
+@pytest.mark.parametrize("power_lost", [False, True])
+@pytest.mark.parametrize("error_s", [365 * DAY_S, 3 * DAY_S - 15, -4 * DAY_S])
+def test_start_with_a_wrong_clock_compacts_nothing(error_s: int, power_lost: bool) -> None:
+    world = start_alone(compaction_retention_s=3.0 * DAY_S)
+    machine = world.machines[1]
+    right_s = machine.wall_clock_start_s
+    for _ in range(3):
+        write(world, 1, b"key", b"value")
+        world.run_for(10.0)
+    for offset_s in (error_s, error_s, 0, 0):
+        machine.wall_clock_start_s = right_s + offset_s
+        close_for(world, 1.0, power_lost=power_lost)
+        write(world, 1, b"key", b"value")
+        assert machine.store.stamps.time_ms / 1000 == pytest.approx(right_s + offset_s + world.scheduler.now, abs=1)
+        assert machine.store.compacted_revision == 0
 
 
 @pytest.mark.slow

@@ -62,17 +62,31 @@ class CounterSampler:
         self._last_returned: int | None = None  # the latest value that `poll` returned, for `resume`
         self.next_deadline = -inf  # `poll` does nothing before this time
 
-    def recall(self, now: float, value_before: Callable[[float], int | None]) -> None:
-        """Replace the samples with past values of the counter.
+    def recall(self, now: float, *, time_s: float, last_change: Callable[[float], tuple[float, int] | None]) -> None:
+        """Replace the samples with past values of the counter, which a wall clock has dated.
 
-        `value_before` takes an age in seconds, and returns the counter's value at that age, or None if it is unknown.
+        The method walks back from the present, from change to change, and adds up the intervals to get each value's
+        age. A jump of the wall clock inflates one of those intervals, and would make young values seem old. The longest
+        interval is therefore left out of the sum.
+
+        Args:
+            time_s: The wall-clock time at `now`.
+            last_change: Takes a wall-clock time. Returns the time and the value of the counter's last change up to that
+                time, or None if no such change is known.
         """
         self._samples.clear()
-        for step in range(_STEPS, 0, -1):
-            age_s = self._age_s * step / _STEPS
-            value = value_before(age_s)
-            if value is not None:
-                self._samples.append(_Sample(now - age_s, value))
+        age_s = longest_s = 0.0
+        for _ in range(_STEPS + 1):
+            change = last_change(time_s - self._age_s / _STEPS)
+            if change is None:
+                break
+            changed_at_s, value = change
+            interval_s = time_s - changed_at_s
+            age_s += min(interval_s, longest_s)
+            longest_s = max(interval_s, longest_s)
+            time_s = changed_at_s
+            if age_s:
+                self._samples.appendleft(_Sample(now - age_s, value))
         self.next_deadline = -inf
 
     def resume(self, *, paused_s: float) -> None:
@@ -133,12 +147,12 @@ class AutoCompactor:
         `time_ms` is the Unix time at `now`.
         """
 
-        def revision_before(age_s: float) -> int | None:
-            revision = self._store.stamps.revision_at(time_ms - int(age_s * 1000))
-            return None if revision == 1 else revision  # revision 1 is the empty store, which has no history
+        def last_change(time_s: float) -> tuple[float, int] | None:
+            change = self._store.stamps.last_change_at(int(time_s * 1000))
+            return None if change is None else (change.time_ms / 1000, change.revision)
 
         if self._sampler is not None:
-            self._sampler.recall(now, revision_before)
+            self._sampler.recall(now, time_s=time_ms / 1000, last_change=last_change)
 
     def resume(self, *, paused_s: float) -> None:
         """Continue after a change of leader. `paused_s` is how long there was no leader.

@@ -8,7 +8,7 @@ The timers stop while there is no leader. Sessions exist so that clients can ret
 time.
 
 A starting node learns how old its history is from the times that are stored with the revisions, so that a restart does
-not postpone compaction either.
+not begin the retention anew. `CounterSampler.recall` explains why a wrong clock does not make that history expire.
 """
 
 from collections.abc import Callable, Iterator

@@ -484,7 +484,7 @@ def archive(
     require_suitable_sqlite()
     context = click.get_current_context()
     context.with_resource(stderr_in_background())
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s", datefmt="%Y-%m-%dT%H:%M:%S%z")
     logging.getLogger("kvstore").setLevel(logging.INFO)
     logger = logging.getLogger("kvstore.admin")
 
@@ -607,7 +607,7 @@ def import_etcd_command(
     "moment",
     metavar="MOMENT",
     help="The point in an archive to restore: a revision, an ISO 8601 time, or a duration such as 15m, which means "
-    "that long ago.  [default: the latest]",
+    "that long ago. A time without a zone is local time.  [default: the latest]",
 )
 @click.option("--data-dir", metavar="DIR", type=_DIRECTORY, required=True, help="New or empty data directory.")
 @click.option(

@@ -16,8 +16,9 @@ compaction have left no trace.
 import logging
 import re
 from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone
 from functools import partial
 from itertools import groupby
 from typing import Final, Generic, NamedTuple, TypeAlias
@@ -63,7 +64,8 @@ Moment: TypeAlias = int | datetime | timedelta | str
 """A point in the store's history, in one of four forms.
 
 - An `int` is a revision.
-- A `datetime` is a point in time. Without a time zone, it is taken as local time.
+- A `datetime` is a point in time. Without a time zone, it is taken as local time. A local time that
+  daylight saving repeats or skips raises `ValueError`.
 - A `timedelta` means that long ago, according to the cluster's clock.
 - A `str` is any of these as text, such as `"42"`, `"2025-01-31T12:00Z"` or `"15m"`. See `parse_moment`.
 """
@@ -83,16 +85,17 @@ def parse_moment(text: str) -> int | datetime | timedelta:
     """Parse a revision, an ISO 8601 time or a duration such as `1h30m`. A time without a zone is local time.
 
     Raises:
-        ValueError: If `text` is none of these.
+        ValueError: If `text` is none of these, or is a local time that daylight saving repeats or skips.
     """
-    try:
+    moment: int | datetime | timedelta | None = None
+    with suppress(ValueError, OverflowError):
         if not text.isdecimal():
-            return _parse_duration_or_time(text)
-        if int(text) in range(1, 2**63):
-            return int(text)
-    except (ValueError, OverflowError):
-        pass
-    raise ValueError(f"{text!r} is not a revision, an ISO 8601 time or a duration such as 15m")
+            moment = _parse_duration_or_time(text)
+        elif int(text) in range(1, 2**63):
+            moment = int(text)
+    if moment is None:
+        raise ValueError(f"{text!r} is not a revision, an ISO 8601 time or a duration such as 15m")
+    return _to_utc(moment) if isinstance(moment, datetime) else moment
 
 
 def _parse_duration_or_time(text: str) -> timedelta | datetime:
@@ -101,7 +104,23 @@ def _parse_duration_or_time(text: str) -> timedelta | datetime:
     if parts and matched_text == text:
         seconds = sum(float(number) * _UNITS_S[unit] for number, unit in parts)
         return timedelta(seconds=seconds)
-    return datetime.fromisoformat(text).astimezone(UTC)
+    time = datetime.fromisoformat(text)
+    time.astimezone(UTC)  # raises if the time is too early or too late to be converted
+    return time
+
+
+def _to_utc(time: datetime) -> datetime:
+    """Convert a time to UTC. Raise `ValueError` if it has no zone, and daylight saving repeats or skips that time."""
+    if time.tzinfo is None:
+        # `fold` chooses between the UTC offsets from before and after a change of the local clocks.
+        before, after = (time.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
+        if before != after:
+            choices = (time.replace(tzinfo=timezone(time - utc.replace(tzinfo=None))) for utc in (before, after))
+            raise ValueError(
+                f"the local time {time.isoformat()} is repeated or skipped by a change of the clocks, such as daylight "
+                f"saving; add the offset from UTC, as in {' or '.join(choice.isoformat() for choice in choices)}"
+            )
+    return time.astimezone(UTC)
 
 
 def _parse_if_text(moment: Moment) -> int | datetime | timedelta:
@@ -250,7 +269,7 @@ class History(Generic[V]):
     async def _look_up_time(self, moment: object) -> RevisionAtResponse:
         """Ask the server which revision was current at a time. The response has revision 0 if none is available."""
         if isinstance(moment, datetime):
-            request = RevisionAtRequest(time_ms=(moment.astimezone(UTC) - _EPOCH) // _MILLISECOND)
+            request = RevisionAtRequest(time_ms=(_to_utc(moment) - _EPOCH) // _MILLISECOND)
         elif isinstance(moment, timedelta):
             request = RevisionAtRequest(time_ms=-(moment // _MILLISECOND), is_relative=True)
         else:

@@ -529,6 +529,7 @@ def revision_option(help_text: str) -> Callable[[Callable[..., None]], Callable[
         return 0 if str(text) == "0" else parse_moment(str(text))
 
     help_text += " You can also give an ISO 8601 time, or a duration such as 15m for 15 minutes ago."
+    help_text += " A time without a zone is local time."
     return click.option("--rev", type=parse, default="0", metavar="MOMENT", help=help_text)
 
 

@@ -3,6 +3,7 @@
 import json
 import random
 import re
+import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -364,6 +365,28 @@ def test_parse_moment():
     ):
         with pytest.raises(ValueError, match="is not a revision"):
             parse_moment(text)
+
+
+@pytest.fixture
+def _central_european_time():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.usefixtures("_central_european_time")
+@pytest.mark.parametrize("day", ["2026-03-29", "2026-10-25"], ids=["skipped", "repeated"])
+def test_local_time_in_the_hour_of_a_daylight_saving_change_is_refused(client, day):
+    for text in (f"{day}T02:00", f"{day}T02:59:59.999"):
+        with pytest.raises(ValueError, match=r"\+01:00") as raised:
+            parse_moment(text)
+        first, second = map(parse_moment, re.findall(rf"{day}\S+\+0[12]:00", str(raised.value)))
+        assert abs(second - first) == timedelta(hours=1)
+        with pytest.raises(ValueError, match=r"\+02:00"):
+            client.revision_at(datetime.fromisoformat(text))
+    assert parse_moment(f"{day}T03:00") - parse_moment(f"{day}T01:59") in (timedelta(minutes=1), timedelta(minutes=121))
 
 
 @pytest.mark.slow

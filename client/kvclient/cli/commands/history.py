@@ -86,7 +86,7 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
     are no changes to print.
 
     MOMENT is a point in the history: a revision, an ISO 8601 time, or a duration such as 15m, which means 15 minutes
-    ago.
+    ago. A time without a zone is local time.
 
     \b
     Examples:
@@ -147,7 +147,7 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
     """Print how KEY differs between two points in its history.
 
     The output is a unified diff, in color on a terminal. MOMENT is a revision, an ISO 8601 time, or a duration such as
-    15m, which means 15 minutes ago.
+    15m, which means 15 minutes ago. A time without a zone is local time.
 
     If --since is a time or a duration that reaches back into compacted history, the diff starts at the oldest available
     revision instead, with a warning. This applies only without --until.
@@ -217,7 +217,7 @@ def rollback(
     change.
 
     --to undoes every change after MOMENT. MOMENT is a revision, an ISO 8601 time, or a duration such as 15m, which
-    means 15 minutes ago.
+    means 15 minutes ago. A time without a zone is local time.
 
     --change undoes only the writes of the given revisions. It is refused if a key that they wrote has a different value
     by now.

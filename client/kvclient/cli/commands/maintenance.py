@@ -42,7 +42,8 @@ def _advise_on_timeout(settings: Settings, error: KvError | None) -> str:
 def compaction(settings: Settings, revision: Moment, *, physical: bool) -> None:
     """Discard the key history older than REVISION.
 
-    REVISION may also be an ISO 8601 time, or a duration such as 15m, which means 15 minutes ago.
+    REVISION may also be an ISO 8601 time, or a duration such as 15m, which means 15 minutes ago. A time without a zone
+    is local time.
 
     \b
     Example:

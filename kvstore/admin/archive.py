@@ -335,6 +335,14 @@ def _revision_before_clock_was_set_back(files: list[File], time_ms: int, *, now_
     return None
 
 
+class AmbiguousTime(AdminError):
+    """A wrong clock has made the time to restore ambiguous. The time may mean any revision up to `latest`."""
+
+    def __init__(self, earliest: int, latest: int) -> None:
+        super().__init__(describe_ambiguous_time(earliest, latest))
+        self.latest = latest
+
+
 class _UnusableFile(AdminError):
     """A restore failed because of `file`, and may succeed without that file."""
 
@@ -537,14 +545,14 @@ class Archive:
             raise OutdatedData(location.describe(base.name)) from None
 
     def _refuse_ambiguous_time(self, time_ms: int, store: Store) -> None:
-        """Raise `AdminError` if `store`, which was restored to a Unix time, may hold writes from after that time."""
+        """Raise `AmbiguousTime` if `store`, which was restored to a Unix time, may hold writes from after that time."""
         now_ms = max(_unix_ms(datetime.now(UTC)), self._manifest.time_ms)
         earliest = finish(store.earliest_revision_in_steps(time_ms, now_ms=now_ms))
         # The store's stamps give the exact revision, unless a compaction has discarded them. The file names remain.
         if earliest is None or earliest < store.compacted_revision:
             earliest = _revision_before_clock_was_set_back(self._files, time_ms, now_ms=now_ms) or earliest
         if earliest is not None and earliest < store.revision:
-            raise AdminError(describe_ambiguous_time(earliest, store.revision))
+            raise AmbiguousTime(earliest, store.revision)
 
     def _warn_of_omitted_auth_change(self, revision: int, end: int, read: Callable[[File], LogReadResponse]) -> None:
         """Warn if the restored store lacks a change to users, roles or authentication that followed `revision`.

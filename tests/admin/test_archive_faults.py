@@ -12,7 +12,7 @@ from random import Random
 import pytest
 from kvclient import Client, Compacted
 
-from kvstore.admin.archive import MANIFEST, File, list_files
+from kvstore.admin.archive import MANIFEST, AmbiguousTime, File, list_files
 from kvstore.admin.object_store import StorageUnavailable
 from tests.admin.archives import Rig, foreign_backup, rigged, to_datetime
 from tests.docs.pages import ROOT
@@ -116,7 +116,10 @@ class Trial:
         revision = self.rng.choice([first, self.rng.randint(first, last)])
         assert rig.restore(revision) == (revision, self.held[revision])
         # A later revision is right too if the clock has gone back, or if it was copied after the manifest was written.
-        revision, keys = rig.restore(to_datetime(round(rig.metric("restorable_timestamp_seconds") * 1000)))
+        try:
+            revision, keys = rig.restore(to_datetime(round(rig.metric("restorable_timestamp_seconds") * 1000)))
+        except AmbiguousTime as error:
+            revision, keys = rig.restore(error.latest)
         assert revision >= last
         assert keys == self.held[revision]
 

@@ -70,7 +70,7 @@ def check_path(path: str | os.PathLike[str], settings: Mapping[str, Any]) -> Non
         raise OpenError(
             f"cannot open {text}: auto_join and replace need an absolute path. With a relative path, a program that "
             "is started in another working directory would find no data and rejoin the cluster as a replacement, "
-            "after which the node's real data directory could never be used again"
+            "after which the node's real data directory would no longer count as a member"
         )
 
 

@@ -57,7 +57,7 @@ from kvstore.paxos.durability import (
     LogWrite,
     RecoveredState,
 )
-from kvstore.paxos.types import AcceptorId, Ballot, NodeId, PaxosConfig, Payload, Slot, WriteId
+from kvstore.paxos.types import AcceptorId, Ballot, NodeId, PaxosConfig, Payload, Slot, WriteId, make_acceptor_id
 from kvstore.recovery.integrity import check_pages, verify_rows
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leadership.handover import campaign_delay_s
@@ -184,7 +184,7 @@ def describe_missing_data(directory: Path) -> str | None:
 
 
 def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
-    """Reset the log if it shows that this node was removed, so that the node can join again as a new acceptor.
+    """Reset the log if it shows that this node was removed or replaced, so that it can join again as a new acceptor.
 
     The state and the cluster id are kept. Because of the cluster id, the node can rejoin only the same cluster, and
     cannot create a new cluster.
@@ -193,12 +193,11 @@ def reset_log_if_removed(directory: Path, *, node_id: NodeId) -> None:
     meta = try_read_log_metadata(data.path)
     if meta is None or meta.cluster_info is None:
         return
-    is_removed = meta.cluster_info.configuration.acceptor_id_of(node_id) is None
-    if not is_removed:
+    if make_acceptor_id(node_id, meta.cluster_info.generation) in meta.cluster_info.configuration.members:
         return
     was_reset = reset_log(directory, node_id=node_id)
     if was_reset:
-        logger.warning("this node was removed from the cluster; joining it again with a new acceptor log")
+        logger.warning("this node was removed or replaced; joining the cluster again with a new acceptor log")
 
 
 def try_read_log_metadata(directory: Path) -> LogMetadata | None:

@@ -109,10 +109,14 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets an old disk evict its successor with --auto-join",
-        # --auto-join replaces a failed member with the same node id. A member whose log was reset (`must_rejoin`) may
-        # not do that, because another disk may already have taken its place.
-        Edit(Joiner.__init__, "auto_join and not must_rejoin(log)", "auto_join"),
-        test="tests/peers/bootstrap/test_join.py::test_auto_join_replaces_only_a_failed_member",
+        # An explicit request is not called back, so it succeeds even from another address than the successor's.
+        Edit(Joiner.__init__, "is_explicit=join.replace", "is_explicit=join.replace or auto_join"),
+        test="tests/peers/bootstrap/test_join.py::test_replaced_disk_joins_again_only_at_the_address_of_its_member",
+    ),
+    Mutant(
+        "refuses a replaced disk for good with --auto-join",
+        Edit(Joiner.__init__, "_may_add_or_replace = auto_join", "_may_add_or_replace = not must_rejoin(log)"),
+        test="tests/peers/bootstrap/test_join.py::test_replaced_disk_joins_again_only_at_the_address_of_its_member",
     ),
     Mutant(
         "makes a change that leaves no live quorum",

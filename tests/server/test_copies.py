@@ -3,11 +3,12 @@
 import asyncio
 import re
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
 
+from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.peers.transport.confirmation import PERSISTENT_S
 from tests.virtual.copies import ClonedCluster
 from tests.waiting import until
@@ -131,3 +132,43 @@ async def test_empty_pod_replaces_its_predecessor_once_the_name_leads_to_it(tmp_
                 assert (await client.get("key")).value == b"value"
             assert predecessor not in cluster.node(1).configuration().members
             await cluster.kill(3)
+
+
+async def test_empty_node_at_a_new_address_steadily_names_the_step_that_admits_it(tmp_path: Path, caplog) -> None:
+    async with running(tmp_path) as cluster:
+        caplog.set_level("INFO")
+        await cluster.kill(3)
+        peers = f"1={cluster.peer_address(1)},2={cluster.peer_address(2)},3={cluster.copy_address(3)}"
+        cluster.start_copy(3, auto_join=True, peers=peers)
+        await asyncio.sleep(60)
+
+        reasons = [warning["reason"] for warning in warnings(caplog, "not ready")]
+        assert not [reason for reason in reasons if re.search("force-new-cluster|--replace|quorum", reason)]
+        (steady_reason,) = set(reasons[-8:])
+        assert f"kv-client member update 3 {cluster.copy_address(3)}" in steady_reason
+
+        await cluster.client(1).cluster.update_member(3, cluster.copy_address(3))
+        async with cluster.copy_client(3, timeout=60) as client:
+            assert (await client.get("key")).value == b"value"
+
+
+@pytest.mark.parametrize("is_successor_running", [False, True])
+async def test_copy_of_a_replaced_directory_does_not_evict_the_successor(tmp_path: Path, is_successor_running) -> None:
+    """The copy has its original's settings, and knows that it was replaced, so it asks to join again."""
+    async with running(tmp_path) as cluster:
+        await cluster.terminate(3)
+        old = cluster.node_dir(3).rename(tmp_path / "old")
+        cluster.node_settings[3] = {"auto_join": True}
+        cluster.start(3)
+        await cluster.settled(3)
+        successor = cluster.node(3).replica.status().acceptor_id
+        old.rename(cluster.copy_dir(3))
+        with closing(SqliteAcceptorLog.open(cluster.copy_dir(3), node_id=3)) as log:
+            log.store_configuration(cluster.node(1).configuration())
+        if not is_successor_running:
+            await cluster.kill(3)
+
+        cluster.start_copy(3)
+        await asyncio.sleep(30)
+        assert list(cluster.copy_dir(3).glob("acceptor.db.damaged*")), "the copy has not tried to join"
+        assert successor in cluster.node(1).configuration().voters

@@ -72,12 +72,12 @@ class Joiner:
         is_learner: Remain a learner instead of being promoted after catching up.
         replace: Take over from the member with the same node id.
         auto_join: Take over from the member with the same node id if there is one. Otherwise join as a new member, even
-            if this node was removed earlier. However, a node that has reset its corrupt log takes over only if the
-            member is still listed with that old log.
+            if this node was removed earlier. The cluster calls back before it lets the node take over, so an old disk
+            or a clone at another address cannot evict the member.
         version: The newest version of the cluster's message and command formats that the node supports.
 
     Attributes:
-        waiting_for: Why the last attempt did not succeed.
+        waiting_for: Why the node has not joined yet. A member's answer is kept here as long as any member answers.
 
     Raises:
         JoinFailed: If the state database holds data that may be another cluster's, or no member's address is known.
@@ -105,7 +105,7 @@ class Joiner:
             )
         self._log = log
         self._address = address
-        self._may_add_or_replace = auto_join and not must_rejoin(log)
+        self._may_add_or_replace = auto_join
 
         replaced_log = log.replaced_log
         join = Join(
@@ -144,6 +144,13 @@ class Joiner:
         # The addresses in `_seeds` at which a member of a different cluster has answered.
         self._foreign_seeds: set[str] = set()
         self._current_seed = self._seeds[0]
+        self._silent_seeds: set[str] = set()  # the addresses at which a call has failed since the last reply
+        self._has_had_reply = False
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether calls to all addresses have failed since the last reply, as they do if the cluster has no quorum."""
+        return self._silent_seeds.issuperset(self._seeds)
 
     def next_address(self) -> str:
         """Return the peer address to try next."""
@@ -161,8 +168,12 @@ class Joiner:
             JoinFailed: If the cluster has refused the node for good.
         """
         if reply is None:
-            self.waiting_for = f"{self._current_seed} is unreachable or has no quorum"
+            self._silent_seeds.add(self._current_seed)
+            if self.is_unanswered or not self._has_had_reply:
+                self.waiting_for = f"{self._current_seed} is unreachable or has no quorum"
             return False
+        self._silent_seeds.clear()
+        self._has_had_reply = True
         try:
             configuration = configuration_from_wire(reply.configuration)
             initial = configuration_from_wire(reply.initial)
@@ -356,10 +367,11 @@ def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, addres
         )
     # Return a temporary refusal, so that the sender retries. The sender may really be the member's new pod, to which
     # the member's DNS name does not resolve yet.
+    new_address = "HOST:PORT" if request.join.address == address else request.join.address
     return Refusal(
         RefusalReason.IN_PROGRESS,
-        f"this node does not answer at {address}, the address of node {node_id}. {copy_advice}. If it has moved, run "
-        f"'kv-client member update {node_id} HOST:PORT', or start it with an empty directory and --replace",
+        f"this node does not answer at {address}, the address of node {node_id}. If node {node_id} has moved to this "
+        f"machine, run 'kv-client member update {node_id} {new_address}'. {copy_advice}",
     )
 
 

@@ -209,7 +209,7 @@ def reason_node_must_exit(configuration: ClusterConfiguration, acceptor_id: Acce
     if (successor := configuration.acceptor_id_of(node_id)) is not None:
         return (
             f"node {node_id} was replaced by a node at {configuration.addresses.get(successor)}; "
-            "its old data directory can never be used again and may be deleted"
+            "the cluster no longer accepts this data directory. Keep it until all members are healthy"
         )
     return f"node {node_id} was removed from the cluster; to add it again, use --join with an empty data directory"
 

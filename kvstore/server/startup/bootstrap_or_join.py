@@ -220,7 +220,7 @@ class Startup:
             reason += _describe_access_errors(self._connector.connection_errors) + advice
             # If a peer already belongs to a cluster that does not include this node, suggest --join. Do not suggest
             # --auto-join, which is riskier: if a member is started with that flag on the wrong, empty directory, it
-            # joins as its own replacement, and its real data directory becomes unusable.
+            # joins as its own replacement, and its real data directory no longer counts towards a quorum.
             member = bootstrap.smaller_cluster_address if is_kv_server else None
             remedy = Remedy("To join that cluster", {"join": member}) if member else None
             self._report(reason, level, remedy)
@@ -406,7 +406,7 @@ class Startup:
 
         def report(reason: str) -> None:
             is_replacement = joiner.request.join.replace or must_rejoin(self._log)
-            self._report(f"{reason}. {QUORUM_ADVICE}" if is_replacement else reason)
+            self._report(f"{reason}. {QUORUM_ADVICE}" if is_replacement and joiner.is_unanswered else reason)
 
         # Log `QUORUM_ADVICE` before the first request to join. If the cluster has no quorum, that request takes many
         # seconds to fail, and the operator would see no advice until then.

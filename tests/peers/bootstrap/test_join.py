@@ -20,7 +20,14 @@ from kvstore.peers.bootstrap.join import (
     parse_join_request,
     store_reported_membership,
 )
-from kvstore.replica.membership.changes import AddMember, Refusal, RefusalReason, RemoveMember, UpdateMember
+from kvstore.replica.membership.changes import (
+    AddMember,
+    ChangeOutcome,
+    Refusal,
+    RefusalReason,
+    RemoveMember,
+    UpdateMember,
+)
 from kvstore.sim import World
 from kvstore.sim.engine.machine import Machine
 from kvstore.sim.events import ProcessExited, SnapshotInstalled
@@ -220,9 +227,43 @@ def test_auto_join_replaces_only_a_failed_member() -> None:
     admit_and_start(world, empty_node(world, 4, machine_id=5), auto_join=True)
     assert old.acceptor_id not in configuration_of(wait_for_leader(world)).members
 
-    power_off(world, 5)  # the old disk must not evict its successor
-    with pytest.raises(JoinFailed, match="already a member"):
-        admit_and_start(world, reset_log(world, old), auto_join=True)
+
+def test_replaced_disk_joins_again_only_at_the_address_of_its_member() -> None:
+    world = world_with_spares()
+    put_key(world)
+    old = power_off(world, 3)
+    successor = admit_and_start(world, empty_node(world, 3, machine_id=4), replace=True).acceptor_id
+    power_off(world, 4)
+
+    with opened_log(reset_log(world, old)) as log:
+        joiner = Joiner(log, address="node3:2380", start_id=7, seeds=["node1:2380"], auto_join=True)
+        assert not any(joiner.on_reply(answer_join(world, joiner.request)) for _ in range(4))
+    assert successor in configuration_of(wait_for_leader(world)).members
+
+    request_change(world, UpdateMember(3, "node3:2380"))
+    admit_and_start(world, old, auto_join=True)
+    assert old.acceptor_id > successor
+    assert voter_ids(world) == [1, 2, 3]
+    assert old.store.get(b"key").value == b"value"
+
+
+@pytest.mark.parametrize("silent", [{"a:1"}, {"b:1"}, {"a:1", "b:1"}, {"b:1", "c:1"}])
+def test_quorum_is_doubted_only_while_no_member_answers(silent: set[str]) -> None:
+    world = world_with_spares()
+    configuration = configuration_of(wait_for_leader(world))
+    busy = ChangeOutcome(configuration, Refusal(RefusalReason.IN_PROGRESS, "busy"))
+    reply = make_join_reply(wait_for_leader(world).process.log.cluster_info, busy)
+    with opened_log(empty_node(world, 4)) as log:
+        joiner = Joiner(log, address="node4:2380", seeds=["a:1", "b:1", "c:1"])
+        for attempt in range(20):
+            joiner.on_reply(None if joiner.next_address() in silent else reply)
+            assert not joiner.is_unanswered
+            assert attempt < 2 or joiner.waiting_for == "busy"
+        for _ in range(6):  # the three seeds and the three members
+            joiner.next_address()
+            joiner.on_reply(None)
+    assert joiner.is_unanswered
+    assert joiner.waiting_for != "busy"
 
 
 def test_auto_join_adds_a_removed_node_as_a_new_acceptor() -> None:

@@ -57,6 +57,9 @@ _STATE_SWAP_LOCK = threading.Lock()
 DATA_FILES = ("acceptor.db", "high-water", "state.db")
 """The main files of a store. A directory that has none of them holds no store."""
 
+INIT_MARKER = "init"
+"""The file by which the operator lets a node with `--require-init` begin without data."""
+
 RESTORE_MARKER = "state-from-backup"
 """The marker file that a restore creates before it writes any data.
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import click
 
+from kvstore.acceptor_log.directory import holds_store
 from kvstore.cli.node_command import (
     HELP_SETTINGS,
     InvalidSetting,
@@ -33,6 +34,7 @@ from kvstore.server.embedding.owners import EMBEDDED_CONFIG
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
 from kvstore.server.startup.bootstrap_or_join import ClusterMismatch, ReplacementNeeded
+from kvstore.server.startup.empty_directory import describe_empty_directory
 from kvstore.server.tls import NodeTls
 from kvstore.system import failpoints
 from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
@@ -63,7 +65,7 @@ _SERVICE_VARIABLE: Final = re.compile(
 
 # The headings of `--help`, and the flags under each.
 SECTIONS: Final = {
-    "Start a node": "--id --peers --data-dir --certs-dir --insecure --config --dry-run",
+    "Start a node": "--id --peers --data-dir --require-init --certs-dir --insecure --config --dry-run",
     "Join a running cluster": "--join --learner --replace --auto-join",
     "Addresses": """
         --listen-client --listen-peer --advertise-client --advertise-peer --peer-addresses --listen-metrics-urls""",
@@ -210,6 +212,8 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
         _warn_of_unknown_variables(context.command)
         if dry_run:
             NodeTls(config).warn()
+            if config.require_init and not holds_store(config.data_dir):
+                logger.warning("the data directory is empty", extra={"reason": describe_empty_directory(config)})
             click.echo("the settings are valid; no node was started")
         else:
             _run(config)

@@ -84,7 +84,7 @@ _OWN_FILE: Final = re.compile(
 )
 # Files that do not make a directory count as holding unrelated data, although they are not in `_OWN_FILE`. A new store
 # may be created in a directory that has these files.
-_EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|reserve|audit\.log")
+_EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|init|reserve|audit\.log")
 
 # The `EmbeddedNode` objects in this process that have been opened and not yet released.
 _nodes: set["EmbeddedNode"] = set()

@@ -275,3 +275,23 @@ def test_open_file_limit_too_low(tmp_path: Path) -> None:
     line = startup_error("--data-dir", str(tmp_path / "data"), command=command)
     assert re.search("open file limit is 100.*128.*ulimit -n", line)
     assert not (tmp_path / "data").exists()
+
+
+def test_require_init_explains_an_empty_or_mistyped_directory(tmp_path: Path) -> None:
+    node = Node(tmp_path / "data", free_base_port(nodes=1))
+    flags = ("--require-init", "--id=1", f"--peers=1={node.peer_address}")
+    init = node.directory / "init"
+    assert str(init) in startup_error(f"--data-dir={node.directory}", *flags)
+    dry_run = fork_server.run([*KV_SERVER, f"--data-dir={node.directory}", *flags, "--dry-run"])
+    assert dry_run.returncode == 0
+    assert str(init) in dry_run.stderr
+
+    node.directory.mkdir()  # this fails if one of the commands above has created the directory
+    with closing(node):
+        node.start(*flags).wait_health_response(str(init))
+        node.wait_for_output(str(init))
+        doctor = fork_server.run([sys.executable, "-m", "kvstore.cli.admin", "doctor", node.client_address])
+        assert doctor.returncode == 1
+        assert str(init) in doctor.stdout
+        init.touch()
+        node.wait_voting()

@@ -115,7 +115,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "refuses a replaced disk for good with --auto-join",
-        Edit(Joiner.__init__, "_may_add_or_replace = auto_join", "_may_add_or_replace = not must_rejoin(log)"),
+        Edit(Joiner.__init__, "replace = auto_join", "replace = auto_join and not must_rejoin(log)"),
         test="tests/peers/bootstrap/test_join.py::test_replaced_disk_joins_again_only_at_the_address_of_its_member",
     ),
     Mutant(

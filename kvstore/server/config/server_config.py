@@ -144,8 +144,9 @@ class ServerConfig:
         False,
         "Choose automatically between founding and joining a cluster, for orchestrators such as Kubernetes. If no "
         "node in --peers has data, the nodes form a new cluster. Otherwise a node without data joins the existing "
-        "cluster, or replaces the failed member with its --id. Keep --peers complete: an outdated list can create a "
-        "second cluster. A node that is removed from the cluster idles instead of exiting, and joins again at its "
+        "cluster, or replaces the failed member with its --id. To replace a member, the node must have that member's "
+        "peer address; if it has another, run 'kv-client member update'. Keep --peers complete: an outdated list can "
+        "create a second cluster. A node that is removed or replaced idles instead of exiting, and joins again at its "
         "next start. Needs an absolute --data-dir.",
     )
     listen_client: Address = setting(
@@ -188,6 +189,13 @@ class ServerConfig:
         programs="both",
     )
     data_dir: Path = setting(None, "Data directory, created with mode 0700.  [default: kv-data/ID]", metavar="DIR")
+    require_init: bool = setting(
+        False,
+        "Do not take an empty data directory for a new disk, because its volume may not be mounted yet. The node waits "
+        "until the directory has data, or until you create a file named init in it. The node deletes that file once "
+        "it is a member. The directory itself must exist. With --auto-join, the node needs the file only to form a "
+        "new cluster, and not to join a running cluster.",
+    )
     insecure: bool = setting(False, "Allow listening without TLS on addresses other than loopback.")
 
     # Consensus
@@ -477,7 +485,7 @@ def _check_membership_flags(given: SimpleNamespace) -> None:
         raise ConfigError(
             f"{flag} needs --data-dir with an absolute path. With a relative path, a node that is started from "
             "another working directory would find no data and join as its own replacement. Its real data directory "
-            "could then never be used again"
+            "would then no longer count as a member"
         )
 
 

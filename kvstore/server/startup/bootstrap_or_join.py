@@ -71,8 +71,10 @@ T = TypeVar("T")
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 # The time limit for the DNS lookup in `check_may_found`. By default, a resolver tries twice and waits 5 s each time.
 _FOUNDING_LOOKUP_TIMEOUT_S: Final = 12.0
-_JOIN_RETRY_S: Final = 0.2
-_REPORT_INTERVAL_S: Final = 5.0  # how often the same reason for waiting is logged again
+RETRY_S: Final = 0.2
+"""How long a starting node pauses before it checks again for what it is waiting for."""
+REPORT_INTERVAL_S: Final = 5.0
+"""How often the same reason for waiting is logged again."""
 STRAGGLER_WAIT_S: Final = 1.0
 """How long a starting node waits for peers whose answer is optional.
 
@@ -457,7 +459,7 @@ class Startup:
             if seeds or not depends_on_endpoints:
                 return seeds
             self._report_unusable_endpoints()
-            await asyncio.sleep(_JOIN_RETRY_S)
+            await asyncio.sleep(RETRY_S)
 
     async def _find_seeds(self) -> list[str]:
         """Return peer addresses of other members, from the settings and from the `--join` endpoints that answer."""
@@ -513,7 +515,7 @@ class Startup:
         reason += _describe_access_errors(access_errors)
         self._on_step(StartStep(reason, is_blocked=True))
 
-        if time.monotonic() >= self._reported_at + _REPORT_INTERVAL_S:
+        if time.monotonic() >= self._reported_at + REPORT_INTERVAL_S:
             self._reported = set()
             self._reported_at = time.monotonic()
         if reason not in self._reported:
@@ -543,6 +545,13 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
     if member in newest.storage_ids:
         raise ReplacementNeeded(f"node {node_id_of(member)} is already a member, with another data directory")
     return node_id_of(member)
+
+
+async def has_running_cluster(config: ServerConfig, connector: Connector) -> bool:
+    """Return whether another node in `--peers` answers, and belongs to a cluster."""
+    addresses = config.peers | config.peer_addresses
+    peers = [str(address) for node_id, address in addresses.items() if node_id != config.node_id]
+    return bool(await _describe_cluster(connector, peers))
 
 
 def describe_peer_listener(config: ServerConfig) -> str:

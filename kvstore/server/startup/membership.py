@@ -16,7 +16,7 @@ from typing import Final, NamedTuple, TypeAlias
 from kvproto import paxos_pb2 as pb
 from kvproto.status import Code
 
-from kvstore.acceptor_log.directory import RESTORE_MARKER, RESTORED_MARKER, translate_os_errors
+from kvstore.acceptor_log.directory import INIT_MARKER, RESTORE_MARKER, RESTORED_MARKER, translate_os_errors
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.net.http2 import CallRejected
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
@@ -143,6 +143,8 @@ async def join_cluster(
             # This needs the peer port to be open, because the founding nodes call each other.
             cluster = await startup.bootstrap(bootstrap, rng)
         with translate_os_errors(config.data_dir), suppress(FileNotFoundError):
+            if config.require_init:
+                (config.data_dir / INIT_MARKER).unlink(missing_ok=True)
             (config.data_dir / RESTORE_MARKER).rename(config.data_dir / RESTORED_MARKER)
         yield JoinedCluster(cluster, is_new, transport, startup, start_id, clock)
 

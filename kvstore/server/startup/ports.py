@@ -89,11 +89,17 @@ async def bind_client_ports(frontend: Frontend, config: ServerConfig, tls: NodeT
 
 @contextlib.asynccontextmanager
 async def serving_probes_only(
-    config: ServerConfig, tls: NodeTls, reason: str, metrics: CollectorRegistry | None = None
+    config: ServerConfig,
+    tls: NodeTls,
+    reason: str,
+    metrics: CollectorRegistry | None = None,
+    *,
+    refuses_grpc: bool = True,
 ) -> AsyncIterator[Callable[[str], None]]:
     """Serve health probes in place of a node that is not running.
 
-    The probes report the node as live but not ready. HTTP clients and the console are told `reason`.
+    The probes report the node as live but not ready. HTTP clients and the console are told `reason`. gRPC
+    clients are told `reason` only if `refuses_grpc` is false (see `ServingState`).
 
     Yields:
         A function that changes the reason.
@@ -101,7 +107,7 @@ async def serving_probes_only(
     frontend = Frontend({}, metrics=metrics, trusted_hosts=config.trusted_hosts)
 
     def set_reason(reason: str) -> None:
-        frontend.set_state(ServingState(reason, refuses_grpc=True))
+        frontend.set_state(ServingState(reason, refuses_grpc=refuses_grpc))
 
     set_reason(reason)
     try:

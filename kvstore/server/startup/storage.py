@@ -36,6 +36,7 @@ from kvstore.recovery.replica import (
 from kvstore.server.background.disk_space import wait_for_space
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.startup.bootstrap_or_join import refusal_to_start_empty
+from kvstore.server.startup.empty_directory import wait_for_data_or_init
 from kvstore.server.supervisor import Supervisor
 from kvstore.server.tls import NodeTls
 from kvstore.state.store import Store
@@ -84,7 +85,8 @@ async def open_storage(
 ) -> AsyncIterator[Storage]:
     """Open the data directory for the duration of the block, creating the directory if necessary.
 
-    If the disk is full, first wait for free space. `tls` is needed only to answer health probes during that wait.
+    With `--require-init`, first wait while the directory is empty. If the disk is full, wait for free space. `tls` is
+    needed only during those waits.
 
     Raises:
         ClusterMismatch: If the directory is empty, but should not be.
@@ -92,6 +94,7 @@ async def open_storage(
         StorageError: If the directory or the acceptor log cannot be opened, or the directory has lost its data.
         StateUnusable: If the state database cannot be opened.
     """
+    await wait_for_data_or_init(config, tls)
     # If the directory has no databases but shows traces of earlier data, refuse it before creating any file in it. The
     # traces may come from an interrupted `kv-admin restore`, and new files would keep the operator from running the
     # restore again.
@@ -136,11 +139,11 @@ def _check_is_new_store(config: ServerConfig) -> None:
 def _open_log(config: ServerConfig) -> SqliteAcceptorLog:
     """Open the acceptor log, after starting it afresh in two cases.
 
-    With `--auto-join`, the log of a node that was removed from its cluster is reset. And if the node may found a
-    cluster, an unused log that was created for another node id is replaced.
+    With `--auto-join`, the log of a node that was removed or replaced is reset. And if the node may found a cluster,
+    an unused log that was created for another node id is replaced.
     """
     check_not_diverged(DataDirectory(config.data_dir))  # this also creates the directory
-    if config.auto_join:  # With this flag, a node that was removed from the cluster joins it again.
+    if config.auto_join:  # With this flag, a node that was removed or replaced joins its cluster again.
         reset_log_if_removed(config.data_dir, node_id=config.node_id)
     if config.may_bootstrap:
         reassign_unused_log(config.data_dir, node_id=config.node_id)

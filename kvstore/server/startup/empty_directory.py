@@ -1,0 +1,96 @@
+"""Implements `--require-init`, with which a starting node leaves an empty data directory alone.
+
+An empty directory may be a new disk, or the mount point of a volume that is not mounted yet. Only the operator can tell
+which, and does so by creating the file `INIT_MARKER` in the directory. The permission is a file and not a flag, because
+a flag would stay in the settings and apply to every later start. `join_cluster` deletes the file.
+"""
+
+import asyncio
+import logging
+import math
+import time
+from pathlib import Path
+
+from prometheus_client import CollectorRegistry
+
+from kvstore.acceptor_log.directory import INIT_MARKER, RESTORE_MARKER, holds_log, holds_store, translate_os_errors
+from kvstore.acceptor_log.errors import DirectoryUnusable
+from kvstore.acceptor_log.opening import is_log_unused
+from kvstore.peers.transport.connector import Connector
+from kvstore.recovery.replica import describe_missing_data
+from kvstore.server.config.server_config import ServerConfig
+from kvstore.server.monitoring.metrics import NodeState, NoNodeMetrics
+from kvstore.server.startup.bootstrap_or_join import REPORT_INTERVAL_S, RETRY_S, ClusterExists, has_running_cluster
+from kvstore.server.startup.ports import serving_probes_only
+from kvstore.server.tls import NodeTls
+
+logger = logging.getLogger(__name__)
+
+
+async def wait_for_data_or_init(config: ServerConfig, tls: NodeTls) -> None:
+    """With `--require-init`, wait until the data directory has data or `INIT_MARKER`.
+
+    Meanwhile the node writes nothing, so that a backup can be restored into the directory. Its peer port stays closed,
+    so that other empty nodes cannot found a cluster with it.
+
+    Raises:
+        DirectoryUnusable: If the directory does not exist, which may be due to a typo.
+        ClusterExists: If a node with `--auto-join` finds a running cluster, which it may join without permission.
+    """
+    has_found_cluster = config.auto_join and not config.may_bootstrap
+    if not config.require_init or has_found_cluster:
+        return
+    directory = config.data_dir
+    if not _needs_init(directory):
+        return
+    reason = describe_empty_directory(config)
+    if not directory.is_dir():
+        raise DirectoryUnusable(
+            directory, reason=f"there is no such directory, and --require-init creates none. {reason}"
+        )
+
+    connector = Connector(tls.peer)
+    metrics = CollectorRegistry()
+    metrics.register(NoNodeMetrics(NodeState.STARTING))
+    reported_at = -math.inf
+    async with serving_probes_only(config, tls, reason, metrics, refuses_grpc=False):
+        while _needs_init(directory) or _is_being_restored(directory):
+            # Repeat the reason, because `systemctl status` shows only the end of the log.
+            if time.monotonic() >= reported_at + REPORT_INTERVAL_S:
+                reported_at = time.monotonic()
+                logger.warning("not ready", extra={"reason": reason})
+            if config.auto_join and _needs_init(directory) and await has_running_cluster(config, connector):
+                raise ClusterExists("a node in --peers belongs to a running cluster")
+            await asyncio.sleep(RETRY_S)
+
+
+def describe_empty_directory(config: ServerConfig) -> str:
+    """Return why a node with `--require-init` does not use its empty directory, and what the operator can do."""
+    directory = config.data_dir.absolute()
+    marker = directory / INIT_MARKER
+    if not config.may_bootstrap:
+        advice = f"To let this node join its cluster without data, create the file {marker}"
+    else:
+        if config.auto_join:
+            advice = "If this node's cluster exists, the node joins it as soon as another node in --peers answers"
+        else:
+            advice = "If this node has lost its data and its cluster still runs, set --join and --replace first"
+        advice += f". To create a new, empty cluster, create the file {marker} on each of its nodes"
+    return f"{directory} has no data. Check --data-dir, mount the volume, or restore a backup there. {advice}"
+
+
+def _needs_init(directory: Path) -> bool:
+    """Return whether the directory has neither data nor the operator's permission to begin without data."""
+    with translate_os_errors(directory):
+        # A directory with traces of a restore or of lost data is left to `open_storage`, which founds no empty cluster
+        # in such a directory.
+        if (directory / INIT_MARKER).exists() or describe_missing_data(directory) is not None:
+            return False
+        # An unused log is not data. It is left by a node that started here, but never became a member.
+        return not holds_store(directory) or is_log_unused(directory)
+
+
+def _is_being_restored(directory: Path) -> bool:
+    """Return whether `kv-admin restore` has begun and not ended. That command deletes its lock file when it ends."""
+    with translate_os_errors(directory):
+        return (directory / RESTORE_MARKER).exists() and (directory / "lock").exists() and not holds_log(directory)

@@ -336,3 +336,22 @@ def test_extension_values_reach_the_pods_and_the_service() -> None:
     assert pod["metadata"]["labels"] == service["selector"] | {"team": "shop"}
     assert (service["type"], service["externalTrafficPolicy"]) == ("NodePort", "Local")
     assert service["ports"][0]["nodePort"] == 32379
+
+
+@pytest.mark.release("deployments")
+def test_require_init_stops_only_a_new_empty_cluster(release: Release) -> None:
+    release.helm_upgrade("replicas=1")
+    release.wait_rollout(replicas=1)
+    release.helm_upgrade("requireInit=true", "replicas=3")
+    release.wait_rollout(replicas=3)
+    release.crash("kv-2", lose_volumes=True)
+    release.wait_rollout(replicas=3)
+
+    names = ("kv-1", "kv-2", "kv-3")
+    release.crash(*names, lose_volumes=True)
+    release.wait_unready("/var/lib/kvstore/init", *names)
+    release.keys.clear()
+    release.cluster_ids.clear()
+    for name in names:
+        release.pods[name].host.run("touch", "/var/lib/kvstore/init")
+    release.wait_rollout(replicas=3)

@@ -135,3 +135,11 @@ def test_archive_that_would_end_with_its_pod_or_has_no_bucket_is_refused(url: st
 )
 def test_deliberate_value_is_accepted(path: str, value: object) -> None:
     assert render(path, value) is not None
+
+
+@pytest.mark.parametrize("value", [True, False, None])
+def test_pods_require_init_only_on_request(value: bool | None) -> None:
+    """The value is missing, as if it were null, after `--reuse-values` from a release that did not have it."""
+    objects = render("requireInit", value)
+    assert objects is not None
+    assert ("--require-init" in json.dumps(objects)) == bool(value)

@@ -55,6 +55,9 @@ def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
             host = hosts[machine.name] = network.add_host(user=SERVICE_USER, mounts=mounts)
             host.start(settings(SERVER, "ExecStart"))
         network.set_host_names({name: host.address for name, host in hosts.items()})
+        block_until(lambda: all("/var/lib/kvstore/init" in each.output for each in hosts.values()))
+        for each in hosts.values():
+            each.run("touch", "/var/lib/kvstore/init")
         block_until(lambda: "ready to serve" in host.output)
         assert host.run("curl", "-fs", "--retry", "60", "--retry-delay", "1", "127.0.0.1:2381/readyz") == "ok\n"
 

@@ -4,6 +4,10 @@
 # Before you lower this, remove the members with the highest ids.
 replicas: 3
 
+# If true, pods whose volumes are all empty wait for you, instead of forming a new cluster that has no data and no
+# authentication. In production, set this to true after the first installation.
+requireInit: false
+
 image:
   repository: "" # required: build deploy/Dockerfile and push it to your registry
   tag: "" # by default the chart's appVersion

@@ -63,6 +63,9 @@ spec:
           command: [kv-server]
           args:
             - --auto-join
+            {{- if .Values.requireInit }}
+            - --require-init
+            {{- end }}
             - --data-dir=/var/lib/kvstore
             # Listen on all addresses, because the pod's own DNS name may not resolve yet.
             - --listen-client=0.0.0.0:2379

@@ -76,14 +76,19 @@ class Authority:
     def create(cls, path: Path, *, days: float = CA_DAYS) -> "Authority":
         """Create a CA in `path`, or raise `TlsConfigError` if there is one already."""
         files = CertsDirectory(path).ca
-        if files.cert.exists() or files.key.exists():
-            raise TlsConfigError(f"{path} already has a CA; add certificates with 'kv-admin certs node' or 'client'")
+        refusal = f"{path} already has a CA; add certificates with 'kv-admin certs node' or 'client'"
+        if files.cert.exists():
+            raise TlsConfigError(refusal)
         # Check that the path is safe. Passing `created` also makes this create any missing directories.
         resolve_directory(path, created=[])
         key = ec.generate_private_key(ec.SECP256R1())
         # The random suffix gives each CA a distinct name, so that an old and a new CA can be in the same bundle.
         name = _name(f"kvstore CA {secrets.token_hex(4)}")
         builder = _start_certificate(name, key, days=days, is_ca=True).issuer_name(name)
+        try:
+            files.key.touch(mode=0o600, exist_ok=False)  # of several concurrent runs, only one can create the file
+        except FileExistsError:
+            raise TlsConfigError(refusal) from None
         _write_pair(files, builder.sign(key, hashes.SHA256()), key)
         return cls(path)
 

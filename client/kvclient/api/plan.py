@@ -227,7 +227,7 @@ class Planner:
 
     The transaction has guards, which are comparisons that reject it if any data that the planner has read has changed.
     If a guard fails, the planner reads the keys again. It retries only if the new plan has the same writes as the first
-    plan.
+    plan. If another client has made the same change meanwhile, the planner succeeds without writing.
 
     Args:
         compare: Given a revision, yields each key with its stored entry as `old` and its wanted entry as `new`.
@@ -256,7 +256,7 @@ class Planner:
             return attempt.plan
 
         if attempt.plan.base_revision != current:
-            attempt = await self._plan_again(attempt.plan)
+            attempt = await self._plan_again(attempt.plan, atomic=atomic)
         return await self._commit(attempt, atomic=atomic)
 
     async def _plan(self, revision: int, *, overwrite_since: int | None = None) -> _Attempt:
@@ -307,13 +307,22 @@ class Planner:
             # conditions of `NewKeyGuard` fail.
             guards.require_lease(key)
 
-    async def _plan_again(self, plan: Plan) -> _Attempt:
-        """Plan at the current revision. Without `overwrites`, raise `PlanConflict` if the writes have changed."""
+    async def _plan_again(self, plan: Plan, *, atomic: bool) -> _Attempt:
+        """Plan at the current revision. Without `overwrites`, raise `PlanConflict` if the writes have changed.
+
+        It is no conflict if all keys now have their wanted values. If `atomic` is false, it is also no conflict if only
+        some keys have got their wanted values, because another client may be making the same change in steps.
+        """
         current = await self._reader.probe(self._scope.key)
         if self._overwrites:
             return await self._plan(current, overwrite_since=plan.base_revision)
         attempt = await self._plan(current)
-        changed = set(plan.differences) ^ set(attempt.plan.differences)
+        remaining = set(attempt.plan.differences)
+        changed = set(plan.differences) ^ remaining
+        if not remaining or not atomic:
+            # A write is no longer needed either because its key has the wanted value, or because the key has a lease.
+            leased_keys = set(attempt.plan.leased_keys)
+            changed = {item for item in changed if item in remaining or item.key in leased_keys}
         if changed:
             first_key = min(item.key for item in changed)
             raise self._conflict(plan, f"'{to_printable(first_key)}'")
@@ -345,10 +354,10 @@ class Planner:
             # Check the deadline before planning again, not afterwards. Reading a large plan can take longer than the
             # whole timeout, so a later check would leave such a plan without any retry.
             is_late = monotonic() > deadline
-            attempt = await self._plan_again(first_plan)
+            attempt = await self._plan_again(first_plan, atomic=atomic)
             if self._scope.range_end and not atomic:
                 return await self._commit_in_steps(attempt.plan)
-            if is_late:
+            if is_late and attempt.plan.differences:
                 raise self._too_busy() if self._scope.range_end else self._conflict(first_plan, "a key")
         return attempt.plan
 
@@ -369,35 +378,46 @@ class Planner:
         for writes in split_into_steps(plan.differences, _key_and_new_value):
             steps += await self._split_until_allowed(plan, writes)
 
-        written = 0
+        written: list[Difference[bytes]] = []
         revisions: list[int] = []
         for step in steps:
             try:
-                revisions.append(await self._commit_step(plan, step))
+                committed = await self._commit_step(plan, step)
             except KvError as error:
                 if not written:
                     raise
                 cause = "a key changed meanwhile" if isinstance(error, PlanConflict) else error.message
                 message = (
-                    f"stopped after writing at least {written} of {len(plan.differences)} keys "
+                    f"stopped after writing at least {len(written)} of {len(plan.differences)} keys "
                     f"since revision {plan.base_revision}: {cause}"
                 )
                 raise PartlyApplied(
                     code=error.code, message=message, endpoint=error.endpoint, revisions=tuple(revisions)
                 ) from error
-            written += len(step)
-        return replace(plan, revisions=tuple(revisions))
+            written += committed.differences
+            revisions += committed.revisions
+        return replace(plan, differences=tuple(written), revisions=tuple(revisions))
 
-    async def _commit_step(self, plan: Plan, writes: list[Difference[bytes]]) -> int:
-        """Commit some of a plan's writes in one transaction, and return its revision.
+    async def _commit_step(self, plan: Plan, writes: list[Difference[bytes]]) -> Plan:
+        """Commit some of a plan's writes in one transaction, and return the part of the plan that was written.
 
-        Raise `PlanConflict` if one of these keys has changed in a way that fails its guard.
+        If a guard fails, retry without the keys that another client has given their wanted values. Raise `PlanConflict`
+        if there are no such keys.
         """
-        step = self._attempt_for_step(plan, writes)
-        response = await self._send(step, self._build_txn(step))
-        if response is None:
-            raise self._conflict(plan, "a key")
-        return response.header.revision
+        while writes:
+            step = self._attempt_for_step(plan, writes)
+            response = await self._send(step, self._build_txn(step))
+            if response is not None:
+                return replace(plan, differences=tuple(writes), revisions=(response.header.revision,))
+
+            keys = [self._reader.namespace + item.key for item in writes]
+            current = await self._reader.probe(self._scope.key)
+            stored = {kv.key: kv async for kv in self._reader.get_each(keys, current)}
+            remaining = [item for item in writes if differs(replace(item, old=stored.get(item.key)))]
+            if len(remaining) == len(writes):
+                raise self._conflict(plan, "a key")
+            writes = remaining
+        return replace(plan, differences=())
 
     def _attempt_for_step(self, plan: Plan, writes: list[Difference[bytes]]) -> _Attempt:
         """Return an attempt that makes some of the writes of `plan`, and guards only their keys."""

@@ -4,7 +4,7 @@ from functools import partial
 from itertools import product
 
 import pytest
-from kvclient import JSON, AsyncClient
+from kvclient import JSON, AsyncClient, Put
 from kvclient.api.plan import Planner
 from kvclient.errors import PartlyApplied, PlanConflict, PlanTooLarge
 
@@ -122,9 +122,9 @@ def test_one_race_does_not_stop_a_plan_that_takes_long_to_read(client, races, mo
     client.put("a/k", "bad")
     readings, plan_again = [], Planner._plan_again
 
-    async def plan_again_slowly(*arguments):
+    async def plan_again_slowly(*arguments, **options):
         readings.append(2 * WAIT_S)
-        return await plan_again(*arguments)
+        return await plan_again(*arguments, **options)
 
     monkeypatch.setattr(Planner, "_plan_again", plan_again_slowly)
     monkeypatch.setattr("kvclient.api.plan.monotonic", lambda: sum(readings))
@@ -215,3 +215,32 @@ async def test_put_many_neither_changes_nor_needs_the_keys_between_its_own(virtu
     async with AsyncClient(virtual_cluster.endpoints, user="writer", password="password", timeout=WAIT_S) as writer:
         assert len((await writer.put_many(dict.fromkeys(keys, "2"))).differences) == len(keys)
         assert len((await writer.rollback("a/", prefix=True)).differences) == 70
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize("call", ["rollback", "prune", "put_many"])
+def test_the_same_change_by_another_client_is_no_conflict(client, races, monkeypatch, call, atomic):
+    """The other client makes the change before each request in turn. In steps, it may have made only a part so far."""
+    good = {f"a/{number}": "good" for number in range(6)}
+    target = client.put_many(good).revision
+    if not atomic:
+        monkeypatch.setattr("kvclient.api.plan.PARTS_MAX", 4)
+        monkeypatch.setattr("kvclient.api.plan._STEP_KEYS", 2)
+    change = {
+        "rollback": partial(client.rollback, "a/", target, prefix=True),
+        "prune": partial(client.put_many, good, prune="a/"),
+        "put_many": partial(client.put_many, good),
+    }[call]
+
+    for requests_before, count in product(range(-1, 1 if atomic else 6), [6] if atomic else [1, 3, 6]):
+        theirs = [Put(key, "good") for key in list(good)[:count]]
+        base = client.txn().then(*(Put(key, "bad") for key in good)).commit().revision
+        if requests_before < 0:  # between the preview and the call
+            client.txn().then(*theirs).commit()
+        else:
+            races += [None] * requests_before + [lambda other, theirs=theirs: other.txn().then(*theirs).commit()]
+        plan = change(unchanged_since=base, atomic=atomic)
+        assert not races
+        assert contents(client) == good
+        written = [event.key for event in client.history("a/", prefix=True) if event.revision in plan.revisions]
+        assert [item.key for item in plan.differences] == sorted(written)

@@ -123,10 +123,10 @@ def test_undo_of_unfinished_steps_spares_what_others_wrote_between_them(cli, cli
     their_keys = [b"shop/between", b"shop/3"]
 
     async def commit_and_interfere(planner, *arguments):
-        revision = await commit_step(planner, *arguments)
+        committed = await commit_step(planner, *arguments)
         theirs = {their_keys.pop(0): b"theirs"}
         await plan.put_many(planner._reader, theirs, prune=None, unchanged_since=None, dry_run=False, atomic=True)
-        return revision
+        return committed
 
     before = contents(client)
     with monkeypatch.context() as patch:

@@ -302,3 +302,12 @@ def test_shell_completion(cli):
     cli.environment |= {"_KV_CLIENT_COMPLETE": "bash_complete", "COMP_WORDS": "kv-client get --s", "COMP_CWORD": "2"}
     # Click prints each completion as "type,value".
     assert cli.run_process().out == b"plain,--serializable\n"
+
+
+@pytest.mark.slow
+def test_status_fails_if_the_endpoints_are_in_different_clusters(cli, server, kv_cluster):
+    cli.ok("--endpoints", f"{server.endpoint},{server.endpoint}", "status")
+    result = cli("--endpoints", f"{server.endpoint},{kv_cluster.endpoint(1)}", "-o", "plain", "status")
+    assert (result.code, len(result.out.splitlines())) == (3, 2)
+    assert server.endpoint in error_line(result.err)
+    assert kv_cluster.endpoint(1) in result.err

@@ -18,7 +18,7 @@ _member_id_argument = click.argument("member_id", type=_ID, metavar="ID")
 def status(settings: Settings) -> None:
     """Print the status of each endpoint.
 
-    Exits with 3 if any endpoint does not respond.
+    Exits with 3 if any endpoint does not respond, or if the endpoints belong to different clusters.
 
     \b
     Examples:
@@ -27,7 +27,15 @@ def status(settings: Settings) -> None:
     """
     statuses = settings.connect().status()
     render.print_statuses(statuses, settings.output)
-    fail_on_errors(settings.explain(status.error) for status in statuses if status.error is not None)
+    errors = [settings.explain(status.error) for status in statuses if status.error is not None]
+    clusters = {status.endpoint: status.cluster_id for status in statuses if status.error is None}
+    if len(set(clusters.values())) > 1:
+        listing = ", ".join(f"{cluster_id:016x} at {endpoint}" for endpoint, cluster_id in clusters.items())
+        errors.append(
+            f"the endpoints belong to different clusters, which share no keys or locks: {listing}; correct the "
+            "endpoints, or see docs/guides/quorum-loss.md if these nodes should be one cluster"
+        )
+    fail_on_errors(errors)
 
 
 @click.group(cls=SuggestingGroup, no_args_is_help=False)

@@ -48,7 +48,7 @@ from kvstore.acceptor_log.schema import translate_errors
 from kvstore.acceptor_log.types import LogStats
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.system import platform
-from kvstore.system.sqlite import is_busy, is_disk_full, restart_wal
+from kvstore.system.sqlite import is_busy, is_disk_full, restart_wal, vacuum_into
 
 logger = logging.getLogger(__name__)
 
@@ -344,7 +344,7 @@ class SqliteAcceptorLog(AcceptorLog):
         try:
             copy = schema.clear_scratch_file(path)
             try:
-                self._connection.execute("VACUUM INTO ?", (str(copy),))
+                vacuum_into(self._connection, copy)
             except sqlite3.Error as error:
                 schema.clear_scratch_file(path)
                 raise self._write_error(error) from error

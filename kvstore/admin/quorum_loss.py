@@ -36,6 +36,7 @@ from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import StateCorrupt, StateUnusable, UnknownCommand
 from kvstore.state.store import Store
+from kvstore.system.sqlite import vacuum_into
 
 _CLUSTER_ID_BYTES: Final = 8
 _ARCHIVE: Final = "old-cluster"  # the subdirectory that receives the old files
@@ -89,7 +90,7 @@ def _copy_state(state_db: Path, copy: Path) -> None:
     try:
         with closing(open_state_read_only(state_db)) as connection:
             connection.execute("PRAGMA synchronous = OFF")  # the copy need not survive a power loss
-            connection.execute("VACUUM INTO ?", (str(copy),))
+            vacuum_into(connection, copy)
     # Raised if SQLite's error message quotes a corrupt schema that is not valid UTF-8.
     except UnicodeDecodeError as error:
         raise StateCorrupt(error) from error

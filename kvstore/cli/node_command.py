@@ -87,8 +87,7 @@ def check_values(context: click.Context) -> None:
             raise ConfigError(f"{flag_of(name)} needs a value, but is followed by {flag}")
         if isinstance(value, int) and value.bit_length() > 64:
             raise ConfigError(f"{flag_of(name)} ({value}) does not fit in 64 bits")
-        # These paths need not be UTF-8. --data-dir is not among them, because SQLite needs its path as text.
-        may_be_any_bytes = name.endswith(("certs_dir", "_file", "_log"))
+        may_be_any_bytes = name.endswith(("_dir", "_file", "_log"))  # a path need not be UTF-8
         # Python decodes bytes that are not UTF-8 to the surrogate characters in this pattern.
         if not may_be_any_bytes and re.search(r"[\ud800-\udfff]", str(value)):
             raise ConfigError(f"{flag_of(name)} ({value!r}) is not UTF-8 text")

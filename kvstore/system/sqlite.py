@@ -1,5 +1,6 @@
 """SQLite constants and helpers that the acceptor log and the state database share."""
 
+import os
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
@@ -144,3 +145,14 @@ def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = Fals
         if result != "ok":
             return " ".join(result.splitlines()[:2])  # a heading, then one line per error
     return None
+
+
+def database_path(connection: sqlite3.Connection) -> str:
+    """Return the path of a connection's database file. SQLite returns it as bytes, because it need not be UTF-8."""
+    query = "SELECT CAST(file AS BLOB) FROM pragma_database_list WHERE name = 'main'"
+    return os.fsdecode(connection.execute(query).fetchone()[0])
+
+
+def vacuum_into(connection: sqlite3.Connection, copy: Path) -> None:
+    """Copy a database to the new file `copy`. SQLite gets the path as bytes, because it need not be UTF-8."""
+    connection.execute("VACUUM INTO CAST(? AS TEXT)", (os.fsencode(copy),))

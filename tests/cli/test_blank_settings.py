@@ -138,7 +138,7 @@ def test_flag_is_not_taken_for_a_missing_value(start) -> None:
 
 
 @pytest.mark.parametrize(
-    "argument", [f"--quota-backend-bytes={2**64}", f"--auto-compaction-retention={2**64}", "--data-dir=\udcff"]
+    "argument", [f"--quota-backend-bytes={2**64}", f"--auto-compaction-retention={2**64}", "--name=\udcff"]
 )
 def test_value_that_could_fail_a_running_node_is_refused(start, argument: str) -> None:
     assert start(server, argument)[0]

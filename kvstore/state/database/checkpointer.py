@@ -16,7 +16,7 @@ from typing import Final
 from kvstore.state.database.connection import CHECKPOINT_BYTES, WAL_BYTES
 from kvstore.state.errors import StateFailed, translate_error
 from kvstore.system import platform
-from kvstore.system.sqlite import is_disk_full, restart_wal
+from kvstore.system.sqlite import database_path, is_disk_full, restart_wal
 
 # The layout of a WAL (https://sqlite.org/fileformat2.html#walformat): a header, followed by *frames* that each hold one
 # page. The header has a *salt*, a value that changes whenever the WAL is restarted. Each frame holds a copy of the salt
@@ -46,7 +46,7 @@ class Checkpointer:
         self._last_salt = b""
         self._last_frames = 0
         try:
-            *_, self._path = writer.execute("PRAGMA database_list").fetchone()
+            self._path = database_path(writer)
             (self._page_bytes,) = writer.execute("PRAGMA page_size").fetchone()
             writer.execute("PRAGMA wal_autocheckpoint = 0")
             with ExitStack() as files:

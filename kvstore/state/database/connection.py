@@ -16,7 +16,7 @@ from kvstore.state.errors import (
     translate_open_error,
 )
 from kvstore.system import platform
-from kvstore.system.sqlite import APPLICATION_ID
+from kvstore.system.sqlite import APPLICATION_ID, database_path
 
 _CACHE_KIB = 16 * 1024  # SQLite's page cache
 # The size of a database page. With SQLite's default of 4 KiB, a page would hold only one value of 2 kB, so reading and
@@ -187,7 +187,8 @@ class Database:
         """Make all commits durable, and copy the WAL into the file. Return False if a reader prevented a full copy."""
         is_busy, frames, copied_frames = self._pragma_row("wal_checkpoint(PASSIVE)")
         if is_busy or copied_frames < frames:  # after an incomplete checkpoint, SQLite may not have synced the WAL
-            *_, path = self._pragma_row("database_list")
+            with self.translated_errors():
+                path = database_path(self.connection)
             try:
                 with open(f"{path}-wal", "rb") as wal:
                     platform.fsync(wal.fileno())

@@ -43,7 +43,7 @@ def certs() -> None:
 
 
 @certs.command(epilog="\b\nExample:\n  kv-admin certs init 1=db1,10.0.0.1 2=db2,10.0.0.2 3=db3,10.0.0.3")
-@click.argument("nodes", metavar="[ID[=HOST,…]]…", nargs=-1)
+@click.argument("nodes", metavar="[ID[=HOST,...]]...", nargs=-1)
 @_certs_dir
 @_days
 def init(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
@@ -63,7 +63,7 @@ def init(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
 
 
 @certs.command(epilog="\b\nExamples:\n  kv-admin certs node 4=db4,10.0.0.4\n  kv-admin certs node 1 2 3  # renew")
-@click.argument("nodes", metavar="ID[=HOST,…]…", nargs=-1, required=True)
+@click.argument("nodes", metavar="ID[=HOST,...]...", nargs=-1, required=True)
 @_certs_dir
 @_days
 def node(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
@@ -80,7 +80,7 @@ def node(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
 
 
 @certs.command(epilog="\b\nExample:\n  kv-admin certs client billing")
-@click.argument("users", metavar="USER…", nargs=-1, required=True)
+@click.argument("users", metavar="USER...", nargs=-1, required=True)
 @_certs_dir
 @_days
 def client(*, users: tuple[str, ...], certs_dir: Path, days: int) -> None:

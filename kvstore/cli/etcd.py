@@ -342,18 +342,18 @@ _list_option = partial(click.option, cls=ListOption)
     help="Data directory. If it is sticky and writable by all (mode 1777, like /tmp), the files go into its "
     f"subdirectory {INNER_DIRECTORY}.  [default: NAME.etcd]",
 )
-@_list_option("--listen-client-urls", metavar="URL,…", default=_CLIENT_URL, help="URLs to listen on for clients.")
+@_list_option("--listen-client-urls", metavar="URL,...", default=_CLIENT_URL, help="URLs to listen on for clients.")
 @_list_option(
     "--listen-client-http-urls",
-    metavar="URL,…",
+    metavar="URL,...",
     help="More URLs to listen on for clients. Every client URL serves both gRPC and JSON.",
 )
-@_list_option("--advertise-client-urls", metavar="URL,…", default=_CLIENT_URL, help="Client URLs in the member list.")
-@_list_option("--listen-peer-urls", metavar="URL,…", default=_PEER_URL, help="URLs to listen on for peers.")
+@_list_option("--advertise-client-urls", metavar="URL,...", default=_CLIENT_URL, help="Client URLs in the member list.")
+@_list_option("--listen-peer-urls", metavar="URL,...", default=_PEER_URL, help="URLs to listen on for peers.")
 @_list_option("--initial-advertise-peer-urls", metavar="URL", help=f"URL that peers dial.  [default: {_PEER_URL}]")
 @_list_option(
     "--initial-cluster",
-    metavar="NAME=URL,…",
+    metavar="NAME=URL,...",
     help="Peer URLs of all members. A single member with the default peer URL may omit this flag.",
 )
 @click.option("--initial-cluster-token", default="etcd-cluster", help="Token that all members must share.")

@@ -61,7 +61,7 @@ class TlsFlags:
     )
     client_crl_file: str | None = _flag("Revocation list for the client port.", cls=SingleOption)
     client_cert_allowed_hostname: str | None = _flag(
-        "Accept only client certificates that have one of these hosts as a subject alternative name (SAN).", "HOST,…"
+        "Accept only client certificates that have one of these hosts as a subject alternative name (SAN).", "HOST,..."
     )
     peer_cert_file: str | None = _flag("Certificate for incoming and outgoing peer connections.")
     peer_key_file: str | None = _flag("Private key of --peer-cert-file.")
@@ -71,10 +71,10 @@ class TlsFlags:
     )
     peer_crl_file: str | None = _flag("Revocation list for incoming and outgoing peer connections.", cls=SingleOption)
     peer_cert_allowed_cn: str | None = _flag(
-        "Accept only peer certificates that have one of these names as their common name (CN).", "NAME,…"
+        "Accept only peer certificates that have one of these names as their common name (CN).", "NAME,..."
     )
     peer_cert_allowed_hostname: str | None = _flag(
-        "Accept only peer certificates that have one of these hosts as a subject alternative name (SAN).", "HOST,…"
+        "Accept only peer certificates that have one of these hosts as a subject alternative name (SAN).", "HOST,..."
     )
     peer_tls_mode: str | None = _flag(
         "Lets you turn peer TLS on or off one node at a time. With allow, the node accepts TLS and plaintext, and "
@@ -88,7 +88,7 @@ class TlsFlags:
         "Highest TLS version: TLS1.2 or TLS1.3.  [default: TLS1.3]", "VERSION", programs="kvstore-etcd"
     )
     cipher_suites: str | None = _flag(
-        "TLS 1.2 cipher suites by IANA name.  [default: ECDHE with AES-GCM or ChaCha20]", "NAME,…"
+        "TLS 1.2 cipher suites by IANA name.  [default: ECDHE with AES-GCM or ChaCha20]", "NAME,..."
     )
 
     @classmethod

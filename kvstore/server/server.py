@@ -128,7 +128,7 @@ class Server:
         await prepare_to_serve(config, running, membership.transport)
         port.frontend.add_methods(running.methods)
         running.serving.set_start_step(None)
-        tasks = background_tasks(config, running, storage, membership.transport, audit=audit, fail=supervisor.fail)
+        tasks = background_tasks(config, running, storage, membership, tls, audit=audit, fail=supervisor.fail)
         await hold(supervisor.running(tasks))
         logger.info("%s%s", READY_MESSAGE, config.listen_client)
 

@@ -4,6 +4,7 @@ This module also logs a warning in each of these cases:
 
 - The peers dial this node at the wrong address, or cannot reach it.
 - A process calls this node and claims to be a member, but may be a copy of that member.
+- A node in `--peers` belongs to another cluster.
 - Anyone can use the client port without a certificate or a login.
 
 `tasks.py` starts the coroutines here once the node serves clients.
@@ -18,6 +19,7 @@ import time
 from typing import Final
 
 from kvproto.command_pb2 import Entry, PublishMember
+from kvproto.paxos_pb2 import JoinRequest
 
 from kvstore.api import ApiError
 from kvstore.net import is_wildcard
@@ -25,6 +27,7 @@ from kvstore.net.tls import CertsDirectory
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import AcceptorId, node_id_of
 from kvstore.peers.transport.confirmation import PERSISTENT_S
+from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.membership.changes import UpdateMember
 from kvstore.server.config.addresses import DEFAULT_PEER
@@ -268,6 +271,34 @@ async def warn_of_copies(config: ServerConfig, transport: PeerTransport) -> None
             fields = {"peer": caller.node_id, "address": caller.address, "caller": caller.origin, "remedy": remedy}
             logger.warning("ignoring a caller that does not answer at its member's address", extra=fields)
         await asyncio.sleep(_REPEAT_WARNING_S if callers else 1)
+
+
+async def warn_of_other_clusters(config: ServerConfig, node: Node, connector: Connector, cluster_id: bytes) -> None:
+    """Log an error repeatedly while a node that `--peers` lists, and that is not a member, belongs to another cluster.
+
+    That happens if `kv-admin force-new-cluster` was run on several nodes. The check at start-up misses it if the nodes
+    start at the same time, because a starting node does not answer yet.
+
+    This node keeps serving. Otherwise any process that takes over the address of a former member could stop it.
+    """
+    pause_s = _PUBLISH_RETRY_S  # doubles, so that nodes that start together notice each other soon
+    while True:
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, _REPEAT_WARNING_S)
+        members = node.configuration().addresses.values()
+        addresses = [address for address in config.other_peer_addresses if address not in members]
+        replies = await asyncio.gather(*(connector.call_join(address, JoinRequest()) for address in addresses))
+        for address, reply in zip(addresses, replies, strict=True):
+            if reply is None or not reply.HasField("configuration") or reply.cluster_id == cluster_id:
+                continue
+            fields = {
+                "address": address,
+                "cluster_id": cluster_id.hex(),
+                "other_cluster_id": reply.cluster_id[: len(cluster_id)].hex(),
+                "remedy": "if both nodes should be in one cluster, keep only one of the clusters (see "
+                "docs/guides/quorum-loss.md). Otherwise remove the address from this node's settings, and restart it",
+            }
+            logger.error("a listed peer belongs to another cluster, which shares no keys or locks", extra=fields)
 
 
 def _advise_on_move(config: ServerConfig, node_id: int, address: str) -> str:

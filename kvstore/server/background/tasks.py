@@ -10,12 +10,13 @@ from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.root_reset import apply_root_password_reset
 from kvstore.net import unix
-from kvstore.peers.transport.transport import PeerTransport
+from kvstore.peers.transport.connector import Connector
 from kvstore.recovery.integrity import scrub
 from kvstore.server.background.advertise import (
     announce_ready,
     publish_peer_address,
     warn_of_copies,
+    warn_of_other_clusters,
     warn_while_unreachable,
 )
 from kvstore.server.background.disk_space import report_low_space
@@ -23,9 +24,11 @@ from kvstore.server.background.stuck_readers import leave_stuck_readers
 from kvstore.server.config.server_config import Address, ServerConfig
 from kvstore.server.embedding.row_publisher import RowPublisher
 from kvstore.server.monitoring.slow_links import warn_of_slow_links
+from kvstore.server.startup.membership import JoinedCluster
 from kvstore.server.startup.running import RunningNode
 from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Work
+from kvstore.server.tls import NodeTls
 
 _FILE_CHECK_S: Final = 0.5  # how often to check that the node's files still exist
 
@@ -34,13 +37,15 @@ def background_tasks(
     config: ServerConfig,
     running: RunningNode,
     storage: Storage,
-    transport: PeerTransport,
+    membership: JoinedCluster,
+    tls: NodeTls,
     *,
     audit: AuditLog,
     fail: Callable[[BaseException], None],
 ) -> dict[str, Work]:
     """Return the tasks by name, for `Supervisor.running`. A task calls `fail` to make the node exit."""
     node = running.node
+    transport = membership.transport
     directory = storage.log.directory
     acceptor_id = storage.log.acceptor_id
     tasks: dict[str, Work] = {}
@@ -62,6 +67,7 @@ def background_tasks(
         # Warn the operator of network problems.
         "reachability": warn_while_unreachable(config, node, transport),
         "copies": warn_of_copies(config, transport),
+        "other clusters": warn_of_other_clusters(config, node, Connector(tls.peer), membership.cluster.cluster_id),
         "slow links": warn_of_slow_links(node.replica, config.election_timeout_ms / 1000),
     }
 

@@ -125,14 +125,14 @@ class ServerConfig:
         "may omit this node if --listen-peer gives its address. After the first start, the node uses the stored "
         "addresses of the other members. It still needs this flag, or --listen-peer, for its own ports.  [default: "
         "1=127.0.0.1:2380, unless another flag gives this node a peer address]",
-        metavar="[ID=]HOST:PORT,…",
+        metavar="[ID=]HOST:PORT,...",
     )
     join: tuple[Address, ...] = setting(
         None,
         "Client endpoints of a running cluster to join. The node fetches a snapshot, and votes once it has caught "
         "up. You can restart the node with the same command. If the cluster has authentication but no TLS, also pass "
         "--peer-addresses with the id and peer address of a running member.",
-        metavar="HOST:PORT,…",
+        metavar="HOST:PORT,...",
     )
     learner: bool = setting(False, "Join as a read replica, which does not vote until it is promoted.")
     replace: bool = setting(
@@ -153,7 +153,7 @@ class ServerConfig:
         "Addresses to listen on for clients: HOST:PORT, or unix://PATH for a socket that only this user can open. If "
         "--peers has consecutive ports on one host, the default port is 2379 for node 1, 2389 for node 2 and so on. "
         "Without --id, the default host is 127.0.0.1.  [default: this node's peer address, with the port minus 1]",
-        metavar="ADDRESS,…",
+        metavar="ADDRESS,...",
     )
     listen_peer: Address | None = setting(
         None,
@@ -172,19 +172,19 @@ class ServerConfig:
         None,
         "New peer addresses of members that have moved. They override the member list, and are needed only until "
         "that list has been updated. An entry for this node acts as --advertise-peer.",
-        metavar="ID=HOST:PORT,…",
+        metavar="ID=HOST:PORT,...",
     )
     advertise_client: str = setting(
         None,
         "URLs that the member list gives to clients for this node. A wildcard host such as 0.0.0.0 is replaced by "
         "this machine's address.  [default: from --listen-client]",
-        metavar="URL,…",
+        metavar="URL,...",
     )
     listen_metrics: tuple[Address, ...] = setting(
         None,
         "Further URLs that serve only /metrics, /health, /livez, /readyz and /version.",
         name="listen_metrics_urls",
-        metavar="URL,…",
+        metavar="URL,...",
         programs="both",
     )
     data_dir: Path = setting(None, "Data directory, created with mode 0700.  [default: kv-data/ID]", metavar="DIR")
@@ -288,7 +288,7 @@ class ServerConfig:
         "",
         "Additional host names under which browsers may call the API without TLS, or * for any name. IP addresses, "
         "localhost and the advertised names always work. Clients other than browsers are not checked.",
-        metavar="HOST,…",
+        metavar="HOST,...",
         show_default=False,
         programs="both",
     )
@@ -374,6 +374,12 @@ class ServerConfig:
     def peer_listeners(self) -> tuple[Address, ...]:
         """All addresses on which the node listens for peers."""
         return (self.listen_peer, *self.extra_listen_peer) if self.listen_peer else ()
+
+    @property
+    def other_peer_addresses(self) -> list[str]:
+        """The other nodes' addresses from `--peers` and from `--peer-addresses`, which takes precedence."""
+        addresses = self.peers | self.peer_addresses
+        return [str(address) for node_id, address in addresses.items() if node_id != self.node_id]
 
     @property
     def peer_scheme(self) -> str:

@@ -109,9 +109,9 @@ def setting(
         name: The setting's name, if it differs from the field's.
         parse: Converts a value other than None for the field. It is called as `parse(value, flag="--name")`.
         programs: Which commands have the flag. `kvstore.open` has the settings of `kv-server`.
-        **option: Further arguments of `click.option`. A `metavar` that ends in ",…" makes a `ListOption`.
+        **option: Further arguments of `click.option`. A `metavar` that ends in ",..." makes a `ListOption`.
     """
-    if option.get("metavar", "").endswith(",…"):
+    if option.get("metavar", "").endswith(",..."):
         option["cls"] = ListOption
     if type(default) is int:
         option.setdefault("metavar", "N")  # click would show INTEGER RANGE in --help

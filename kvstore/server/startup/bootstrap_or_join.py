@@ -302,7 +302,7 @@ class Startup:
         responses = await _list_members(self._client_connector, self._config.join)
         cluster_ids = [f"{response.header.cluster_id:016x}" for response in responses]
         member_addresses = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
-        other_addresses = [address for address in self._other_peers() if address not in member_addresses]
+        other_addresses = [address for address in self._config.other_peer_addresses if address not in member_addresses]
         replies = await _describe_cluster(self._connector, other_addresses)
         cluster_ids += [reply.cluster_id.hex() for reply in replies.values()]
         if cluster_ids and cluster.cluster_id.hex() not in cluster_ids:
@@ -440,11 +440,6 @@ class Startup:
                 return newest.addresses[member]
         return str(config.advertise_peer)
 
-    def _other_peers(self) -> list[str]:
-        """Return the other nodes' addresses from `--peers` and from `--peer-addresses`, which takes precedence."""
-        addresses = self._config.peers | self._config.peer_addresses
-        return [str(address) for node_id, address in addresses.items() if node_id != self._config.node_id]
-
     async def _wait_for_seeds(self) -> list[str]:
         """Return the peer addresses to which to send the request to join.
 
@@ -463,7 +458,7 @@ class Startup:
         """Return peer addresses of other members, from the settings and from the `--join` endpoints that answer."""
         responses = await _list_members(self._client_connector, self._config.join)
         _check_one_cluster({f"{response.header.cluster_id:016x}" for response in responses})
-        peers = self._other_peers()
+        peers = self._config.other_peer_addresses
         if responses:
             preferred = _listed_peer_addresses(responses)
         elif not peers:

@@ -31,6 +31,7 @@ from kvstore.acceptor_log.opening import (
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, UnusableBackup, describe_kept_states, require_file
 from kvstore.admin.restore import read_cluster_id, restore
+from kvstore.api.auth.root_reset import RESET_FILE_NAME
 from kvstore.recovery.replica import advise_without_peers, describe_missing_data, knows_peers, try_read_log_metadata
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
@@ -237,6 +238,16 @@ def check_state(
         f"hash {counters.state_hash[:16]}: all rows verified"
     )
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
+
+
+def check_root_password_reset(data_dir: Path) -> list[CheckResult]:
+    """Return a result that describes a pending reset of the root password, or no result if none is pending."""
+    path = data_dir / RESET_FILE_NAME
+    detail = (
+        "a reset is pending: the node's next start applies it, unless the password has changed since the reset was "
+        f"requested; to cancel it, delete {path}"
+    )
+    return [CheckResult(name="root password", ok=True, detail=detail)] if path.exists() else []
 
 
 def can_log_rebuild_state(data_dir: Path) -> bool:

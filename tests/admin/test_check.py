@@ -1,10 +1,14 @@
 """A directory without an acceptor log passes the check only between a restore and the node's first start."""
 
+import json
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from kvstore.admin.check import check_log
+from kvstore.api.auth.root_reset import schedule_root_password_reset
+from kvstore.cli import admin
 from tests.releases import make_fixture
 
 pytestmark = pytest.mark.slow
@@ -34,3 +38,13 @@ def test_directory_without_a_readable_state_fails(tmp_path: Path) -> None:
     assert not check_log(tmp_path).ok
     (tmp_path / "state.db").write_text("not a database")
     assert not check_log(tmp_path).ok
+
+
+def test_pending_reset_of_the_root_password_is_shown(files: Path) -> None:
+    def rows() -> dict[str, bool]:
+        result = CliRunner().invoke(admin.cli, ["check", str(files / "data"), "-o", "json"])
+        return {row["name"]: row["ok"] for row in json.loads(result.stdout)}
+
+    before = rows()
+    schedule_root_password_reset(files / "data", "new")
+    assert rows() == before | {"root password": True}

@@ -329,7 +329,7 @@ async def test_session_takes_no_request_before_it_is_open(node, requests):
 
 
 async def test_reset_replaces_the_password_of_root(node):
-    await root_reset._set_root_password("new hash", node, Mock())
+    await root_reset._set_root_password(node.store.auth.users["root"].password_id, "new hash", node, Mock())
     assert node.store.auth.users["root"].password_hash == "new hash"
 
 

@@ -20,6 +20,8 @@ from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api.auth import audit, passwords, root_reset, tokens
 from kvstore.callers import Account, Scheduler
+from kvstore.state.database.connection import open_state
+from kvstore.state.store import Store
 from tests.api.auth.helpers import outcome_of, read_audit_log, secured_node
 from tests.api.fake_replica import FakeReplica
 from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
@@ -245,9 +247,10 @@ def test_root_password_reset_does_not_follow_a_symlink(tmp_path):
     victim = tmp_path / "victim"
     victim.write_text("intact")
     (tmp_path / "reset-root-password.tmp").symlink_to(victim)
+    Store(open_state(tmp_path / "state.db")).close()
     root_reset.schedule_root_password_reset(tmp_path, "new")
     assert victim.read_text() == "intact"
-    assert (tmp_path / "reset-root-password").read_text().startswith("$argon2")
+    assert "$argon2" in (tmp_path / "reset-root-password").read_text()
 
 
 async def test_polls_are_audited_once_per_connection_and_user(tmp_path):
@@ -330,7 +333,8 @@ async def test_unusable_passwords_are_refused_before_the_log():
 
 
 async def test_reset_without_a_root_user_changes_nothing(tmp_path, caplog):
+    Store(open_state(tmp_path / "state.db")).close()
     root_reset.schedule_root_password_reset(tmp_path, "new")
     await root_reset.apply_root_password_reset(tmp_path, node := FakeReplica(), audit.AuditLog(None))
     assert "no root password to reset" in caplog.text
-    assert (node.proposed, list(tmp_path.iterdir())) == ([], [])
+    assert (node.proposed, list(tmp_path.glob("reset*"))) == ([], [])

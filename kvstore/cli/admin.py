@@ -20,12 +20,12 @@ from datetime import UTC, datetime, timedelta
 from functools import partial, wraps
 from pathlib import Path
 from threading import Event
-from typing import Any, Final, TextIO
+from typing import Any, BinaryIO, Final, TextIO
 
 import click
 import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
-from kvclient._connection.credentials import Credentials
+from kvclient._connection.credentials import Credentials, decode_password
 from kvclient._data_files import refuse_node_file
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
@@ -40,11 +40,18 @@ from rich.table import Table
 
 from kvstore.acceptor_log.directory import refuse_outdated_data
 from kvstore.acceptor_log.errors import StorageError
-from kvstore.acceptor_log.schema import format_sqlite_error
+from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin import object_store
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver import Archiver
-from kvstore.admin.check import CheckResult, check_backup, check_log, check_state, copy_and_verify_log
+from kvstore.admin.check import (
+    CheckResult,
+    check_backup,
+    check_log,
+    check_root_password_reset,
+    check_state,
+    copy_and_verify_log,
+)
 from kvstore.admin.doctor import (
     Finding,
     NodeReport,
@@ -83,7 +90,8 @@ from kvstore.cli.exit_status import NegativeResult, ReportingGroup
 from kvstore.cli.metrics_server import serving_metrics
 from kvstore.net.tls import TlsConfigError
 from kvstore.replica.membership.changes import format_nodes
-from kvstore.system.output import DroppedLines, stderr_in_background
+from kvstore.state.errors import StateCorrupt
+from kvstore.system.output import DroppedLines, print_any_text, stderr_in_background
 from kvstore.system.safe_paths import resolve_directory
 from kvstore.system.sqlite import is_database
 
@@ -212,6 +220,7 @@ def _check_directory(directory: Path) -> list[CheckResult]:
         return [
             check_log(directory),
             *check_state(directory, progress=lambda done, steps: progress.update(task, completed=done, total=steps)),
+            *check_root_password_reset(directory),
         ]
 
 
@@ -733,23 +742,32 @@ class _PasswordFile(click.File):
 @cli.command("reset-root-password", epilog="\b\nExample:\n  kv-admin reset-root-password kv-data/1")
 @_directory
 @click.option(
-    "--password-file", type=_PasswordFile(), help="Read the password from this file, or - for standard input."
+    "--password-file", type=_PasswordFile("rb"), help="Read the password from this file, or - for standard input."
 )
-def reset_root_password(*, directory: Path, password_file: TextIO | None) -> None:
+def reset_root_password(*, directory: Path, password_file: BinaryIO | None) -> None:
     """Replace a lost root password.
 
     DIR is the data directory of any one node. At its next start, that node sets the new password for the whole cluster.
     The other nodes keep running, and authentication stays enabled. Without --password-file, the command prompts for the
     password.
+
+    If the root password changes before that start, the node drops the reset. `kv-admin check DIR` shows whether a reset
+    is pending.
     """
-    require_file(directory, "state.db")
-    if password_file is None:
-        password = click.prompt("New root password", hide_input=True, confirmation_prompt=True, err=True)
-    else:
-        password = password_file.readline().rstrip("\r\n")
-        if not password:
-            raise AdminError("the first line of the password file is empty")
-    schedule_root_password_reset(directory, password)
+    state_db = require_file(directory, "state.db")
+    try:
+        if password_file is None:
+            password = click.prompt("New root password", hide_input=True, confirmation_prompt=True, err=True)
+        else:
+            password = decode_password(password_file.readline())
+    except UnicodeDecodeError:
+        raise click.UsageError("the password must be valid UTF-8") from None
+    if not password:
+        raise AdminError("the first line of the password file is empty")
+    try:
+        schedule_root_password_reset(directory, password)
+    except (*SQLITE_READ_ERRORS, StateCorrupt) as error:
+        raise AdminError(f"cannot read the users in {state_db}: {error}; run this command for another node") from error
     click.echo(f"restart the node in {directory} to set the new root password")
 
 
@@ -769,8 +787,9 @@ def reset_root_password(*, directory: Path, password_file: TextIO | None) -> Non
 def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_backup: Path | None) -> None:
     """Make the stopped node in DIR a new one-node cluster.
 
-    Use this only if a majority of the voters is lost for good. The command shows what is kept and what may be lost, and
-    asks for confirmation. Afterwards, start the node with its usual flags and add others with `kv-server --join`.
+    Use this only if a majority of the voters is lost for good. Run it for only one node, because each run creates a
+    separate cluster. The command shows what is kept and what may be lost, and asks for confirmation. Afterwards, start
+    the node with its usual flags and add others with `kv-server --join`.
     """
     require_suitable_sqlite()
     if to_backup is not None:
@@ -867,6 +886,7 @@ def main() -> None:
     """Run `kv-admin`."""
     os.umask(0o077)  # keep new files private: backups and data directories hold all of the store's data
     signal.signal(signal.SIGTERM, raise_interrupted)  # so that temporary files are removed
+    print_any_text()
     cli(prog_name="kv-admin")
 
 

@@ -21,6 +21,7 @@ from rich.table import Table
 from kvstore.cli.exit_status import ReportingGroup
 from kvstore.net.tls import TlsConfigError
 from kvstore.system.options import DirectoryType
+from kvstore.system.output import print_any_text
 from kvstore.system.processes import describe_exit, is_alive, reap, send_signal, wait_until
 from kvstore.testing.devcluster.base import ClusterError
 from kvstore.testing.devcluster.cluster import Health, LocalCluster, ProcessState
@@ -237,6 +238,7 @@ def down(*, data_dir: Path) -> None:
 
 def main() -> None:
     """Run `kv-cluster`."""
+    print_any_text()
     cli(prog_name="kv-cluster")
 
 

@@ -160,3 +160,13 @@ def stderr_in_background() -> Iterator[None]:
     writer = BackgroundWriter("stderr", partial(write_all, fd))
     with closing(writer), redirect_stderr(cast("TextIO", _TextStream(writer, fd))):
         yield
+
+
+def print_any_text() -> None:
+    """Keep standard output from failing on text that its encoding cannot represent.
+
+    In UTF-8, only a file name that is not UTF-8 is such text, and it is printed as its original bytes. In any other
+    encoding, such text is printed with backslash escapes.
+    """
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="surrogateescape" if sys.stdout.encoding == "utf-8" else "backslashreplace")

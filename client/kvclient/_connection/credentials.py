@@ -9,6 +9,7 @@ A password that comes from a file can be rotated too. After a failed login, the 
 import logging
 import os
 import ssl
+import sys
 from pathlib import Path
 from typing import Any, Final, NoReturn, TypeAlias, cast
 
@@ -52,6 +53,19 @@ class _FilePassword(str):
     path: str | None
 
 
+def decode_password(content: bytes) -> str:
+    """Return the first line of a password file or of standard input, or raise `UnicodeDecodeError`.
+
+    The line is read as UTF-8, so that a file gives the same password in every locale. A line that is not UTF-8 is read
+    in the locale's encoding, like a password in an argument or an environment variable.
+    """
+    line = content.splitlines()[0] if content else b""
+    try:
+        return line.decode()
+    except UnicodeDecodeError:
+        return line.decode(sys.getfilesystemencoding())
+
+
 def read_password(path: str) -> str:
     """Return the first line of a file, or raise ValueError if it cannot be read.
 
@@ -59,7 +73,7 @@ def read_password(path: str) -> str:
     again when a login fails.
     """
     try:
-        password = _FilePassword(Path(path).read_text(encoding="utf-8").partition("\n")[0])
+        password = _FilePassword(decode_password(Path(path).read_bytes()))
     except OSError as error:
         shown = path if is_surely_path(path) else "the password file (its path is not shown, as it may be the password)"
         raise ValueError(f"cannot read {shown}: {error.strerror}") from None

@@ -7,6 +7,7 @@ import click
 from kvstore.sim.cli.check import check
 from kvstore.sim.cli.connectivity import connectivity
 from kvstore.sim.cli.run import run
+from kvstore.system.output import print_any_text
 from kvstore.system.sqlite import describe_unsuitable_sqlite
 
 # Silence the nodes' warnings, which are expected under injected faults. This is done on import so that it also applies
@@ -48,6 +49,7 @@ def cli() -> None:
 
 def main() -> None:
     """Run `kv-sim`."""
+    print_any_text()
     cli(prog_name="kv-sim")
 
 

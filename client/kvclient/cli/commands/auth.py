@@ -8,6 +8,7 @@ from functools import partial
 
 import click
 
+from kvclient._connection.credentials import decode_password
 from kvclient.api.auth import ACCESS_TYPES, Access, permission_range
 from kvclient.blocking.client import Client
 from kvclient.cli.common import ALL_OPTION, BYTES, Settings, check_prefix, preview, print_error, run_writes
@@ -21,7 +22,7 @@ def _read_new_password(name: str) -> str:
     """Prompt for a password, or read the first line of standard input if that is not a terminal."""
     if sys.stdin is not None and sys.stdin.isatty():
         return str(click.prompt(f"New password for {name}", hide_input=True, confirmation_prompt=True, err=True))
-    password = "" if sys.stdin is None else sys.stdin.readline().rstrip("\r\n")
+    password = "" if sys.stdin is None else decode_password(sys.stdin.buffer.readline())
     if not password:
         raise click.UsageError("expected the new password on standard input")
     return password

@@ -2,6 +2,7 @@
 
 import functools
 import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
@@ -88,6 +89,8 @@ class CredentialOptions:
             refuse_http_with(endpoints, self.tls_variables())
             if self.user:
                 options["user"], options["password"] = self._user_and_password
+                if re.search(r"[\ud800-\udfff]", ":".join(self._user_and_password)):  # bytes that are not UTF-8
+                    raise click.UsageError("names and passwords must be valid UTF-8")
             if not self.context_name:
                 warn_of_ignored_ca(endpoints, options)
             return client_class(endpoints, **options)

@@ -674,7 +674,8 @@ class Client(Blocking[AsyncClient[V]]):
             dry_run: Return the plan (the writes that the call would make) without writing it. This needs no write
                 permission.
             unchanged_since: To apply a plan that you have reviewed, pass the `base_revision` of the plan that the dry
-                run returned. The call writes either exactly that plan or nothing.
+                run returned. The call writes either exactly that plan or nothing. With `atomic=False`, it leaves out
+                the writes that another client has made already.
             atomic: If False, the call may split its writes into several transactions. Each transaction checks only its
                 own keys for concurrent changes. The writes are split in two cases. First, they may not fit in one
                 transaction, which on a default server holds 1.5 MiB, or over 10,000 small keys. Second, the single
@@ -687,7 +688,7 @@ class Client(Blocking[AsyncClient[V]]):
                 you do want to delete them, pass `to=1`.
             NotFound: If none of the revisions in `changes` wrote to the key or prefix.
             PlanConflict: If the keys changed after `unchanged_since`, after the revisions in `changes`, or during the
-                call.
+                call. If all keys have got their wanted values meanwhile, the call succeeds instead, and writes nothing.
             PlanTooLarge: If the transaction is too large. Unchanged keys count towards its size too, because it
                 contains a comparison for each of them.
             UnknownOutcome: If the rollback may or may not have been applied. With `atomic=False`, the subclass

@@ -317,9 +317,9 @@ def import_(
     If you import a single JSON Lines file without --prune, the file may have any size. It is then written in steps,
     each a transaction of up to a few thousand keys, and the changes are listed only with --dry-run or -o json.
 
-    Exits with 1 if you decline the confirmation, and with 2 if FILE is malformed. Exits with 3 if someone else changed
-    the keys in the meantime, or if the transaction would be too large. Exits with 4 if an import in steps failed after
-    some steps were written.
+    Exits with 1 if you decline the confirmation, and with 2 if FILE is malformed. Exits with 3 if someone else made a
+    different change to the keys in the meantime, or if the transaction would be too large. Exits with 4 if an import in
+    steps failed after some steps were written.
 
     \b
     Examples:

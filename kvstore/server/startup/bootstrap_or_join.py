@@ -544,9 +544,7 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
 
 async def has_running_cluster(config: ServerConfig, connector: Connector) -> bool:
     """Return whether another node in `--peers` answers, and belongs to a cluster."""
-    addresses = config.peers | config.peer_addresses
-    peers = [str(address) for node_id, address in addresses.items() if node_id != config.node_id]
-    return bool(await _describe_cluster(connector, peers))
+    return bool(await _describe_cluster(connector, config.other_peer_addresses))
 
 
 def describe_peer_listener(config: ServerConfig) -> str:

@@ -23,7 +23,10 @@ _POLL_S: Final = 0.01
 
 
 class BackgroundLog:
-    """Passes warnings to their log handlers in order, on a thread that runs only while warnings are waiting.
+    """Passes warnings to their log handlers in order, on a thread that starts with the first warning.
+
+    The thread never ends. Under gevent, each thread on which a handler uses the network gets an event loop of its own,
+    and the file descriptors of that loop stay open after the thread has ended.
 
     Attributes:
         uses_thread: If False, `warn` calls the handlers directly. A program whose handlers never block may set it to
@@ -38,7 +41,11 @@ class BackgroundLog:
     def reset_after_fork(self) -> None:
         """Start with an empty queue. A forked child drops the queued warnings, because its parent will log them."""
         self._waiting: deque[Callable[[], None]] = deque(maxlen=_WAITING_MAX)
-        self._running = process.unpatched_by_gevent("_thread", "allocate_lock")()
+        new_lock = process.unpatched_by_gevent("_thread", "allocate_lock")
+        self._running = new_lock()  # held from the arrival of a warning until the queue is empty
+        self._has_thread = False  # only the holder of `_running` uses this
+        self._wakeup = new_lock()  # released to make the thread process the queue
+        self._wakeup.acquire()
         # This lock is held while a log handler runs, and a fork waits for it. Without that wait, the child could
         # inherit the lock of an output stream in a locked state, and nobody would release it.
         self._fork_lock = process.unpatched_by_gevent("_thread", "RLock")()
@@ -53,11 +60,16 @@ class BackgroundLog:
             logger.handle(record)
             return
         self._waiting.append(partial(contextvars.copy_context().run, logger.handle, record))
-        if self._running.acquire(blocking=False):
+        if not self._running.acquire(blocking=False):
+            return
+        if not self._has_thread:
             try:
                 process.start_thread(self._run)
             except RuntimeError:  # the interpreter is exiting, or the process has too many threads
-                self._run()
+                self._handle_all()
+                return
+            self._has_thread = True
+        self._wakeup.release()
 
     def flush(self) -> None:
         """Wait until the handlers have processed all queued warnings, or until `_EXIT_WAIT_S` has passed.
@@ -71,12 +83,17 @@ class BackgroundLog:
             time.sleep(_POLL_S)
 
     def _run(self) -> None:
+        while True:
+            self._wakeup.acquire()
+            self._handle_all()
+
+    def _handle_all(self) -> None:
         process.fork_locks.add(self._fork_lock)
         while True:
             while self._waiting:
                 self._handle_next()
             self._running.release()
-            # A warning may have been queued just before the release above. `warn` has not started a thread for that
+            # A warning may have been queued just before the release above. `warn` has not woken the thread for that
             # warning, because `_running` was still held. So check the queue again.
             if not self._waiting or not self._running.acquire(blocking=False):
                 return

@@ -5,6 +5,7 @@
 
 import asyncio
 import gc
+import logging
 import multiprocessing
 import os
 import socket
@@ -261,6 +262,27 @@ def gevent_patched_after_first_use():
     client.get("a")
     patch_for_gevent()
     check_cooperative(client)
+
+
+@scenario
+def gevent_log_handler_that_uses_the_network_leaks_nothing():
+    patch_for_gevent()
+    from kvclient._connection.background_log import background_log
+
+    class NetworkHandler(logging.Handler):
+        def emit(self, record):
+            host, _, port = sys.argv[2].rpartition(":")
+            socket.create_connection((host, int(port)), timeout=WAIT_S).close()
+            handled.append(record)
+
+    handled, descriptor_counts = [], []
+    logging.root.addHandler(NetworkHandler())
+    for _ in range(20):
+        background_log.warn(logging.root, "a warning")
+        background_log.flush()
+        descriptor_counts.append(len(os.listdir("/dev/fd")))
+    assert len(handled) == 20
+    assert descriptor_counts[-1] == descriptor_counts[0], descriptor_counts
 
 
 def check_calls_during_a_slow_fork(**patches) -> None:

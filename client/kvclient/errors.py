@@ -49,7 +49,8 @@ class TlsError(Unavailable):
 class PasswordOutdated(Unavailable):
     """The password from a password file is no longer accepted: it was changed, or the user was deleted.
 
-    The client keeps trying to log in, and recovers once the file contains a valid password.
+    The client keeps trying to log in, and recovers once the file contains a valid password. If the password is still
+    refused after a minute, calls and watches raise `AuthenticationFailed` instead.
     """
 
 

@@ -21,6 +21,7 @@ import pytest
 from argon2 import PasswordHasher
 from kvclient import AsyncClient, KvError
 from kvclient._connection.background_log import background_log
+from kvclient.errors import AuthenticationFailed
 
 from kvstore.net.tls.authority import Authority
 from tests.client.cli.runner import COMMAND
@@ -208,6 +209,34 @@ async def test_every_object_says_what_is_wrong_and_recovers_or_ends(virtual_clus
     assert [name for name in staying if not (tasks[name].done() and tasks[name].result())] == []
     assert [name for name in staying if not re.search(RECOVERY, said.lines[name][-1])] == []
     assert {name: lines for name, lines in said.lines.items() if len(lines) > LINES_MAX} == {}
+
+
+@pytest.mark.long
+@pytest.mark.kv_cluster(nodes=1, secure=True)
+async def test_objects_end_if_the_password_file_is_never_updated(virtual_cluster, tmp_path):
+    """A supervisor that copies the file, as systemd's `LoadCredential=` does, makes a new copy only at a restart."""
+
+    async def run(name):
+        url = f"https://app@{virtual_cluster.endpoint(1)}?password_file={world.password_file}"
+        files = {"ca_cert": virtual_cluster.certs.ca.cert, "cert": world.pair.cert, "key": world.pair.key}
+        async with AsyncClient.from_url(url, **files) as client:
+            await client.get("k", timeout=WAIT_S)
+            with pytest.raises(AuthenticationFailed, match=str(world.password_file)):
+                await OBJECTS[name](client)
+
+    world = World(virtual_cluster, virtual_cluster.client(), tmp_path)
+    for step in world.prepare():
+        await step()
+    names = ("watch", "observer", "group watch", "barrier", "patient waiter")
+    tasks = {name: asyncio.create_task(run(name)) for name in names}
+    await asyncio.sleep(8)
+
+    await world.root.auth.change_password("app", "new")
+    await asyncio.sleep(50)
+    assert [name for name in names if tasks[name].done()] == []
+    await asyncio.sleep(25)
+    assert [name for name in names if not tasks[name].done()] == []
+    await asyncio.gather(*tasks.values())
 
 
 @pytest.mark.slow

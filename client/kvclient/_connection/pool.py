@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from google.protobuf.message import DecodeError
@@ -52,10 +52,10 @@ REDIAL_AFTER_S: Final = 1.0
 CONNECTIONS_MAX: Final = 256  # per endpoint
 LOGIN_TIMEOUT_S: Final = 30.0
 WRONG_PASSWORD_PAUSE_S: Final = 1.0  # checking a password is expensive for the server
-# How long the client waits before it sends an outdated password to a server again. In the meantime it only rereads the
-# password file. The pause is long because all of a user's clients may be retrying at once, and each attempt is
-# expensive for the server.
-OUTDATED_PASSWORD_PAUSE_S: Final = 10.0
+# How long the client treats an outdated password as an outage, while it waits for the password file to be updated.
+# After that, calls fail with the authentication error. The file may be a copy that only a restart of the program
+# replaces, as with systemd's `LoadCredential=`.
+PASSWORD_ROTATION_S: Final = 60.0
 _DEFAULT_ENDPOINT_ADVICE: Final = (
     "this is the default address: start kv-server, or name your nodes with the endpoints argument or KV_ENDPOINTS"
 )
@@ -296,6 +296,14 @@ class Channel:
         return Failure(Code.UNAVAILABLE, message, self._endpoint, maybe_processed=False, cause=cause)
 
 
+class _OutdatedPassword(NamedTuple):
+    """A password from a file that used to work, and that the servers now refuse."""
+
+    failure: Failure  # what calls get instead of a login
+    since: float  # when the first refused login was sent
+    send_again_at: float  # until then, the client only rereads the password file
+
+
 class ConnectionPool:
     """Starts authenticated RPCs on any endpoint. Bound to one event loop in one process."""
 
@@ -308,9 +316,7 @@ class ConnectionPool:
         self._asked: WeakSet[Connection] = WeakSet()  # the connections on which a login has been answered
         self._login: asyncio.Task[Failure | None] | None = None
         self._next_login_at = 0.0
-        # The failure from a rejected password, kept until the password file contains a different password.
-        self._outdated_password: Failure | None = None
-        self._outdated_password_at = 0.0
+        self._outdated_password: _OutdatedPassword | None = None
         self._password_file = Refresher(context.credentials.read_password_again)
         # The next time that an endpoint serves its first request after a dial or a failure, this future receives that
         # endpoint. `pause` waits for the future, so that requests can retry early.
@@ -471,8 +477,8 @@ class ConnectionPool:
             is_pausing = monotonic() < self._next_login_at  # after a wrong password
             if is_pausing or not self._login.done():
                 return self._login
-        if self._outdated_password and monotonic() < self._outdated_password_at + OUTDATED_PASSWORD_PAUSE_S:
-            self._login = start_task(self._on_wrong_password(self._outdated_password))
+        if self._outdated_password and monotonic() < self._outdated_password.send_again_at:
+            self._login = start_task(self._on_wrong_password(self._outdated_password.failure))
             return self._login
         stream = connection.open(PATHS["Auth/Authenticate"], REQUIRE_LEADER, is_safe_to_retry=True)
         self._login = start_task(self._log_in(stream, connection.endpoint))
@@ -487,6 +493,7 @@ class ConnectionPool:
         """
         credentials = self.context.credentials
         request = rpc.AuthenticateRequest(name=credentials.user, password=credentials.password)
+        sent_at = monotonic()
         response = await stream.call(request.SerializeToString(), LOGIN_TIMEOUT_S)
         if isinstance(response, bytes):
             try:
@@ -500,21 +507,39 @@ class ConnectionPool:
             self._asked.add(stream.connection)
         elif response.message.startswith(AUTH_FAILED):
             if credentials.password_file and credentials.has_logged_in:
-                # The password worked before, so it is probably being rotated. The server and the password file cannot
-                # be updated at the same instant, so they disagree for a while. Report that as UNAVAILABLE, so that
-                # calls are retried as in an outage.
-                advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
-                message = f"{response.message}; unless the user was deleted, {advice}"
-                response = Failure(Code.UNAVAILABLE, message, endpoint, cause=Cause.PASSWORD_OUTDATED)
-                self._outdated_password = response
-                self._outdated_password_at = monotonic()
+                response = self._on_outdated_password(response, sent_at)
             return await self._on_wrong_password(response)
         elif response.code in (Code.RESOURCE_EXHAUSTED, Code.DEADLINE_EXCEEDED):  # too many logins at once
             cause = Cause.CONNECT_TIMEOUT if response.code is Code.DEADLINE_EXCEEDED else Cause.OTHER
             return replace(response, code=Code.UNAVAILABLE, cause=cause)
         else:
             return self.on_failure(stream, response)
+        self._outdated_password = None
         return None
+
+    def _on_outdated_password(self, refusal: Failure, sent_at: float) -> Failure:
+        """Note that a password from a file is refused although it worked before. Return the failure for the calls."""
+        credentials = self.context.credentials
+        advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
+        failure = replace(refusal, message=f"{refusal.message}; unless the user was deleted, {advice}")
+
+        # The password may become valid again, for example if a script deletes the user and adds it again. So the client
+        # keeps sending it. But all of the user's clients do the same, and each attempt is expensive for the server.
+        # Each pause is therefore as long as the trouble has lasted, which gives attempts after about 1, 2, 4 and 8 s.
+        # That time includes the wait for the server's answer, so the clients of an overloaded server pause for longer.
+        now = monotonic()
+        since = self._outdated_password.since if self._outdated_password else sent_at
+        send_again_at = now + min(now - since, PASSWORD_ROTATION_S)
+
+        rotation_ends_at = since + PASSWORD_ROTATION_S
+        if now < rotation_ends_at:
+            # The password is probably being rotated. The server and the password file cannot be updated at the same
+            # instant, so they disagree for a while. Report that as UNAVAILABLE, so that calls are retried as in an
+            # outage.
+            failure = replace(failure, code=Code.UNAVAILABLE, cause=Cause.PASSWORD_OUTDATED)
+            send_again_at = min(send_again_at, rotation_ends_at)
+        self._outdated_password = _OutdatedPassword(failure, since, send_again_at)
+        return failure
 
     async def _on_wrong_password(self, failure: Failure) -> Failure | None:
         """Reread the password file. If it has a new password, adopt it and return None. Otherwise return `failure`."""

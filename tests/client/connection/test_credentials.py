@@ -11,15 +11,19 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
+from argon2 import PasswordHasher
 from kvclient import AsyncClient, Client, PermissionDenied, Unavailable
 from kvclient._connection.context import ClientContext
 from kvclient._connection.credentials import Credentials
 from kvclient.errors import AuthenticationFailed, KvError, PasswordOutdated, TlsError, Unauthenticated
 
 from benchmarks.tcp_proxy import TcpProxy
+from kvstore.api.auth.passwords import PasswordChecker
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import Authority, ensure_certificates
 from kvstore.testing.devcluster.cluster import LocalCluster
@@ -298,6 +302,103 @@ async def test_password_file_is_read_again_after_a_failed_login(virtual_cluster,
             path.write_text("new\n")
         await app.put("a", "1")
         assert (await watch.next(timeout=WAIT_S)).value == b"1"
+
+
+@pytest.fixture
+def refused_logins(monkeypatch):
+    """Make passwords cheap to check, and return a list that gains an item whenever a server refuses a password."""
+
+    async def verify(checker, password_hash, password):
+        is_correct = await original(checker, password_hash, password)
+        if not is_correct:
+            refused.append(password)
+        return is_correct
+
+    refused, original = [], PasswordChecker.verify
+    monkeypatch.setattr("kvstore.api.auth.passwords._HASHER", PasswordHasher(time_cost=1, memory_cost=8, parallelism=1))
+    monkeypatch.setattr(PasswordChecker, "verify", verify)
+    return refused
+
+
+@asynccontextmanager
+async def logged_in_with_a_file(virtual_cluster, tmp_path):
+    """Yield a client of root, a client of the user `app` that has logged in, and the password file of `app`."""
+    endpoint, path = virtual_cluster.endpoint(1), tmp_path / "password"
+    path.write_text("secret")
+    async with (
+        client_as_user(endpoint, "root") as root,
+        AsyncClient.from_url(f"http://app@{endpoint}?password_file={path}") as app,
+    ):
+        await enable_auth(root)
+        await app.get("a")
+        yield root, app, path
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("gap_s", [0.5, 3])
+@pytest.mark.parametrize("change", ["user added again", "password changed back", "file first", "server first"])
+async def test_lock_survives_each_short_change_of_the_password(
+    virtual_cluster, tmp_path, refused_logins, change, gap_s
+):
+    async def write_file(password):
+        path.write_text(password)
+
+    async def add_user(_password):
+        await root.auth.add_user("app", "secret")
+        await root.auth.grant_role("app", "root")
+
+    async with logged_in_with_a_file(virtual_cluster, tmp_path) as (root, app, path):
+        change_password = partial(root.auth.change_password, "app")
+        first_step, second_step = {
+            "user added again": (lambda _password: root.auth.delete_user("app"), add_user),
+            "password changed back": (change_password, lambda _password: change_password("secret")),
+            "file first": (write_file, change_password),
+            "server first": (change_password, write_file),
+        }[change]
+        lock = app.lock("door")
+        await lock.acquire()
+        for password in ("second", "third"):  # the second change must not inherit the pauses of the first
+            refused_logins.clear()
+            await first_step(password)
+            read = asyncio.create_task(app.get("a", timeout=2 * gap_s + 2))
+            await asyncio.sleep(gap_s)
+            await second_step(password)
+            await read
+            await asyncio.sleep(70)
+            assert refused_logins
+            assert lock.is_held
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("remedy", ["file", "server"])
+async def test_busy_client_rarely_sends_an_outdated_password_and_recovers(
+    virtual_cluster, tmp_path, refused_logins, remedy
+):
+    async def call_for(duration_s):
+        """Call constantly, and return the type of the last error, or None if the last call succeeded."""
+        deadline = asyncio.get_running_loop().time() + duration_s
+        while asyncio.get_running_loop().time() < deadline:
+            (result,) = await asyncio.gather(app.get("a"), return_exceptions=True)
+            await asyncio.sleep(0.5)
+        return result and type(result)
+
+    async with logged_in_with_a_file(virtual_cluster, tmp_path) as (root, app, path):
+        await root.auth.change_password("app", "new")
+        assert await call_for(50) is PasswordOutdated
+        assert await call_for(20) is AuthenticationFailed
+        assert len(refused_logins) <= 8
+        refused_logins.clear()
+        assert await call_for(180) is AuthenticationFailed
+        assert len(refused_logins) <= 3
+
+        if remedy == "file":
+            path.write_text("new")
+            assert await call_for(3) is None
+        else:
+            await root.auth.change_password("app", "secret")
+            assert await call_for(65) is None
 
 
 @pytest.mark.slow

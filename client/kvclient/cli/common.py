@@ -9,7 +9,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final, NoReturn, TextIO
@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn, TextIO
 import click
 
 from kvclient._connection.endpoints import absolute_urls
-from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT, choose_context
+from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
 from kvclient._secrets import cut_at_key_text
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking.client import Client
@@ -140,24 +140,13 @@ class Settings:
     def child_variables(self) -> dict[str, str]:
         """Return the environment variables to change, so that a child process follows this command's choice of context.
 
-        If this command uses a saved context, the child gets the context's name in `KV_CONTEXT`.
-
-        If this command bypasses the selected context with `--endpoints` or `--context default`, the child gets
-        `KV_CONTEXT=default`, so that it bypasses that context too. The exception is a `KV_CONTEXT` that is already set
-        in this process's environment, which the child inherits unchanged.
+        If this command uses a saved context, the child gets the context's name in `KV_CONTEXT`. Otherwise the child
+        gets `KV_CONTEXT=default`, so that it uses no context either, even if someone selects a context while it runs.
 
         An empty value in the result means that the caller must unset the variable.
         """
         if name := self.credentials.context_name:
             return dict.fromkeys(CLUSTER_VARIABLES, "") | {"KV_CONTEXT": name}
-        names_cluster = "endpoints" in self.credentials.on_command_line or self.credentials.context_option is not None
-        if not names_cluster or "KV_CONTEXT" in os.environ:
-            return {}
-        # `choose_context` raises ValueError if the selected context is broken. The child must bypass such a context
-        # too, or it would fail.
-        with suppress(ValueError):
-            if choose_context() is None:
-                return {}
         return {"KV_CONTEXT": DEFAULT_CONTEXT}
 
     def explain(self, error: KvError) -> str:

@@ -3,14 +3,14 @@
 A *context* is the endpoints and credentials of one cluster, as in kubectl and Docker. The first of these sources that
 is present decides where a command or a `Client()` connects:
 
-1. The command line: `--context`, or endpoints.
+1. The command line or the arguments of `Client`: `--context` or `context=`, or endpoints.
 2. The environment: `KV_CONTEXT`, or `KV_ENDPOINTS`.
 3. The context that `kv-client context use` has selected.
 
 A context's settings are never mixed with the environment variables in `CLUSTER_VARIABLES`, such as `KV_USER`, and are
-never used for endpoints that come from another source. With `--context`, those variables are ignored, because the user
-clearly wants the option to override them. If the context comes from `KV_CONTEXT` or from `kv-client context use`, it is
-an error for any of those variables to be set.
+never used for endpoints that come from another source. With `--context` or `context=`, those variables are ignored,
+because the user clearly wants the option to override them. If the context comes from `KV_CONTEXT` or from
+`kv-client context use`, it is an error for any of those variables to be set.
 """
 
 import json
@@ -107,22 +107,25 @@ class ContextsFile:
         return self.contexts[name]
 
 
-def choose_context(option: str | None = None, *, has_endpoints_option: bool = False) -> Context | None:
+def choose_context(
+    option: str | None = None, *, has_endpoints_option: bool = False, option_name: str = "--context"
+) -> Context | None:
     """Return the context that applies, or None if the settings come from options and environment variables.
 
     The contexts file is read only if the result depends on it.
 
     Args:
-        option: The value of `--context`.
-        has_endpoints_option: Whether the command line has endpoints.
+        option: The value of `--context`, or of the argument `context` of a client.
+        has_endpoints_option: Whether the command line or the client's arguments have endpoints.
+        option_name: What error messages call `option`.
 
     Raises:
         ValueError: If it is not certain which cluster is meant, or the file is unusable.
     """
     if option is not None:
         if has_endpoints_option and option != DEFAULT_CONTEXT:
-            raise ValueError("--context cannot be combined with endpoints, because a context has its own")
-        return _find_named(option, source="--context")
+            raise ValueError(f"{option_name} cannot be combined with endpoints, because a context has its own")
+        return _find_named(option, source=option_name)
     if has_endpoints_option:
         return None
 

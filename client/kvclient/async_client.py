@@ -63,7 +63,7 @@ from kvclient.model.values import (
     has_one_encoding,
     holds_value,
 )
-from kvclient.options import ClientOptions, parse_environment, parse_url
+from kvclient.options import ClientOptions, parse_environment, parse_url, refuse_context_with_endpoints
 from kvclient.recipes import _counter
 from kvclient.recipes._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
 from kvclient.recipes.group import AsyncGroup
@@ -82,6 +82,12 @@ def _check_revision(revision: int) -> None:
         raise ValueError(
             f"a revision must be positive, or 0 for the latest, not {revision}; for earlier values, use history()"
         )
+
+
+def describe_client(client: object, endpoints: Iterable[str], prefix: bytes) -> str:
+    """Return the `repr` of a client or a namespace, such as `<Client endpoints='db1:2379,db2:2379'>`."""
+    shown_prefix = f" prefix={prefix!r}" if prefix else ""
+    return f"<{type(client).__name__} endpoints={','.join(endpoints)!r}{shown_prefix}>"
 
 
 class LocalReads(Protocol):
@@ -114,6 +120,7 @@ class AsyncClient(Generic[V]):
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
+        context: str | None = None,
         timeout: Duration | None = None,
         values: Codec[V] | Literal["bytes"] | None = None,
         exactly_once: bool = True,
@@ -145,6 +152,7 @@ class AsyncClient(Generic[V]):
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
+        context: str | None = None,
         timeout: Duration | None = None,
         values: Codec[V] | str | None = None,
         exactly_once: bool = True,
@@ -156,10 +164,14 @@ class AsyncClient(Generic[V]):
         user: str | None = None,
         password: str | None = None,
     ) -> None:
-        options = ClientOptions(timeout=timeout, ca_cert=ca_cert, cert=cert, key=key, user=user, password=password)
+        options = ClientOptions(
+            context=context, timeout=timeout, ca_cert=ca_cert, cert=cert, key=key, user=user, password=password
+        )
         if endpoints is None:
             overrides = {name: value for name, value in options.items() if value is not None}
             endpoints, options = parse_environment(cast("ClientOptions", overrides))
+        else:
+            refuse_context_with_endpoints(context)
         credentials = Credentials(
             ca_cert=options.get("ca_cert"),
             cert=options.get("cert"),
@@ -244,15 +256,16 @@ class AsyncClient(Generic[V]):
         variables are ignored.
 
         The endpoints and credentials can instead come from a *context*, which is a set of settings saved by
-        `kv-client context add`. To use a context, set `KV_CONTEXT` to its name. If neither `KV_CONTEXT` nor
-        `KV_ENDPOINTS` is set, the client uses the context selected with `kv-client context use`, if any.
+        `kv-client context add`. To use a context, pass its name as `context`, or set `KV_CONTEXT` to its name. If you
+        do neither and `KV_ENDPOINTS` is not set, the client uses the context selected with `kv-client context use`, if
+        any.
 
         Args:
             **overrides: Arguments of `Client`, which take precedence over the environment.
 
         Raises:
-            ValueError: If a variable or a file is unusable, or the context does not exist. Also if a context applies
-                while a variable for endpoints or credentials is set.
+            ValueError: If a variable or a file is unusable, or the context does not exist. Also if a variable for
+                endpoints or credentials is set while `KV_CONTEXT` or `kv-client context use` selects a context.
         """
         endpoints, options = parse_environment(overrides)
         return cls(endpoints, values=values, **options)
@@ -280,6 +293,9 @@ class AsyncClient(Generic[V]):
     def endpoints(self) -> tuple[str, ...]:
         """The servers' addresses, as `host:port`. They change only if the client has the option `refresh_members`."""
         return tuple(self._context.endpoints)
+
+    def __repr__(self) -> str:
+        return describe_client(self, self.endpoints, self.prefix)
 
     async def __aenter__(self) -> Self:
         return self

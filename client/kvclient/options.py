@@ -19,6 +19,7 @@ __all__ = ["ClientOptions"]
 
 logger = logging.getLogger(__name__)
 
+_CONTEXT_ARGUMENT: Final = "the argument `context`"
 # KV_CACERT and its likely misspellings.
 _CA_VARIABLE: Final = re.compile(r"KV_?CA_?(CE?RTS?)?(_?(FILE|PATH))?", re.IGNORECASE)
 
@@ -26,6 +27,7 @@ _CA_VARIABLE: Final = re.compile(r"KV_?CA_?(CE?RTS?)?(_?(FILE|PATH))?", re.IGNOR
 class ClientOptions(TypedDict, total=False):
     """The keyword arguments of `Client` and `AsyncClient`, other than `values`."""
 
+    context: str | None  # the name of settings that `kv-client context add` has saved
     timeout: Duration | None
     exactly_once: bool  # whether to retry writes in a session, a kvstore extension
     refresh_members: Duration | None  # seconds between updates of the endpoints from the member list
@@ -56,8 +58,9 @@ _QUERY_PARAMETERS: Final[_Sources] = {
     "key": ("key", str),
     "password_file": ("password", read_password),
 }
+_TIMEOUT_VARIABLE: Final[_Sources] = {"KV_TIMEOUT": ("timeout", float)}  # this one also applies beside a context
 _VARIABLES: Final[_Sources] = {
-    "KV_TIMEOUT": ("timeout", float),
+    **_TIMEOUT_VARIABLE,
     "KV_CACERT": ("ca_cert", str),
     "KV_CERT": ("cert", str),
     "KV_KEY": ("key", str),
@@ -76,12 +79,14 @@ _CONTEXT_SETTINGS: Final[_Sources] = {
 
 def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], ClientOptions]:
     """Return the endpoints and options in the environment. See `Client.from_env`."""
-    context = choose_context()
-    # If a context applies, this finds only KV_TIMEOUT. `choose_context` would have raised an error if any other
-    # variable in `_VARIABLES` were set.
-    options = _parse(dict(os.environ), _VARIABLES, overrides)
+    context = choose_context(overrides.get("context"), option_name=_CONTEXT_ARGUMENT)
+    overrides = overrides.copy()
+    overrides.pop("context", None)  # a client refuses a context together with the endpoints that are returned here
     if context is not None:
+        options = _parse(dict(os.environ), _TIMEOUT_VARIABLE, overrides)
         return context.endpoints, options | _parse_context(context, overrides) | overrides
+
+    options = _parse(dict(os.environ), _VARIABLES, overrides)
     name, colon, password = (options.get("user") or "").partition(":")
     if colon:
         options["user"] = name
@@ -94,6 +99,11 @@ def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], 
     refuse_http_with(endpoints, [name for name in variables_set(TLS_VARIABLES) if _VARIABLES[name][0] not in overrides])
     warn_of_ignored_ca(endpoints, options)
     return endpoints, options
+
+
+def refuse_context_with_endpoints(context: str | None) -> None:
+    """Raise ValueError if a client that was given endpoints was also given the name of a context."""
+    choose_context(context, has_endpoints_option=True, option_name=_CONTEXT_ARGUMENT)
 
 
 def _parse_context(context: Context, overrides: ClientOptions) -> ClientOptions:

@@ -16,7 +16,7 @@ from kvclient._connection.calls import RangeOptions
 from kvclient.api.history import Change, Diff, Moment
 from kvclient.api.lease import DEFAULT_TTL_S
 from kvclient.api.plan import Plan
-from kvclient.async_client import AsyncClient
+from kvclient.async_client import AsyncClient, describe_client
 from kvclient.blocking._base import Blocking, Runner, iterate_inline, run_inline, started
 from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
 from kvclient.blocking.recipes import Election, Group, Lock, Mirror, ReadWriteLock, Semaphore
@@ -72,6 +72,8 @@ class Client(Blocking[AsyncClient[V]]):
         endpoints: Servers as `host:port`, in a comma-separated string or an iterable. The port defaults to 2379. An
             `http://` prefix is allowed, and `https://` turns TLS on. `unix://PATH` is a Unix socket, without TLS. If
             None, the endpoints and any omitted timeout or credentials come from the environment; see `from_env`.
+        context: The name of a context that `kv-client context add` has saved. The endpoints and any omitted credentials
+            then come from that context, and not from the environment. It cannot be combined with `endpoints`.
         timeout: Default time limit per call in seconds, including retries; by default 5.
         values: The format of values: `TEXT`, `JSON`, another `Codec`, `"text"` or `"json"`. By default they are bytes.
         exactly_once: Whether to open a session, which costs one extra write. In a session, calls are batched and sent
@@ -90,7 +92,7 @@ class Client(Blocking[AsyncClient[V]]):
         password: The user's password.
 
     Raises:
-        ValueError: If an endpoint, the timeout or the credentials are invalid.
+        ValueError: If an endpoint, the context, the timeout or the credentials are invalid.
     """
 
     prefix: bytes
@@ -103,6 +105,7 @@ class Client(Blocking[AsyncClient[V]]):
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
+        context: str | None = None,
         timeout: Duration | None = None,
         values: Codec[V] | Literal["bytes"] | None = None,
         exactly_once: bool = True,
@@ -134,6 +137,7 @@ class Client(Blocking[AsyncClient[V]]):
         self,
         endpoints: str | Iterable[str] | None = None,
         *,
+        context: str | None = None,
         timeout: Duration | None = None,
         values: Codec[V] | str | None = None,
         exactly_once: bool = True,
@@ -147,6 +151,7 @@ class Client(Blocking[AsyncClient[V]]):
     ) -> None:
         inner = AsyncClient(
             endpoints,
+            context=context,
             timeout=timeout,
             values=check_codec(values),
             exactly_once=exactly_once,
@@ -220,15 +225,16 @@ class Client(Blocking[AsyncClient[V]]):
         variables are ignored.
 
         The endpoints and credentials can instead come from a *context*, which is a set of settings saved by
-        `kv-client context add`. To use a context, set `KV_CONTEXT` to its name. If neither `KV_CONTEXT` nor
-        `KV_ENDPOINTS` is set, the client uses the context selected with `kv-client context use`, if any.
+        `kv-client context add`. To use a context, pass its name as `context`, or set `KV_CONTEXT` to its name. If you
+        do neither and `KV_ENDPOINTS` is not set, the client uses the context selected with `kv-client context use`, if
+        any.
 
         Args:
             **overrides: Arguments of `Client`, which take precedence over the environment.
 
         Raises:
-            ValueError: If a variable or a file is unusable, or the context does not exist. Also if a context applies
-                while a variable for endpoints or credentials is set.
+            ValueError: If a variable or a file is unusable, or the context does not exist. Also if a variable for
+                endpoints or credentials is set while `KV_CONTEXT` or `kv-client context use` selects a context.
         """
         endpoints, options = parse_environment(overrides)
         return cls(endpoints, values=values, **options)
@@ -257,6 +263,9 @@ class Client(Blocking[AsyncClient[V]]):
     def endpoints(self) -> tuple[str, ...]:
         """The servers' addresses, as `host:port`. They change only if the client has the option `refresh_members`."""
         return self._inner.endpoints
+
+    def __repr__(self) -> str:
+        return describe_client(self, self.endpoints, self.prefix)
 
     def __enter__(self) -> Self:
         return self

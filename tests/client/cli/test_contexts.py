@@ -81,7 +81,8 @@ def outcome(monkeypatch):
                     assert click.testing.CliRunner().invoke(admin.cli, arguments).exit_code == ExitCode.USAGE
                 else:
                     with suppress(ValueError):
-                        program()
+                        options = dict(word.removeprefix("--").split("=") for word in words)
+                        program(**options)
             except Connected as connected:
                 return connected.args
             return REFUSED
@@ -121,7 +122,7 @@ def test_every_combination_reaches_one_cluster_with_its_own_credentials_or_is_re
     for selected in ("default", "c", "removed"):
         select(selected)
         for option, has_endpoints, context, endpoints, credentials in itertools.product(
-            (None, "a", "default", "", "unknown") if is_command else (None,),
+            (None, "a", "default", "", "unknown"),
             (False, True) if is_command else (False,),
             (None, "b", "default", "", "unknown"),
             (None, "variable:1", ""),
@@ -171,6 +172,25 @@ def test_arguments_amend_a_context_and_own_endpoints_ignore_it(outcome):
         for create in (lambda: Client("own:1"), lambda: AsyncClient(["own:1"])):
             assert outcome(create, KV_CONTEXT="a") == ("own:1", {})
         assert outcome(lambda: Client.from_url("http://own:1"), KV_CONTEXT="") == ("http://own:1", {})
+
+
+@pytest.mark.parametrize("client_class", [Client, AsyncClient])
+def test_context_argument_can_be_amended_but_not_combined_with_endpoints(outcome, client_class):
+    save("a", "a:1", **settings_of("a"))
+    owners = whole("a") | {"password": "mine"}
+    assert outcome(lambda: client_class(context="a", password="mine"), KV_PASSWORD_FILE="missing") == ("a:1", owners)
+    assert outcome(lambda: client_class(context="a"), KV_PASSWORD_FILE="missing") == ("a:1", whole("a"))
+    assert outcome(lambda: client_class(context="a"), KV_TIMEOUT="not a number") == REFUSED
+    assert outcome(lambda: client_class("own:1", context="a")) == REFUSED
+    assert outcome(lambda: client_class.from_url("http://own:1", context="a")) == REFUSED
+    assert outcome(lambda: client_class("own:1", context="default")) == ("own:1", {})
+
+
+@pytest.mark.parametrize("client_class", [Client, AsyncClient])
+def test_repr_shows_the_endpoints_and_the_prefix_but_no_password(client_class):
+    client = client_class.from_url("http://ada:hunter2@a:1,b:2")
+    assert repr(client) == f"<{client_class.__name__} endpoints='a:1,b:2'>"
+    assert repr(client.namespace("shop/")).endswith("Namespace endpoints='a:1,b:2' prefix=b'shop/'>")
 
 
 @pytest.mark.parametrize(
@@ -404,22 +424,44 @@ def test_child_reaches_the_same_cluster(cluster, command, source):
 @pytest.mark.e2e
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("selected", "variables", "added"),
+    ("selected", "variables"),
     [
-        ("default", {}, {}),
-        ("other", {}, {"KV_CONTEXT": "default"}),
-        ("other", {"KV_CONTEXT": "other"}, {}),
-        ("other", {"KV_ENDPOINTS": "other:1", "KV_USER": "other", "KV_PASSWORD": "secret"}, {}),
+        ("default", {}),
+        ("other", {}),
+        ("other", {"KV_CONTEXT": "other"}),
+        ("other", {"KV_ENDPOINTS": "other:1", "KV_USER": "other", "KV_PASSWORD": "secret"}),
     ],
 )
-def test_child_gets_neither_endpoints_nor_credentials_from_options(cli, cluster, selected, variables, added):
+def test_child_gets_neither_endpoints_nor_credentials_from_options(cli, cluster, selected, variables):
     cli.ok("--context=prod", "put", "app/k", "v")
     select(selected)
     cli.environment = variables | {"KV_TIMEOUT": str(WAIT_S)}
     Path("password").write_text("secret")
     options = ["--endpoints", cluster.endpoint(1), "--user=ada", "--password-file=password"]
     lines = cli.run_process(*options, "exec", "--prefix=app", "--", "env").out.decode().splitlines()
-    assert dict(line.split("=", 1) for line in lines if line.startswith("KV_")) == cli.environment | added
+    inherited = dict(line.split("=", 1) for line in lines if line.startswith("KV_"))
+    assert inherited == cli.environment | {"KV_CONTEXT": "default"}
+
+
+@pytest.mark.e2e
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("options", "variables"),
+    [([], {}), (["--context=default"], {"KV_CONTEXT": "other"}), (["--endpoints={}"], {"KV_CONTEXT": "other"})],
+)
+def test_child_follows_no_context_if_its_parent_used_none(cli, cluster, options, variables):
+    program = (
+        "import os\n"
+        "from kvclient import Client, _contexts\n"
+        "with _contexts.editing_contexts() as file: file.selected = 'other'\n"
+        "del os.environ['KV_ENDPOINTS']\n"
+        "print(*Client().endpoints)"
+    )
+    select("default")
+    cli.environment = variables | {"KV_ENDPOINTS": cluster.endpoint(1), "KV_TIMEOUT": str(WAIT_S)}
+    options = [option.format(cluster.endpoint(1)) for option in options]
+    result = cli.run_process(*options, "lock", "x", "--", sys.executable, "-c", program)
+    assert (read_contexts().selected, result.out.decode().strip()) == ("other", DEFAULT_ENDPOINT)
 
 
 @pytest.mark.parametrize("option", ["--user=app:secret", "--cert=app.crt"])

@@ -164,7 +164,11 @@ class DataDirectory:
         its writes are lost.
         """
         try:
-            lock_status, *_ = map(os.stat, self._open_files + others)
+            lock_status = os.stat(self._open_files[0])
+            for path in self._open_files[1:] + others:
+                # On a recent Linux, `stat` on the WAL makes its next sync about a third slower, and `access` does not.
+                if not os.access(path, os.F_OK):
+                    os.stat(path)  # raises the reason
         # Report only a missing file. Any other error, such as a failing disk, needs no report here, because it also
         # makes the node's writes fail.
         except OSError as error:

@@ -311,7 +311,8 @@ def _list_by_node(values: Mapping[int, str]) -> str:
 
 def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
     if node.error:
-        yield Finding(node.error, "check that the node runs, its address, and the TLS and user options")
+        remedy = "unless the error says what to do, check that the node runs, its address, and the TLS and user options"
+        yield Finding(node.error, remedy)
         return
     if not node.leader:
         yield Finding("it has no leader", "start a majority of the voters, and check the peer ports")

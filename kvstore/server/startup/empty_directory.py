@@ -70,6 +70,8 @@ def describe_empty_directory(config: ServerConfig) -> str:
     marker = directory / INIT_MARKER
     if not config.may_bootstrap:
         advice = f"To let this node join its cluster without data, create the file {marker}"
+        if not config.replace:
+            advice += ". If this node is a member that has lost its data, set --replace first"
     else:
         if config.auto_join:
             advice = "If this node's cluster exists, the node joins it as soon as another node in --peers answers"

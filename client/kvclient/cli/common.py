@@ -47,11 +47,7 @@ SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + 
 
 _STDERR_FD: Final = 2
 _OTHER_NAMES_FOR_ENDPOINTS: Final = ("--server", "--servers", "--host", "--port", "--address", "--url", "--endpoint")
-
-# The commands that never write, by the last word of their names: "list" stands for `user list`, `lease list` and so on.
-_READING_COMMANDS: Final = frozenset(
-    {"get", "ls", "list", "watch", "export", "history", "diff", "status", "timetolive", "usage", "hashkv", "callers"}
-)
+_MAY_WRITE: Final = "kvclient.may_write"  # a key of click's `Context.meta`, which all nested contexts share
 
 
 class ExitCode(enum.IntEnum):
@@ -112,8 +108,11 @@ class Settings:
         """A phrase that identifies the cluster in a confirmation prompt, such as " in the context prod"."""
         return self.credentials.in_context or f" at {self.endpoints}"
 
-    def connect(self, *, spreads: bool = False) -> Client:
+    def connect(self, *, writes: bool, spreads: bool = False) -> Client:
         """Create a client that is closed when the command ends.
+
+        `writes` says whether the command may change anything in the cluster. If such a command cannot print its output,
+        it exits with `ExitCode.UNKNOWN_OUTCOME` instead of `ExitCode.FAILED`.
 
         With `spreads`, the endpoints are tried in random order. That spreads the load of commands that run on many
         machines, such as `watch`.
@@ -126,7 +125,10 @@ class Settings:
         client = self.credentials.connect(Client, self.endpoints, timeout=timeout_s, shuffle_endpoints=spreads)
         client._inner._context.is_transient = True  # noqa: SLF001
         denials.note_command()
-        return click.get_current_context().with_resource(client)
+        ctx = click.get_current_context()
+        if writes:
+            ctx.meta[_MAY_WRITE] = True
+        return ctx.with_resource(client)
 
     def connection_options(self) -> str:
         """Return the shell-quoted options with which another command can reach this cluster. They include no password.
@@ -258,20 +260,9 @@ class ErrorHandlingGroup(SectionedGroup):
         except OSError as error:  # commands handle input errors themselves, so this is an output error
             _silence(sys.stdout)
             text = f"cannot write to standard output: {error.strerror}"
-            if _may_have_written():
+            if ctx.meta.get(_MAY_WRITE):
                 fail(ExitCode.UNKNOWN_OUTCOME, f"{text}; the change may have been applied, so check before you retry")
             fail(ExitCode.FAILED, text)
-
-
-def _may_have_written() -> bool:
-    """Return whether the running command may have changed data.
-
-    That is the case once it has created a client, unless it is a read-only command or a dry run.
-    """
-    command = denials.connected_command()
-    if command is None or command.params.get("dry_run"):
-        return False
-    return command.command.name not in _READING_COMMANDS
 
 
 def _explain_unknown_option(error: click.NoSuchOption) -> str:

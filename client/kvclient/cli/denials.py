@@ -26,11 +26,6 @@ def note_command() -> None:
     ctx.meta[_COMMAND] = ctx
 
 
-def connected_command() -> click.Context | None:
-    """Return the context that `note_command` saved when the command connected, or None if it has not connected."""
-    return click.get_current_context().meta.get(_COMMAND)
-
-
 def note_keys(keys: Iterable[tuple[bytes, bool]]) -> None:
     """Remember a request's keys, as pairs of (key, is_prefix), for a command whose arguments do not show them."""
     click.get_current_context().meta[_KEYS] = list(dict.fromkeys(keys))
@@ -38,7 +33,8 @@ def note_keys(keys: Iterable[tuple[bytes, bool]]) -> None:
 
 def describe(credentials: CredentialOptions) -> str:
     """Return a message that says which user was denied which command and keys, and how to look up the permissions."""
-    ctx = connected_command() or click.get_current_context()
+    ctx = click.get_current_context()
+    ctx = ctx.meta.get(_COMMAND, ctx)
     keys = ctx.meta.get(_KEYS) or _keys_in_arguments(ctx)
     target = f" on {_describe_keys(keys)}" if keys else ""
     name = (credentials.user or "").partition(":")[0]

@@ -378,9 +378,9 @@ def rewrite_after_check(monkeypatch, file: Path, content: bytes) -> None:
     """Replace the content of `file` when the import connects, which is between its two readings of the file."""
     connect = Settings.connect
 
-    def rewrite_and_connect(settings):
+    def rewrite_and_connect(settings, **options):
         file.write_bytes(content)
-        return connect(settings)
+        return connect(settings, **options)
 
     monkeypatch.setattr(Settings, "connect", rewrite_and_connect)
 

@@ -52,7 +52,31 @@ WRITES = [
     "alarm disarm -o json",
     "bench put --duration 0.05 --inflight 1",
 ]
-READS = ["get k", "ls", "export", "history k", "diff k --since 1", "status", "member list", "rollback k --dry-run"]
+READS = [
+    "get k",
+    "ls",
+    "export",
+    "history k",
+    "diff k --since 1",
+    "watch k --rev 1",
+    "rollback k --dry-run",
+    "import keys.jsonl --dry-run",
+    "txn read.txt",
+    "locks -o json",
+    "elect --listen chief",
+    "group list web -o json",
+    "lease list",
+    "lease timetolive a",
+    "user list -o json",
+    "role list -o json",
+    "auth status",
+    "status",
+    "member list",
+    "alarm list -o json",
+    "usage",
+    "hashkv",
+    "callers",
+]
 
 
 @pytest.mark.long
@@ -70,6 +94,7 @@ def test_exit_code_tells_whether_a_command_may_have_written(monkeypatch, tmp_pat
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("VISUAL", "echo 4 >")
     (tmp_path / "txn.txt").write_text("\nput k 5\n")
+    (tmp_path / "read.txt").write_text("mod(k) > 0\n\nget k\n")
     (tmp_path / "keys.jsonl").write_text('{"key": "k", "value": "6"}')
     with InProcessCluster(nodes=1) as cluster, Client(cluster.endpoints, timeout=WAIT_S) as client:
         client.put("k", "0")

@@ -72,7 +72,7 @@ def add_user(settings: Settings, name: str, *, no_password: bool) -> None:
       kv-client user add web < password.txt
       kv-client user add --no-password backup
     """
-    client = settings.connect()
+    client = settings.connect(writes=True)
     password = None
     # With --no-password, NAME is not split: it is a certificate's common name, which may contain a colon.
     if not no_password:
@@ -92,7 +92,7 @@ def delete_user(settings: Settings, name: str) -> None:
     Example:
       kv-client user delete web
     """
-    settings.connect().auth.delete_user(name)
+    settings.connect(writes=True).auth.delete_user(name)
     render.print_ok(settings.output)
 
 
@@ -108,7 +108,7 @@ def change_password(settings: Settings, name: str) -> None:
     Example:
       kv-client user passwd web
     """
-    settings.connect().auth.change_password(name, _read_new_password(name))
+    settings.connect(writes=True).auth.change_password(name, _read_new_password(name))
     render.print_ok(settings.output)
 
 
@@ -121,7 +121,7 @@ def list_users(settings: Settings) -> None:
     Example:
       kv-client user list
     """
-    render.print_names("users", settings.connect().auth.users(), settings.output)
+    render.print_names("users", settings.connect(writes=False).auth.users(), settings.output)
 
 
 @user.command(name="get")
@@ -134,7 +134,7 @@ def get_user(settings: Settings, name: str) -> None:
     Example:
       kv-client user get web
     """
-    render.print_names("roles", settings.connect().auth.user_roles(name), settings.output)
+    render.print_names("roles", settings.connect(writes=False).auth.user_roles(name), settings.output)
 
 
 @user.command(name="grant-role")
@@ -148,7 +148,7 @@ def grant_role(settings: Settings, name: str, role: str) -> None:
     Example:
       kv-client user grant-role web shop
     """
-    settings.connect().auth.grant_role(name, role)
+    settings.connect(writes=True).auth.grant_role(name, role)
     render.print_ok(settings.output)
 
 
@@ -163,7 +163,7 @@ def revoke_role(settings: Settings, name: str, role: str) -> None:
     Example:
       kv-client user revoke-role web shop
     """
-    settings.connect().auth.revoke_role(name, role)
+    settings.connect(writes=True).auth.revoke_role(name, role)
     render.print_ok(settings.output)
 
 
@@ -188,7 +188,7 @@ def add_role(settings: Settings, name: str) -> None:
     Example:
       kv-client role add shop
     """
-    settings.connect().auth.add_role(name)
+    settings.connect(writes=True).auth.add_role(name)
     render.print_ok(settings.output)
 
 
@@ -202,7 +202,7 @@ def delete_role(settings: Settings, name: str) -> None:
     Example:
       kv-client role delete shop
     """
-    settings.connect().auth.delete_role(name)
+    settings.connect(writes=True).auth.delete_role(name)
     render.print_ok(settings.output)
 
 
@@ -215,7 +215,7 @@ def list_roles(settings: Settings) -> None:
     Example:
       kv-client role list
     """
-    render.print_names("roles", settings.connect().auth.roles(), settings.output)
+    render.print_names("roles", settings.connect(writes=False).auth.roles(), settings.output)
 
 
 @role.command(name="get")
@@ -228,7 +228,7 @@ def get_role(settings: Settings, name: str) -> None:
     Example:
       kv-client role get shop
     """
-    render.print_permissions(settings.connect().auth.role_permissions(name), settings.output)
+    render.print_permissions(settings.connect(writes=False).auth.role_permissions(name), settings.output)
 
 
 @role.command(name="grant-permission")
@@ -266,7 +266,7 @@ def grant_permission(
         check_prefix(key, allows_all=allows_all)
     elif not key:
         raise click.UsageError("KEY is empty; for all keys, use --prefix '' --all")
-    client = settings.connect()
+    client = settings.connect(writes=True)
     withdrawn = _find_withdrawn(client, name, access, permission_range(key, range_end, prefix=prefix))
     client.auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
 
@@ -314,7 +314,7 @@ def revoke_permission(
       kv-client role revoke-permission shop --prefix shop/
     """
     range_end = _range_end(end, prefix=prefix, from_key=from_key)
-    settings.connect().auth.revoke_permission(name, key, prefix=prefix, range_end=range_end)
+    settings.connect(writes=True).auth.revoke_permission(name, key, prefix=prefix, range_end=range_end)
     render.print_ok(settings.output)
 
 
@@ -339,7 +339,7 @@ def enable(settings: Settings) -> None:
     Example:
       kv-client auth enable
     """
-    client = settings.connect()
+    client = settings.connect(writes=True)
     preparations = []
     if "root" in client.auth.users() and "root" not in client.auth.user_roles("root"):
         if "root" not in client.auth.roles():
@@ -358,7 +358,7 @@ def disable(settings: Settings) -> None:
     Example:
       kv-client --user root auth disable
     """
-    settings.connect().auth.disable()
+    settings.connect(writes=True).auth.disable()
     render.print_ok(settings.output)
 
 
@@ -371,4 +371,4 @@ def status(settings: Settings) -> None:
     Example:
       kv-client auth status
     """
-    render.print_auth_status(settings.connect().auth.status(), settings.output)
+    render.print_auth_status(settings.connect(writes=False).auth.status(), settings.output)

@@ -215,7 +215,7 @@ def bench(
       kv-client bench put --inflight 256
       kv-client -o json bench mixed --conns 4 --value-size 1024 --duration 30
     """
-    settings.connect()  # called only so that any password prompt comes before the progress bars
+    settings.connect(writes=True)  # called only so that any password prompt comes before the progress bars
     workload = Workload(
         kind=kind,
         conns=conns,

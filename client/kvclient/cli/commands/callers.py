@@ -37,7 +37,7 @@ def callers(settings: Settings, *, sort: str, seconds: float) -> None:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 callers
       kv-client -o json callers --sort memory
     """
-    maintenance = settings.connect().maintenance
+    maintenance = settings.connect(writes=False).maintenance
     before = maintenance.callers()
     started_at = time.monotonic()
     time.sleep(seconds)

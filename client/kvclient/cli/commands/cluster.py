@@ -25,7 +25,7 @@ def status(settings: Settings) -> None:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 status
       kv-client -o json status
     """
-    statuses = settings.connect().status()
+    statuses = settings.connect(writes=False).status()
     render.print_statuses(statuses, settings.output)
     fail_on_errors(settings.explain(status.error) for status in statuses if status.error is not None)
 
@@ -58,7 +58,7 @@ def list_members(settings: Settings) -> None:
       kv-client member list
       kv-client -o json member list
     """
-    members = settings.connect().members(serializable=True)
+    members = settings.connect(writes=False).members(serializable=True)
     render.print_members(members, settings.output, settings.connection_options())
 
 
@@ -81,7 +81,7 @@ def add(settings: Settings, peer_address: str, *, member_id: int | None, learner
     Example:
       kv-client member add 10.0.0.4:2380
     """
-    added = settings.connect().cluster.add_member(peer_address, learner=learner, member_id=member_id or 0)
+    added = settings.connect(writes=True).cluster.add_member(peer_address, learner=learner, member_id=member_id or 0)
     render.print_added_member(added, settings.output)
 
 
@@ -97,7 +97,7 @@ def promote(settings: Settings, member_id: int) -> None:
     Example:
       kv-client member promote 4
     """
-    settings.connect().cluster.promote_member(member_id)
+    settings.connect(writes=True).cluster.promote_member(member_id)
     render.print_ok(settings.output)
 
 
@@ -114,7 +114,7 @@ def update(settings: Settings, member_id: int, peer_address: str) -> None:
     Example:
       kv-client member update 4 10.0.1.4:2380
     """
-    settings.connect().cluster.update_member(member_id, peer_address)
+    settings.connect(writes=True).cluster.update_member(member_id, peer_address)
     render.print_ok(settings.output)
 
 
@@ -130,7 +130,7 @@ def remove(settings: Settings, member_id: int) -> None:
     Example:
       kv-client member remove 4
     """
-    settings.connect().cluster.remove_member(member_id)
+    settings.connect(writes=True).cluster.remove_member(member_id)
     render.print_ok(settings.output)
 
 
@@ -147,4 +147,4 @@ def finalize_upgrade(settings: Settings) -> None:
     Example:
       kv-client finalize-upgrade
     """
-    render.print_cluster_version(settings.connect().cluster.finalize_upgrade(), settings.output)
+    render.print_cluster_version(settings.connect(writes=True).cluster.finalize_upgrade(), settings.output)

@@ -48,7 +48,7 @@ def cas(settings: Settings, key: bytes, values: tuple[bytes, ...], *, absent: bo
     old = None if absent else values[0]
     new = values[-1]
 
-    result, previous_kv = _swap(settings.connect(), key, old, new, keeps_lease=keep_ttl)
+    result, previous_kv = _swap(settings.connect(writes=True), key, old, new, keeps_lease=keep_ttl)
     render.print_cas(result, settings.output)
     if not result.succeeded:
         if previous_kv is None:
@@ -105,7 +105,7 @@ def edit(settings: Settings, key: bytes) -> None:
     """
     if not key:
         raise click.UsageError("KEY is empty")
-    client = settings.connect()
+    client = settings.connect(writes=True)
     current = client.get(key)
     old = b"" if current is None else current.value
 

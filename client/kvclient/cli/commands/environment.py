@@ -95,7 +95,7 @@ def exec_(
     folders = [to_folder(path) for path in prefix]
     denials.note_keys((folder, True) for folder in folders)
     to_name = partial(_variable_name, separator=separator, keep_names=keep_names)
-    with settings.connect() as client:
+    with settings.connect(writes=False) as client:
         variables = _read_variables(client, folders, to_name, allow_empty=allow_empty)
 
     try:

@@ -151,7 +151,7 @@ def export(
     with (
         # Turn SIGTERM and SIGHUP into exceptions, so that the unfinished temporary file is removed.
         interrupt_on_termination() if can_handle_signals else nullcontext(),
-        closing(_scan(settings.connect(), prefix, rev)) as kvs,
+        closing(_scan(settings.connect(writes=False), prefix, rev)) as kvs,
     ):
         if file_format == "jsonl":
             _export_lines(kvs, prefix, file)
@@ -464,7 +464,8 @@ def _import_at_once(
     """Plan the whole import, show the plan, ask before deleting any key, and commit."""
     if not folder and not prune:
         denials.note_keys((key, False) for key in values)
-    put = partial(settings.connect().put_many, values, prune=folder if prune else None, atomic=not in_steps)
+    client = settings.connect(writes=not dry_run)
+    put = partial(client.put_many, values, prune=folder if prune else None, atomic=not in_steps)
     plan = put(dry_run=True)
     if is_tree and _only_deletes_filled_mappings(plan, values):
         plan = replace(plan, differences=())
@@ -529,7 +530,7 @@ def _import_stream(
     settings: Settings, pairs: Iterator[tuple[bytes, bytes]], count: int, *, dry_run: bool, show_values: bool
 ) -> "_Tally":
     """Import the `count` keys and values in `pairs`, a few thousand at a time, so that memory use is bounded."""
-    client = settings.connect()
+    client = settings.connect(writes=not dry_run)
     tally = _Tally()
     with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
         task = progress.add_task("import", total=count, note="")

@@ -65,7 +65,7 @@ def join(
     """
     if member_id and "/" in member_id:
         raise click.UsageError(f"--id {member_id!r} contains '/', which separates the names of nested groups")
-    named_group = settings.connect(spreads=not keep_endpoint_order).group(name, ttl)
+    named_group = settings.connect(writes=True, spreads=not keep_endpoint_order).group(name, ttl)
     exit_code = 0
     with until_interrupted(), interrupt_on_termination():
         with named_group.join(data, member_id=member_id) as member:
@@ -97,7 +97,7 @@ def list_(settings: Settings, name: bytes, *, watch: bool, keep_endpoint_order: 
     Example:
       kv-client group list web
     """
-    named_group = settings.connect(spreads=watch and not keep_endpoint_order).group(name)
+    named_group = settings.connect(writes=False, spreads=watch and not keep_endpoint_order).group(name)
     with until_interrupted():
         listings = named_group.watch() if watch else [named_group.members()]
         for index, members in enumerate(listings):

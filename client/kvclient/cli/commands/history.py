@@ -94,7 +94,7 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
       kv-client -o table history --prefix app/ --since 2h
     """
     key = _select(key, prefix=prefix)
-    client = settings.connect()
+    client = settings.connect(writes=False)
     if since is not None:
         _warn_if_compacted(client, key, since)
 
@@ -158,7 +158,7 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
       kv-client -o json diff --prefix app/ --since 17 --until 20
     """
     key = _select(key, prefix=prefix)
-    client = settings.connect()
+    client = settings.connect(writes=False)
     try:
         result = client.diff(key, since, until, prefix=prefix)
     except Compacted as error:
@@ -240,7 +240,7 @@ def rollback(
     if to is not None and changes:
         raise click.UsageError("--to and --change are mutually exclusive")
 
-    client = settings.connect()
+    client = settings.connect(writes=not dry_run)
     roll_back = partial(client.rollback, key, prefix=prefix, changes=changes, atomic=not in_steps)
     try:
         plan = roll_back(to, dry_run=True)

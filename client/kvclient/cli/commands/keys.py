@@ -38,7 +38,7 @@ from kvclient.cli.processes.coalescing import run_after_changes
 from kvclient.cli.processes.runner import EnvironmentTooLarge, interrupt_on_termination, run_command
 from kvclient.model.keys import to_bytes
 from kvclient.model.results import Event
-from kvclient.model.transaction import Comparison, Delete, Get, Operation
+from kvclient.model.transaction import Comparison, Delete, Get, Operation, Put
 
 
 @click.command()
@@ -68,7 +68,7 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
         value = _read_input(None if sys.stdin is None else sys.stdin.buffer)
         if not value:
             raise click.UsageError("standard input is empty, so nothing was written; for an empty value, pass ''")
-    result = settings.connect().put(key, value, lease=lease_id, ttl=ttl)
+    result = settings.connect(writes=True).put(key, value, lease=lease_id, ttl=ttl)
     render.print_ok(settings.output, revision=result.revision)
 
 
@@ -115,7 +115,7 @@ def get(
             "--raw prints one value, so it cannot be combined with --prefix, --keys-only, -o json or -o table"
         )
 
-    client = settings.connect()
+    client = settings.connect(writes=False)
     if prefix:
         result = client.get(key, prefix=True, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
     else:
@@ -164,7 +164,7 @@ def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) ->
     """
     if prefix:
         check_prefix(key, allows_all=allows_all)
-    result = settings.connect().delete(key, prefix=prefix)
+    result = settings.connect(writes=True).delete(key, prefix=prefix)
     render.print_delete(result, settings.output)
 
     # `rollback --prefix app` would restore only app/, so print the command that restores all deleted keys.
@@ -220,7 +220,8 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
             check_prefix(to_bytes(part.key), allows_all=allows_all)
 
     denials.note_keys((to_bytes(part.key), isinstance(part, Get | Delete) and part.prefix) for part in parts)
-    transaction = settings.connect().txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
+    client = settings.connect(writes=any(isinstance(part, Put | Delete) for part in parts))
+    transaction = client.txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
     render.print_txn(transaction.commit(), settings.output)
 
 
@@ -291,7 +292,7 @@ def watch(
     if not prefix and (hint := prefix_hint(key)):
         print_error(f"warning: watching only the key {preview(key)}{hint}")
 
-    client = settings.connect(spreads=not keep_endpoint_order)
+    client = settings.connect(writes=False, spreads=not keep_endpoint_order)
     if coalesce:
         with until_interrupted(), interrupt_on_termination():
             run_after_changes(client, key, command, prefix=prefix)
@@ -359,7 +360,7 @@ def incr(settings: Settings, key: bytes, by: int, ttl: int | None) -> None:
       kv-client incr --by -5 stock/pencils
       kv-client incr --ttl 60 requests/ada
     """
-    render.print_number("value", settings.connect().incr(key, by, ttl=ttl), settings.output)
+    render.print_number("value", settings.connect(writes=True).incr(key, by, ttl=ttl), settings.output)
 
 
 def _read_input(file: BinaryIO | None) -> bytes:

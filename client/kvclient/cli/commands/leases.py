@@ -95,7 +95,7 @@ def grant(settings: Settings, ttl: int) -> None:
     Example:
       kv-client lease grant 30
     """
-    render.print_grant(settings.connect().grant_lease(ttl), settings.output)
+    render.print_grant(settings.connect(writes=True).grant_lease(ttl), settings.output)
 
 
 @lease.command()
@@ -108,7 +108,7 @@ def revoke(settings: Settings, lease_id: int) -> None:
     Example:
       kv-client lease revoke 694d8a1f0c3e
     """
-    render.print_ok(settings.output, revision=settings.connect().revoke_lease(lease_id))
+    render.print_ok(settings.output, revision=settings.connect(writes=True).revoke_lease(lease_id))
 
 
 @lease.command()
@@ -124,7 +124,7 @@ def timetolive(settings: Settings, lease_id: int, *, keys: bool) -> None:
     Example:
       kv-client lease timetolive 694d8a1f0c3e --keys
     """
-    status = settings.connect().get_lease(lease_id, keys=keys)
+    status = settings.connect(writes=False).get_lease(lease_id, keys=keys)
     if status is None:
         fail(ExitCode.NEGATIVE_RESULT, f"lease not found: {lease_id:x}")
     render.print_time_to_live(status, settings.output)
@@ -139,7 +139,7 @@ def list_(settings: Settings) -> None:
     Example:
       kv-client lease list
     """
-    render.print_lease_ids(settings.connect().list_leases(), settings.output)
+    render.print_lease_ids(settings.connect(writes=False).list_leases(), settings.output)
 
 
 @lease.command(name="keep-alive")
@@ -157,7 +157,7 @@ def keep_alive(settings: Settings, lease_id: int, *, once: bool) -> None:
       kv-client lease keep-alive --once 694d8a1f0c3e
     """
     timeout_s = settings.timeout_s
-    client = settings.connect()
+    client = settings.connect(writes=True)
     with until_interrupted():
         while ttl_s := client.renew_lease(lease_id, timeout=timeout_s):
             if once:
@@ -219,7 +219,7 @@ def lock(
       kv-client lock --wait 0 backup -- \\
         sh -c 'tar c data | upload --token "$KV_FENCING_TOKEN"'
     """
-    client = settings.connect()
+    client = settings.connect(writes=True)
     with until_interrupted(), interrupt_on_termination():
         with ExitStack() as stack:
 
@@ -271,7 +271,7 @@ def elect(
     is_candidate = value is not None
     if listen == is_candidate:
         raise click.UsageError("elect takes NAME VALUE, or --listen NAME")
-    client = settings.connect()
+    client = settings.connect(writes=is_candidate)
     with until_interrupted(), interrupt_on_termination():
         election = client.election(name, ttl)
         if value is not None:

@@ -42,7 +42,7 @@ def ls(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
       kv-client get --prefix app/ --keys-only    # all levels
     """
     folder = choose_folder(folder, prefix)
-    client = settings.connect()
+    client = settings.connect(writes=False)
     prefix = folder.removesuffix(b"/") + b"/" if folder else b""
     names = _list_folder(client, prefix)
     first_name = next(names, None)

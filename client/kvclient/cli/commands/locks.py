@@ -43,7 +43,7 @@ def locks(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
     folder = choose_folder(folder, prefix)
     prefix = folder.removesuffix(b"/") + b"/" if folder else b""
     denials.note_keys([(prefix, True)])
-    client = settings.connect()
+    client = settings.connect(writes=False)
     queues, unreadable = client._run(_read_queues(client._inner._connections, prefix))  # noqa: SLF001
     for name in unreadable:
         print_error(f"warning: left out {preview(name)}, since you may not read all of its keys")

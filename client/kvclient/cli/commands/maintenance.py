@@ -48,7 +48,7 @@ def compaction(settings: Settings, revision: Moment, *, physical: bool) -> None:
     Example:
       kv-client compaction 1000
     """
-    settings.connect().maintenance.compact(revision, physical=physical)
+    settings.connect(writes=True).maintenance.compact(revision, physical=physical)
     render.print_ok(settings.output)
 
 
@@ -77,7 +77,7 @@ def usage(settings: Settings, folder: bytes, *, prefix: bytes | None, limit: int
     """
     prefix = choose_folder(folder, prefix)
     try:
-        largest_first = settings.connect().maintenance.usage(prefix)
+        largest_first = settings.connect(writes=False).maintenance.usage(prefix)
     except DeadlineExceeded as error:
         fail(ExitCode.FAILED, settings.explain(error) + _advise_on_timeout(settings, error))
     render.print_usage(largest_first[:limit], settings.output)
@@ -102,7 +102,7 @@ def list_(settings: Settings) -> None:
     Example:
       kv-client alarm list
     """
-    render.print_alarms(settings.connect().maintenance.alarms(), settings.output)
+    render.print_alarms(settings.connect(writes=False).maintenance.alarms(), settings.output)
 
 
 @alarm.command()
@@ -114,7 +114,7 @@ def disarm(settings: Settings) -> None:
     Example:
       kv-client alarm disarm
     """
-    client = settings.connect()
+    client = settings.connect(writes=True)
     alarms = client.maintenance.alarms()
     run_writes(settings, [partial(client.maintenance.disarm, item) for item in alarms])
     render.print_alarms(alarms, settings.output)
@@ -139,7 +139,7 @@ def hashkv(settings: Settings, *, rev: Moment) -> None:
     Example:
       kv-client --endpoints 10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379 hashkv
     """
-    maintenance = settings.connect().maintenance
+    maintenance = settings.connect(writes=False).maintenance
     for _ in range(_HASH_ATTEMPTS):
         hashes = maintenance.hash_kv(rev)
         answers = {(item.compact_revision, item.hash) for item in hashes if item.error is None}
@@ -172,5 +172,5 @@ def move_leader(settings: Settings, member_id: int) -> None:
     Example:
       kv-client --endpoints db1:2379,db2:2379,db3:2379 move-leader 2
     """
-    settings.connect().maintenance.move_leader(member_id)
+    settings.connect(writes=True).maintenance.move_leader(member_id)
     render.print_ok(settings.output)

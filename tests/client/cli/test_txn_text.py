@@ -1,7 +1,7 @@
 """The parser for the input of `kv-client txn`."""
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from kvclient import Compare, Delete, Get, Put
 from kvclient.cli.commands.txn_text import TxnSyntaxError, parse_transaction
@@ -29,6 +29,20 @@ def test_blocks_may_be_empty_or_omitted():
     assert parse(b"\n\nget k\n\n\n\n") == ([], [], [Get("k")])
 
 
+@given(st.integers(0, 2**63 - 1))
+@example(0x10)  # has no letter
+@example(0x694DA2E2CE506203)
+def test_lease_id_is_hexadecimal(lease_id):
+    for text in (b'lease(k) = "%x"' % lease_id, b"lease(k) = %016X" % lease_id):
+        assert parse(text) == ([Compare.lease("k") == lease_id], [], [])
+
+
+@pytest.mark.parametrize("operand", [b"7587900042196836867", b"8000000000000000", b'""', b"g"])
+def test_lease_id_that_is_not_a_hexadecimal_int64_is_refused(operand):
+    with pytest.raises(TxnSyntaxError):
+        parse(b"lease(k) = " + operand)
+
+
 def test_comments_and_whitespace_are_ignored():
     assert parse(b"# a comment\r\n  version(k) = 0\r\n\t\r\n  # then\r\n  put k v\r\n") == (
         [Compare.absent("k")],
@@ -49,7 +63,7 @@ def test_comments_and_whitespace_are_ignored():
         (b"create(k) != 2", Compare.create("k") != 2),
         (b'mod(k) < "3"', Compare.mod("k") < 3),
         (b"mod(k) > -9223372036854775807", Compare.mod("k") > -(2**63 - 1)),
-        (b"lease(k) > 9223372036854775807", Compare.lease("k") > 2**63 - 1),
+        (b"lease(k) > 7fffffffffffffff", Compare.lease("k") > 2**63 - 1),
         (b"value(\xff) = \xfe", Compare.value(b"\xff") == b"\xfe"),
     ],
 )

@@ -189,7 +189,8 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
 
     \b
     Comparisons:  value("K") = "V"    with = != < >; false if K is absent
-                  mod("K") > 3        also version, create, lease; 0 if absent
+                  mod("K") > 3        also version, create; 0 if absent
+                  lease("K") = 694d   a hexadecimal lease id; 0 if none
     Operations:   put K V
                   get K               or: get --prefix K
                   del K               or: del --prefix K

@@ -107,16 +107,20 @@ def _parse_comparison(line_number: int, line: str) -> Comparison:
     relation = match["relation"]
     (key,) = _split_words(line_number, match["key"])
     (operand,) = _split_words(line_number, match["operand"])
-    is_numeric = target != "value"
-    if is_numeric and not _is_int64(operand):
-        raise TxnSyntaxError(f"line {line_number}: {target} must be compared with a number, not with {operand!r}")
-    field = getattr(Compare, target)(key)
-    comparison: Comparison = _RELATIONS[relation](field, int(operand) if is_numeric else to_bytes(operand))
+    expected = to_bytes(operand) if target == "value" else _parse_number(line_number, target, operand)
+    comparison: Comparison = _RELATIONS[relation](getattr(Compare, target)(key), expected)
     return comparison
 
 
-def _is_int64(text: str) -> bool:
-    return re.fullmatch(r"-?[0-9]{1,19}", text) is not None and abs(int(text)) <= INT64_MAX
+def _parse_number(line_number: int, target: str, text: str) -> int:
+    """Parse the operand of a comparison. A lease id is hexadecimal, as in etcdctl, and other numbers are decimal."""
+    if target == "lease":
+        pattern, base, form = r"-?[0-9a-fA-F]{1,16}", 16, "a hexadecimal id, as `lease grant` prints it"
+    else:
+        pattern, base, form = r"-?[0-9]{1,19}", 10, "a number"
+    if not re.fullmatch(pattern, text) or abs(int(text, base)) > INT64_MAX:
+        raise TxnSyntaxError(f"line {line_number}: {target} must be compared with {form}, not with {text!r}")
+    return int(text, base)
 
 
 def _parse_operation(line_number: int, line: str) -> Operation:

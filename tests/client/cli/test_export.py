@@ -47,6 +47,34 @@ def undo(cli, output: str) -> None:
     assert cli("rollback", "--yes", *shlex.split(output.partition("kv-client rollback")[2])).code == 0
 
 
+ETCDCTL_HEADER = {"cluster_id": 14841639068965178418, "member_id": 10276657743932975437, "revision": 2, "raft_term": 2}
+ETCDCTL_KV = {"key": "aw==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "dg=="}
+
+
+def test_output_of_get_is_not_imported(cli, client):
+    client.put("k", "v")
+    outputs = [json.loads(cli("get", "--prefix", prefix, "-o", "json").out) for prefix in ("k", "absent")]
+    outputs += [{"header": ETCDCTL_HEADER, "kvs": [ETCDCTL_KV], "count": 1}, {"header": ETCDCTL_HEADER}]
+    for output, indent in itertools.product(outputs, (None, 2)):
+        text = json.dumps(output, indent=indent, sort_keys=bool(indent))
+        Path("keys.json").write_text(text)
+        ways = ["keys.json", "keys.json --prefix app/ --prune --yes", "--format yaml"] + ([] if indent else ["-"])
+        for arguments in ways:
+            result = cli("import", *arguments.split(), stdin=text.encode())
+            assert result.code == ExitCode.USAGE
+            assert "kv-client export" in error_line(result.err)
+    assert contents(client) == {"k": "v"}
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"header": {"revision": 2}}, {"header": "a", "kvs": []}, {"header": {"revision": 2}, "kvs": [], "port": 80}],
+)
+def test_settings_that_resemble_the_output_of_get_are_imported(cli, client, settings):
+    cli.ok("import", "--format", "json", stdin=json.dumps(settings).encode())
+    assert contents(client)
+
+
 def test_export_import_round_trip(cli, client, tmp_path):
     client.put("user/1", "Ada ☃\n")
     client.put(b"user/\xff", b"\0\xfe")

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from kvclient.cli.common import preview
 from kvclient.cli.formats.editor import Editor
 from kvclient.cli.formats.layers import Layer, folders_of, merge_layers, merge_trees, update_last_layer
-from kvclient.cli.formats.lines import INCOMPLETE_LINE, encode_line, parse_lines
+from kvclient.cli.formats.lines import INCOMPLETE_LINE, encode_line, parse_lines, refuse_output_of_get
 from kvclient.cli.formats.parsers import parse_env, parse_json, parse_toml
 from kvclient.cli.formats.tree import Document, FormatError, Table, describe, flatten, leaves
 from kvclient.cli.formats.yaml_syntax import parse_yaml, warn_of_ambiguous_lists
@@ -86,6 +86,9 @@ def read_layer(data: bytes, file_format: str, prefix: bytes, *, document: int | 
     """
     with _limited_nesting():
         parsed = _parse(_decode(data), file_format, document)
+        header = parsed.table.entries.get("header")
+        if header is not None and isinstance(header.value, Table):
+            refuse_output_of_get(parsed.table.entries, header.value.entries)
         values = flatten(parsed.table, prefix)
         warnings = (*parsed.warnings, *warn_of_ambiguous_lists(parsed.table))
         return Layer(values, warnings, parsed.table)

@@ -8,7 +8,7 @@ Each line has one key and its value. Bytes that are not UTF-8 go into a field wi
 
 import base64
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Final
 
 from kvclient.cli.common import preview
@@ -33,11 +33,14 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
     for number, line in enumerate(lines, start=1):
         if not line.strip():
             continue
+        document = None
         try:
             document = json.loads(line.rstrip())
             key = _decode_field(document, "key")
             value = _decode_field(document, "value")
         except (ValueError, TypeError, RecursionError) as error:
+            if isinstance(document, dict) and isinstance(document.get("header"), dict):
+                refuse_output_of_get(document, document["header"])
             reason = describe_json_error(error) if isinstance(error, json.JSONDecodeError) else error
             hint = "; if this is not JSON Lines, pass --format" if number == 1 else ""
             raise FormatError(f"line {number}: {reason}{hint}") from None
@@ -49,6 +52,20 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
                 "so --prefix is not added to them"
             )
         yield key, value
+
+
+def refuse_output_of_get(names: Collection[str], header_names: Collection[str]) -> None:
+    """Raise `FormatError` for a document that `kv-client get -o json` or `etcdctl get -w json` has printed.
+
+    `names` are the document's fields, and `header_names` are the fields of its `header`.
+    """
+    has_only_its_fields = set(names) <= {"header", "kvs", "more", "count"} and "revision" in header_names
+    # etcdctl leaves out `kvs` if it finds no key, but its header always has a `cluster_id`.
+    if has_only_its_fields and ("kvs" in names or "cluster_id" in header_names):
+        raise FormatError(
+            "this is the JSON output of a `get` command, which cannot be imported; "
+            "save the keys with `kv-client export PREFIX FILE` instead, which also works with etcd"
+        )
 
 
 def _decode_field(document: Any, name: str) -> bytes:

@@ -99,8 +99,8 @@ class Manifest(NamedTuple):
 
 
 def read_retention_s(location: Location) -> float | None:
-    """Return the archive's retention, or None if `retention.json` is missing or damaged."""
-    with suppress(ValueError, TypeError, KeyError):
+    """Return the archive's retention, or None if `retention.json` is missing or damaged, or may not be read."""
+    with suppress(ValueError, TypeError, KeyError, StorageRefused):
         keep_s = json.loads(location.read(RETENTION) or b"")["keep_s"]
         if type(keep_s) in (int, float) and keep_s >= 0:
             return float(keep_s)

@@ -812,7 +812,7 @@ class Archiver(Collector):
     def _prune(self) -> None:
         if self._keep_s is None:
             raise AdminError(
-                f"{self._location.url} has no record of its retention, so nothing is deleted; "
+                f"{self._location.url} has no readable record of its retention, so nothing is deleted; "
                 "restart the archiver with --keep-hours"
             )
         report = self.report

@@ -15,9 +15,10 @@ import pytest
 from kvclient import Client, PermissionDenied, Unavailable
 from kvclient.errors import AuthenticationFailed, Code
 
-from kvstore.admin.archive import MANIFEST, Manifest
+from kvstore.admin.archive import MANIFEST, RETENTION, Manifest, read_retention_s
 from kvstore.admin.archiver import Archiver
 from kvstore.admin.errors import AdminError
+from kvstore.admin.object_store import StorageRefused
 from kvstore.net.ports import free_base_port
 from tests.admin.archives import Rig, rigged
 from tests.admin.test_slow_storage import started
@@ -85,6 +86,32 @@ def test_only_the_flag_shortens_the_retention(once, directory, caplog, accident)
     assert ("--keep-hours" in caplog.text) == accident.startswith("others")
     assert once("--keep-hours=24") == 3
     assert once(days=2) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("keep_s", [None, 24 * 3600])
+def test_unreadable_retention_counts_as_damaged(rig, monkeypatch, keep_s):
+    rig.start(keep_s=3600)
+    rig.step()
+    stored = rig.storage.read(RETENTION)
+    refusals = []
+
+    def read(name):
+        """Refuse the stored file until it is replaced, as S3 does with an object in Glacier."""
+        content = rig.storage.read(name)
+        if content == stored:
+            refusals.append(name)
+            raise StorageRefused("InvalidObjectState")
+        return content
+
+    monkeypatch.setattr(rig.location, "read", read)
+    rig.start(keep_s=keep_s)
+    assert refusals
+    revision = rig.client.put("k", "a").revision
+    rig.archiver.follow()
+    assert rig.restore(revision)[1] == {"k": "a"}
+    assert ("prune" in rig.archiver.reconcile().due) == (keep_s is None)
+    assert read_retention_s(rig.storage) == (keep_s or 3600)
 
 
 @pytest.mark.slow

@@ -123,13 +123,18 @@ def _connection_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
-    """Refuse a destination that is empty, is a malformed URL, or looks like an endpoint (a click callback).
+    """Refuse a destination that is empty, is a malformed or web URL, or looks like an endpoint (a click callback).
 
     If the user forgets the destination, click takes the last endpoint as the destination. Without this check, the
     command would write to a file with a name such as `db1:2379`.
     """
     if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
         raise click.BadParameter(f"{destination} looks like an endpoint; add a destination after it")
+    if re.search(r"(^|::)https?://", str(destination)):  # fsspec chains protocols with ::
+        raise click.BadParameter(
+            f"cannot write to {hide_secrets(str(destination))}, because a web server may report success without "
+            "storing anything; give a local path, or a URL of object storage such as s3://bucket/name"
+        )
     try:
         check_url(str(destination))
     except AdminError as error:

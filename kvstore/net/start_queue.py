@@ -9,7 +9,8 @@ would cause two problems:
   time. After a stall of 0.1 s with 300 connections waiting, that can take 30 s, and the client could lose a lease
   meanwhile.
 
-So a new connection starts only when few other new connections are waiting in the scheduler.
+So a new connection starts only when few other new connections are waiting in the scheduler. The queue starts its
+connections in batches. If the node has time to spare after it has served one batch, the next batch starts at once.
 
 The kernel's backlog cannot serve as the queue, because it has a single order for all callers. A caller that kept its
 new connections busy would keep all other callers out. In this queue, hosts take turns, and no connection waits for more
@@ -32,7 +33,10 @@ because they all count as one host. This limit is below the usual timeout of a c
 still succeeds.
 """
 _SET_UP_S: Final = 0.01  # A connection no longer counts as new once it has used this much of the node's time.
-_POLL_S: Final = 0.01
+_POLL_S: Final = 0.01  # the time between two batches while the node is busy
+# A connection needs several event loop passes to read its first request and begin to serve it. Only after these passes
+# does the scheduler show whether a batch has made the node busy.
+_SET_UP_PASSES: Final = 8
 
 
 class StartQueue:
@@ -51,9 +55,8 @@ class StartQueue:
         if not self._queues and self._count_room() > 0:
             self._newest.append(account)
             return
-        loop = asyncio.get_running_loop()
-        turn = self._queues.setdefault(account.host, {})[account] = loop.create_future()
-        self._poll = self._poll or loop.call_later(_POLL_S, self._start_next)
+        turn = self._queues.setdefault(account.host, {})[account] = asyncio.get_running_loop().create_future()
+        self._poll = self._poll or self._schedule_next()
         await asyncio.wait([turn], timeout=WAIT_MAX_S)
         self.release(account)
 
@@ -82,4 +85,26 @@ class StartQueue:
             if self._queues:
                 queue = next(iter(self._queues.values()))
                 self.release(next(iter(queue)))
-        self._poll = asyncio.get_running_loop().call_later(_POLL_S, self._start_next) if self._queues else None
+        self._poll = self._schedule_next() if self._queues else None
+
+    def _schedule_next(self) -> asyncio.TimerHandle:
+        """Start the next batch after `_POLL_S`, or earlier if the node has time to spare."""
+        loop = asyncio.get_running_loop()
+        poll = loop.call_later(_POLL_S, self._start_next)
+        loop.call_soon(self._start_early, poll, 0)
+        return poll
+
+    def _start_early(self, poll: asyncio.TimerHandle, calm_passes: int) -> None:
+        """Start the batch that `poll` waits for, once the scheduler has been uncontended for `_SET_UP_PASSES` in a row.
+
+        The timer alone would start at most 1,600 connections a second, however idle the node is. If connections arrived
+        faster than that, the queue would never become empty again.
+        """
+        if poll is not self._poll:  # the timer has fired
+            return
+        calm_passes = 0 if self._scheduler.is_contended else calm_passes + 1
+        if calm_passes < _SET_UP_PASSES:
+            asyncio.get_running_loop().call_soon(self._start_early, poll, calm_passes)
+        else:
+            poll.cancel()
+            self._start_next()

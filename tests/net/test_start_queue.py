@@ -108,6 +108,21 @@ async def test_flood_of_busy_new_connections_keeps_nobody_out(host: int, wait_ma
         assert await time_call(port.connect(host=host), [0]) < wait_max_s
 
 
+async def test_queue_that_a_stall_has_caused_drains_although_cheap_connections_keep_coming():
+    """2,500 connections a second keep the node busy for five eighths of the time."""
+
+    async def call_once(number: int) -> float:
+        await asyncio.sleep(number / 2500)
+        work_ms = 60 if number == 100 else int(number % 4 == 0)
+        with port.connect(host=0) as sock:
+            return await time_call(sock, [work_ms])
+
+    async with serving(limit=10_000) as port:
+        waits_s = await asyncio.gather(*map(call_once, range(1500)))
+    assert max(waits_s[101:400]) > 0.02  # the stall has delayed other connections
+    assert max(waits_s[-250:]) < 0.01
+
+
 async def test_connection_that_is_evicted_from_the_queue_is_closed_at_once():
     async with serving(limit=100) as port:
         descriptors = len(os.listdir("/proc/self/fd"))

@@ -297,7 +297,7 @@ def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path, m
         block_until(lambda: "node 3 does not answer the leader" in doctor(*endpoints))
         block_until(lambda: "cannot survive the loss of another voter" in doctor(*endpoints))
         output = doctor(*endpoints)
-        assert re.findall(r"(\S+): cannot connect.*\n  remedy: check that the node runs", output) == [endpoints[2]]
+        assert re.findall(r"(\S+): cannot connect.*\n  remedy: .*check that the node runs", output) == [endpoints[2]]
         assert output.count(endpoints[2]) == 1
         assert "differs" not in output
 

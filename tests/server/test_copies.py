@@ -9,7 +9,9 @@ from pathlib import Path
 import pytest
 
 from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.types import STORAGE_ID_BYTES
 from kvstore.peers.transport.confirmation import PERSISTENT_S
+from kvstore.replica.membership.changes import Join
 from tests.virtual.copies import ClonedCluster
 from tests.waiting import until
 
@@ -172,3 +174,22 @@ async def test_copy_of_a_replaced_directory_does_not_evict_the_successor(tmp_pat
         await asyncio.sleep(30)
         assert list(cluster.copy_dir(3).glob("acceptor.db.damaged*")), "the copy has not tried to join"
         assert successor in cluster.node(1).configuration().voters
+
+
+async def test_replaced_directory_returns_at_the_address_where_it_answers(tmp_path: Path) -> None:
+    """The old disk is attached to the successor's machine, but its database still has the member's old address."""
+    async with running(tmp_path) as cluster:
+        await cluster.terminate(3)
+        peers = f"1={cluster.peer_address(1)},2={cluster.peer_address(2)},3={cluster.copy_address(3)}"
+        await cluster.client(1).cluster.update_member(3, cluster.copy_address(3))
+        change = Join(node_id=3, address=cluster.copy_address(3), storage_id=bytes(STORAGE_ID_BYTES), replace=True)
+        assert (await cluster.node(1).change_members(change)).refusal is None
+        cluster.node_dir(3).rename(cluster.copy_dir(3))
+        with closing(SqliteAcceptorLog.open(cluster.copy_dir(3), node_id=3)) as log:
+            log.store_configuration(cluster.node(1).configuration())
+
+        cluster.start_copy(3, auto_join=True, peers=peers)
+
+        async with cluster.copy_client(3, timeout=60) as client:
+            assert (await client.get("key")).value == b"value"
+        assert cluster.copy_address(3) in cluster.node(1).configuration().addresses.values()

@@ -205,3 +205,13 @@ async def test_majority_that_has_replaced_itself_waits_for_a_hidden_directory(tm
         cluster.start(2)
         await asyncio.sleep(10)
         await assert_serving(cluster, 1, 2, 3)
+
+
+async def test_empty_file_is_no_data(tmp_path: Path) -> None:
+    """A slow copy into the directory begins with such a file."""
+    async with running(tmp_path, nodes=1, require_init=True) as cluster:
+        await unmount(cluster, 1)
+        (cluster.node_dir(1) / "acceptor.db").touch()
+        await asyncio.sleep(10)
+        with pytest.raises(KvError, match="has no data"):
+            await cluster.client(timeout=2).put("key", "lost")

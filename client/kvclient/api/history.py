@@ -65,7 +65,7 @@ Moment: TypeAlias = int | datetime | timedelta | str
 
 - An `int` is a revision.
 - A `datetime` is a point in time. Without a time zone, it is taken as local time. A local time that
-  daylight saving repeats or skips raises `ValueError`.
+  daylight saving repeats or skips raises `ValueError`, unless its `fold` is 1.
 - A `timedelta` means that long ago, according to the cluster's clock.
 - A `str` is any of these as text, such as `"42"`, `"2025-01-31T12:00Z"` or `"15m"`. See `parse_moment`.
 """
@@ -111,8 +111,9 @@ def _parse_duration_or_time(text: str) -> timedelta | datetime:
 
 def _to_utc(time: datetime) -> datetime:
     """Convert a time to UTC. Raise `ValueError` if it has no zone, and daylight saving repeats or skips that time."""
-    if time.tzinfo is None:
-        # `fold` chooses between the UTC offsets from before and after a change of the local clocks.
+    # `fold` chooses between the UTC offsets from before and after a change of the local clocks. A `fold` of 1 is such a
+    # choice, but 0 is also the default, and so may not have been chosen.
+    if time.tzinfo is None and not time.fold:
         before, after = (time.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
         if before != after:
             choices = (time.replace(tzinfo=timezone(time - utc.replace(tzinfo=None))) for utc in (before, after))

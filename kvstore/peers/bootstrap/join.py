@@ -17,6 +17,7 @@ acceptor, so the promises that it has lost belong to an id that never votes agai
 """
 
 import asyncio
+import dataclasses
 import itertools
 import logging
 from collections.abc import Awaitable, Callable, Sequence
@@ -319,6 +320,11 @@ def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | 
         message = _describe_wrong_cluster(stored=request.cluster_id, reached=cluster.cluster_id)
         refusal = Refusal(RefusalReason.WRONG_CLUSTER, message)
     elif len(join.storage_id) == STORAGE_ID_BYTES and 0 < join.node_id <= NODE_ID_MAX:
+        member = member_to_call_back(request, cluster.configuration)
+        if member is not None and cluster.configuration.storage_ids[member] != join.storage_id:
+            # The sender may take this member's place only if it answers at the member's address, so keep that address.
+            # The address in the request can be outdated, for example if it comes from the database of an old disk.
+            return dataclasses.replace(join, address=cluster.configuration.addresses[member])
         return join
     elif request.HasField("join"):
         refusal = Refusal(

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from prometheus_client import CollectorRegistry
 
-from kvstore.acceptor_log.directory import INIT_MARKER, RESTORE_MARKER, holds_log, holds_store, translate_os_errors
+from kvstore.acceptor_log.directory import DATA_FILES, INIT_MARKER, RESTORE_MARKER, holds_log, translate_os_errors
 from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.acceptor_log.opening import is_log_unused
 from kvstore.peers.transport.connector import Connector
@@ -88,8 +88,10 @@ def _needs_init(directory: Path) -> bool:
         # in such a directory.
         if (directory / INIT_MARKER).exists() or describe_missing_data(directory) is not None:
             return False
-        # An unused log is not data. It is left by a node that started here, but never became a member.
-        return not holds_store(directory) or is_log_unused(directory)
+        # A file of zero bytes is not data, and neither is an unused log. An unused log is left by a node that started
+        # here, but never became a member.
+        paths = (directory / name for name in DATA_FILES)
+        return not any(path.exists() and path.stat().st_size for path in paths) or is_log_unused(directory)
 
 
 def _is_being_restored(directory: Path) -> bool:

@@ -386,6 +386,7 @@ def test_local_time_in_the_hour_of_a_daylight_saving_change_is_refused(client, d
         assert abs(second - first) == timedelta(hours=1)
         with pytest.raises(ValueError, match=r"\+02:00"):
             client.revision_at(datetime.fromisoformat(text))
+    assert client.revision_at(datetime.fromisoformat(f"{day}T02:30").replace(fold=1))
     assert parse_moment(f"{day}T03:00") - parse_moment(f"{day}T01:59") in (timedelta(minutes=1), timedelta(minutes=121))
 
 

@@ -146,11 +146,11 @@ class TooExpensive(ResourceExhausted):
 
 
 class PlanConflict(RequestRejected):
-    """Keys changed after `rollback` or `put_many` had planned its writes, so it wrote nothing."""
+    """A `rollback` or `put_many` wrote nothing, because keys changed after it had planned its writes."""
 
 
 class PlanTooLarge(RequestRejected):
-    """The writes of `rollback` or `put_many` do not fit in one transaction, so it wrote nothing."""
+    """A `rollback` or `put_many` wrote nothing, because its writes do not fit in one transaction."""
 
 
 class PermissionDenied(RequestRejected):

@@ -29,7 +29,7 @@ class ClientOptions(TypedDict, total=False):
 
     context: str | None  # the name of settings that `kv-client context add` has saved
     timeout: Duration | None
-    exactly_once: bool  # whether to retry writes in a session, a kvstore extension
+    exactly_once: bool  # whether to use a session (a kvstore extension), in which writes can be retried safely
     refresh_members: Duration | None  # seconds between updates of the endpoints from the member list
     shuffle_endpoints: bool  # False tries the endpoints in the given order
     ca_cert: str | os.PathLike[str] | None
@@ -81,7 +81,8 @@ def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], 
     """Return the endpoints and options in the environment. See `Client.from_env`."""
     context = choose_context(overrides.get("context"), option_name=_CONTEXT_ARGUMENT)
     overrides = overrides.copy()
-    overrides.pop("context", None)  # a client refuses a context together with the endpoints that are returned here
+    # This function returns endpoints, and a client refuses to be given both endpoints and a context.
+    overrides.pop("context", None)
     if context is not None:
         options = _parse(dict(os.environ), _TIMEOUT_VARIABLE, overrides)
         return context.endpoints, options | _parse_context(context, overrides) | overrides

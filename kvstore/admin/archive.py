@@ -103,7 +103,7 @@ class Manifest(NamedTuple):
 
 
 def read_retention_s(location: Location) -> float | None:
-    """Return the archive's retention, or None if `retention.json` is missing or damaged, or may not be read."""
+    """Return the archive's retention, or None if `retention.json` is missing, is damaged or access is refused."""
     with suppress(ValueError, TypeError, KeyError, StorageRefused):
         keep_s = json.loads(location.read(RETENTION) or b"")["keep_s"]
         if type(keep_s) in (int, float) and keep_s >= 0:
@@ -144,7 +144,7 @@ class File(NamedTuple):
 
     @property
     def moment(self) -> str:
-        """The revision and the time at the file's end, for messages."""
+        """The revision and time that this file reaches, as text for messages."""
         return f"revision {self.revision} ({format_time(self.time_ms)})"
 
     def digest(self, content: bytes) -> bytes:
@@ -319,9 +319,10 @@ def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]
 
 
 def _revision_before_clock_was_set_back(files: list[File], time_ms: int, *, now_ms: int) -> int | None:
-    """If the times of the segments pass `time_ms` and later fall back, return the revision before they first pass it.
+    """Detect from the segments' times that the clock passed `time_ms`, and was later set back to it or earlier.
 
-    Otherwise return None. Times after `now_ms` are ignored, because they come from a clock that was ahead.
+    Return the last revision before the clock first passed `time_ms`, or None if the clock was not set back in this way.
+    Times after `now_ms` are ignored, because they come from a clock that was ahead.
     """
     segments = [file for file in files if file.kind != "base"]
     revision = None
@@ -336,7 +337,7 @@ def _revision_before_clock_was_set_back(files: list[File], time_ms: int, *, now_
 
 
 class AmbiguousTime(AdminError):
-    """A wrong clock has made the time to restore ambiguous. The time may mean any revision up to `latest`."""
+    """Because a clock was wrong, the requested time matches several revisions. `latest` is the last of them."""
 
     def __init__(self, earliest: int, latest: int) -> None:
         super().__init__(describe_ambiguous_time(earliest, latest))
@@ -492,8 +493,8 @@ class Archive:
     def _check_history(self, base: File, store: Store) -> None:
         """Raise `UnusableBackup` if `base`, which is loaded in `store`, is from another history than the segments.
 
-        A base contains no cluster id, so its timeline is compared with the timeline of the nearest intact segment.
-        Segments before the base are tried first.
+        The base's timeline is compared with the timeline of the nearest intact segment. Segments before the base are
+        tried first.
         """
         segments = (file for file in self._files if file.kind != "base")
         for file in sorted(segments, key=lambda file: (file.end > base.end, abs(file.end - base.end))):
@@ -545,10 +546,11 @@ class Archive:
             raise OutdatedData(location.describe(base.name)) from None
 
     def _refuse_ambiguous_time(self, time_ms: int, store: Store) -> None:
-        """Raise `AmbiguousTime` if `store`, which was restored to a Unix time, may hold writes from after that time."""
+        """Raise `AmbiguousTime` if `store`, which was restored as of `time_ms`, may hold later writes."""
         now_ms = max(_unix_ms(datetime.now(UTC)), self._manifest.time_ms)
         earliest = finish(store.earliest_revision_in_steps(time_ms, now_ms=now_ms))
-        # The store's stamps give the exact revision, unless a compaction has discarded them. The file names remain.
+        # The stamps in the store give the exact value of `earliest`, but a compaction may have discarded them. In that
+        # case, fall back on the times in the archive's file names.
         if earliest is None or earliest < store.compacted_revision:
             earliest = _revision_before_clock_was_set_back(self._files, time_ms, now_ms=now_ms) or earliest
         if earliest is not None and earliest < store.revision:
@@ -719,9 +721,9 @@ def _entries_up_to(batch: CommandBatch, store: Store, revision: int) -> Iterator
         if len(entry.put_batch.keys) > revision - store.revision:
             yield from takewhile(is_early, split_entry(entry))
         elif entry.update_leases.expire:
-            # An entry that expires several leases can create several revisions, and the target may be one of them. So
-            # pass the leases as an iterator that stops once the store reaches `revision`. The entry cannot be split
-            # into one entry per lease instead: applying an entry records its author, so more entries would give a
+            # An entry that expires several leases can create several revisions, and `revision` may be one of them. So
+            # pass the leases as an iterator that stops once the store reaches `revision`. Splitting the entry into one
+            # entry per lease would not work: applying an entry records its author, so more entries would give a
             # different state hash.
             command = _StandIn(entry.update_leases, expire=takewhile(is_early, entry.update_leases.expire))
             yield cast("Entry", _StandIn(entry, update_leases=command))

@@ -80,11 +80,11 @@ _PRESENT: Final = 2**63
 _NEW_ARCHIVE_KEEP_S: Final = 48 * 3600.0
 _DENIALS: Final = (Unauthenticated, PermissionDenied)  # the errors that are not retried, because retrying cannot help
 
-# The bounds of the pause between two reconciliations.
+# The shortest and longest pause between two runs of `reconcile`, which checks the archive's files.
 _RECONCILE_MIN_S = 5.0
 _RECONCILE_MAX_S = 60.0
-# The bounds of the exponential backoff with which a job (a base, pruning or a drill) is repeated if it is still due
-# after an attempt.
+# If a job (taking a base, pruning or a trial restore) is still due after an attempt, it is repeated with exponential
+# backoff. These are the shortest and longest pause.
 _RETRY_MIN_S = 5.0
 _RETRY_MAX_S = 900.0
 
@@ -254,8 +254,8 @@ class Archiver(Collector):
 
         def claim_and_follow() -> bool:
             if not self._has_claim:
-                # Read from the cluster first. If the cluster is unreachable, this raises, and `claim` does not access
-                # the storage in vain at every retry.
+                # Read from the cluster before calling `claim`. If the cluster is unreachable, the read raises, which
+                # saves a useless access to the storage at every retry.
                 self._read_log(_PRESENT)
                 self.claim(stop)
             return self.follow()
@@ -348,10 +348,10 @@ class Archiver(Collector):
             return True
         if not stored.is_cut_off:
             return False
-        # If the cluster has one node, this archiver may be reading from a clone of that node, and must not take over
-        # from the original's archiver. (To clone the node, an operator stops it, which is what cuts off its archiver.)
-        # A clone cannot be told apart from the original after a restart. So with one node, take over only if the node
-        # has not restarted, which is the case if its term is still the term that is recorded in the archive.
+        # If the cluster has one node, this archiver may be reading from a clone of that node. It must then not take
+        # over from the original node's archiver, which was cut off when the operator stopped the node to clone it. A
+        # clone looks exactly like the original node after a restart. So with one node, take over only if the node has
+        # not restarted, that is, if its term still equals the term that is recorded in the archive.
         has_same_leader = self._tip is not None and self._tip.page.header.raft_term == term
         return has_same_leader or len(self._client.members()) > 1
 
@@ -413,10 +413,10 @@ class Archiver(Collector):
                     self._location.delete(name)
 
     def _find_tip(self, manifest: Manifest) -> _Tip | None:
-        """Return the end of the archived log, according to the newest intact file other than a base, or None.
+        """Return where the archived log ends, or None if no intact file shows that. Bases are not considered.
 
-        Recent files are listed first. Listing a large archive is slow, and meanwhile the cluster could truncate the
-        slots that must be copied next.
+        This method looks among the recent files before it lists the whole archive. Listing a large archive is slow, and
+        meanwhile the cluster could truncate the slots that must be copied next.
         """
         recent_slots = {max(manifest.end - count, 0) for count in _RECENT_SLOTS}
         for first_slot in sorted(recent_slots | {0}, reverse=True):
@@ -430,7 +430,9 @@ class Archiver(Collector):
         return None
 
     def _wait_for_takeover(self, stored: Manifest, stop: Event, pending: Location) -> None:
-        """Copy the log to `pending` until the owner gives up its claim, or has been silent for `takeover_s`.
+        """Wait until the archive's owner gives up its claim, or has not written the manifest for `takeover_s`.
+
+        Meanwhile, copy the log to `pending`.
 
         Raises:
             AdminError: If the owner is still writing the manifest, or `stop` is set.
@@ -516,7 +518,7 @@ class Archiver(Collector):
             raise AdminError("the archiver is stopping")
 
     def _read_log(self, first_slot: int) -> LogReadResponse:
-        """Return a log page, or raise `AdminError` unless the cluster's history includes everything copied so far."""
+        """Return a page of the log. Raise `AdminError` if the cluster's history lacks anything already archived."""
         # Save `_tip` and `_manifest`, which say how far the log has been archived, before calling the cluster. The call
         # is linearizable, so its response covers everything that was archived before the call. But another thread may
         # archive more during the call, and the newer values could wrongly seem to be ahead of the cluster.
@@ -537,7 +539,7 @@ class Archiver(Collector):
     # Following the log
 
     def follow(self) -> bool:
-        """Write the next segment, if there are new slots. Return whether it reaches the end of the log."""
+        """Write the next segment, if there are new slots. Return whether the archive has caught up with the log."""
         try:
             tip = self._tip = self._copy_log(self._write_as_owner)
         except KvError:
@@ -582,9 +584,9 @@ class Archiver(Collector):
         if end >= page.applied_end:
             file = File(first, end, page.header.revision, page.time_ms, "log")
         else:
-            # A segment is normally named with the revision and time of the node's last response (`page`). Those values
-            # describe the end of the cluster's log, which this segment does not reach. So use the previous file's
-            # revision, as a lower bound, and the newest timestamp that has been copied.
+            # This segment stops short of the end of the cluster's log. The revision and time in `page` describe that
+            # end, so they cannot go into the segment's name. Instead, use the previous file's revision, as a lower
+            # bound, and the newest timestamp that has been copied.
             time_ms = max(last.time_ms, *map(batch_time_ms, segment.values))
             file = File(first, end, last.revision, time_ms, "log")
         write(file.name, _encode(file, segment))
@@ -682,7 +684,7 @@ class Archiver(Collector):
         bases = list(new_bases)
         if report.span and report.is_whole:
             bases += report.span.bases
-        # A base with a time in the future counts as recent only if it is barely ahead of the cluster's clock.
+        # A base whose time is ahead of the cluster's clock by `CLOCK_TOLERANCE_MS` or more does not count as recent.
         has_recent_base = any(-CLOCK_TOLERANCE_MS < now_ms - base.time_ms < self._base_interval_ms for base in bases)
         since_drill_ms = abs(now_ms - self._manifest.drill_ms)
         due = {
@@ -818,8 +820,8 @@ class Archiver(Collector):
         base = report.oldest_kept
         if base is None:
             return
-        # Verify the oldest base to keep once more before deleting anything. Afterwards, the period from this base to
-        # the next can be restored only from this base.
+        # Before deleting anything, verify `base` again. It is the oldest base that will remain, so no other base will
+        # be able to restore the period between it and the next base.
         verdict = self._judge(self._read_log(_PRESENT), base, None)
         if verdict.problem:
             self._read_again([base])
@@ -881,7 +883,8 @@ def _encode(file: File, segment: LogReadResponse) -> bytes:
 
     As a side effect, shorten the timeline in `segment` to a single entry (a *run*).
     """
-    run = last_run_below(runs_of(segment), file.end)  # the last run is enough to identify the history
+    # A run is an entry of the timeline. The last run is enough to identify the history.
+    run = last_run_below(runs_of(segment), file.end)
     segment.ClearField("runs")
     if run is not None:
         segment.runs.add(first_slot=run.first_slot, digest=run.digest)

@@ -48,7 +48,7 @@ class Finding(NamedTuple):
 
     problem: str
     remedy: str
-    is_about_space: bool = False  # whether a list of the largest prefixes would help
+    is_about_space: bool = False  # whether it would help to show the key prefixes that take the most space
 
 
 @dataclass(slots=True)
@@ -299,7 +299,7 @@ def _compare_state_hashes(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
 
 
 def _is_endpoint_of(member: Member, node: NodeReport) -> bool:
-    """Return whether the report `node` is about `member`. Match by id, or by address if the report has no id."""
+    """Return whether `node`, a report, describes `member`. Match by id, or by address if the report has no id."""
     if node.member_id:
         return node.member_id == member.member_id
     return any(url.endswith(f"//{node.endpoint}") for url in member.client_urls)

@@ -29,7 +29,7 @@ def require_suitable_sqlite() -> None:
 
 
 def describe_kept_states(data_dir: Path) -> str:
-    """Return a suffix for an error message that lists the state databases that were set aside as damaged, or ""."""
+    """Return text to append to an error message, listing the `state.db.damaged*` files. Return "" if there are none."""
     files = sorted(str(file) for file in data_dir.glob("state.db.damaged*") if not file.name.endswith(("-wal", "-shm")))
     if not files:
         return ""

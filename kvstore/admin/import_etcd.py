@@ -50,8 +50,9 @@ Progress = Callable[[str, int, int], None]
 _ATTEMPTS: Final = 5
 _EVENT_TIMEOUT_S: Final = 60.0
 _PAGE_BYTES: Final = 4 << 20
-# The most keys to request in one page. etcd can limit a page only by its number of keys, so `_pages` derives that
-# number from the sizes in the previous page. This cap bounds the memory in case the next values are much larger.
+# The most keys to request in one page. etcd limits a page by its number of keys, not by bytes, so `_pages` chooses that
+# number from the sizes of the previous page's values. This cap bounds the memory in case the next values are much
+# larger.
 _PAGE_KEYS_MAX: Final = 256
 _FIRST_KEY: Final = b"\0"  # the smallest possible key
 _COLUMNS: Final = ("key", "value", "create_revision", "mod_revision", "version", "lease")

@@ -105,7 +105,10 @@ def _read_rows(log: Path) -> Iterator[LogRow | str]:
 
 
 def _find_row_after_corruption(connection: sqlite3.Connection, last: int) -> LogRow | None:
-    """Scan backwards from the end for the earliest readable row after sequence `last`."""
+    """Return the first readable row after a corrupt range, or None. `last` is the sequence number before that range.
+
+    The scan runs backwards from the end of the log, until it reaches an unreadable row or `last`.
+    """
     earliest_row = None
     sequence = _SEQUENCE_MAX
     with suppress(*SQLITE_READ_ERRORS):

@@ -1,4 +1,4 @@
-"""Keeps a data directory usable by the node's account when an operator changes it as root."""
+"""Keeps a data directory usable by the node's user after an operator has modified its files as root."""
 
 import os
 import stat

@@ -210,8 +210,8 @@ def _create_log(directory: Path, node_id: NodeId, configurations: tuple[ClusterC
             reconfig_delay_slots=DEFAULT_RECONFIG_DELAY_SLOTS,  # slots until a decided membership change takes effect
         )
         log.store_cluster_info(cluster)
-        # The new cluster starts with data that is in no slot of this log. Mark the log as truncated, because a log that
-        # begins at slot 0 would be taken as complete, and a node might try to rebuild the state from it.
+        # The new cluster starts with data that is in no slot of this log. Mark the log as truncated. Otherwise the log
+        # would seem complete, and a node might try to rebuild the state from it.
         log.truncate(first_slot=Slot(1))
 
 

@@ -76,8 +76,8 @@ class RestoreSummary:
 
     revision: int
     keys: int
-    # The first 16 hex digits of the backup's SHA-256. A restore from an archive also replays log slots on the backup.
-    # In that case, the hash is taken over the resulting revision and state hash instead of the backup.
+    # The first 16 hex digits of a SHA-256. Normally it is the SHA-256 of the backup. If log slots from an archive were
+    # replayed on the backup, it is the SHA-256 of the resulting revision and state hash.
     sha256_prefix: str
     state_hash: bytes
 
@@ -180,7 +180,10 @@ def hold_for_restore(data_dir: Path) -> Iterator[None]:
 
 @contextmanager
 def _noting_what_is_left(data_dir: Path) -> Iterator[None]:
-    """Add a note on how to proceed to a restore's exception, unless the directory holds a store or is locked."""
+    """If the block raises, add a note to the exception that tells the operator how to proceed.
+
+    No note is added if the directory holds a store or is locked.
+    """
     try:
         yield
     except Exception as error:
@@ -342,7 +345,10 @@ def _check_cluster_version(store: Store) -> None:
 
 
 def _bump_revision(store: Store, bump_revision: int | None) -> str:
-    """Bump the revision if the operator gave an amount. Return a description of the choice, for nodes to compare."""
+    """Raise the revision by `bump_revision`, unless that is None, and return a description of the option.
+
+    The new cluster's nodes compare these descriptions, to check that they were restored with the same option.
+    """
     if bump_revision is None:
         return "with a revision from the clock"
     bump_max = _REVISION_MAX - store.revision
@@ -377,7 +383,7 @@ def write_backup(state_db: Path, backup: Path, *, cluster_id: int = 0) -> None:
     except OSError:
         if backup.exists():
             raise AdminError(f"{backup} already exists; choose another file") from None
-        partial_backup.rename(backup)  # the file system has no hard links
+        partial_backup.rename(backup)  # `os.link` failed, so assume that the file system does not support hard links.
     partial_backup.unlink(missing_ok=True)
     sync_directory(backup.parent)
 
@@ -459,7 +465,7 @@ def _check_database(connection: sqlite3.Connection) -> None:
     For example, an attacker could craft a file in which many rows point to the same pages. Reading that file would
     yield far more data than the file's size.
     """
-    # Checked here because `Store` would accept an empty file.
+    # Reject an empty database here, because `Store` would accept it.
     if not connection.execute("SELECT 1 FROM sqlite_master").fetchall():
         raise StateCorrupt("it is empty")
     check_untrusted_schema(connection)

@@ -196,8 +196,8 @@ class Bucket:
         try:
             response = _wait(request, TIMEOUT_MIN_S + _TIMEOUT_FACTOR * took_s)
         except TimeoutError:
-            # The storage may only have become slow. Record half the time waited as the request's duration. Multiplied
-            # by `_TIMEOUT_FACTOR` (4), that gives the next attempt about twice as much time.
+            # The storage may be working, but more slowly than before. Record half of the elapsed time as the request's
+            # duration. Multiplied by `_TIMEOUT_FACTOR` (4), that gives the next attempt about twice as much time.
             self._took_s[size_class] = min((time.monotonic() - began) / 2, _TOOK_MAX_S * 2**size_class)
             raise
         self._took_s[size_class] = time.monotonic() - began

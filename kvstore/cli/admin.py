@@ -112,10 +112,10 @@ def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: P
 
 
 def _connection_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the options for credentials to a command, and pass it `endpoints` and `credentials`.
+    """Add the credential options to a command, and call the command with `endpoints` and `credentials`.
 
-    If a saved context (see `kv-client context`) applies, both come from that context. Options on the command line
-    override the context's credentials.
+    If a saved context (see `kv-client context`) applies, both arguments come from that context. Options on the command
+    line override the context's credentials.
     """
 
     @wraps(command)
@@ -131,9 +131,10 @@ def _connection_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
-    """Refuse a destination that is empty, is a malformed or web URL, or looks like an endpoint (a click callback).
+    """Refuse an unusable destination (a click callback).
 
-    If the user forgets the destination, click takes the last endpoint as the destination. Without this check, the
+    A destination is refused if it is empty, is a malformed URL, is an HTTP(S) URL, or looks like an endpoint. The last
+    case arises if the user forgets the destination, because click then takes the last endpoint as the destination. The
     command would write to a file with a name such as `db1:2379`.
     """
     if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
@@ -283,8 +284,8 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
         except KvError as error:
             members = ()
             known_members = _list_members_without_quorum(client, statuses)
-            # Listing the members fails without a quorum, but also with a wrong password or address. So do not advise
-            # the operator to recover from quorum loss.
+            # The cause may be a lost quorum, but it may also be a wrong password or address. So do not advise the
+            # operator to recover from quorum loss.
             remedy = "resolve any findings below, then run this command again"
             findings.append(Finding(f"cannot list the members: {error}", remedy))
         statuses += tuple(find_other_members(statuses, known_members, fetch_statuses=fetch_statuses))

@@ -99,7 +99,7 @@ def up(*, nodes: int, base_port: int, secure: bool, data_dir: Path, server_flags
     for stop_signal in _STOP_SIGNALS:
         signal.signal(stop_signal, signal.default_int_handler)
 
-    # If `start` fails, no nodes must be stopped, because any running nodes may belong to another `kv-cluster up`.
+    # If `start` fails, do not stop any nodes, because the running nodes may belong to another `kv-cluster up`.
     has_started = False
     try:
         with _defer_stop_signals():

@@ -220,7 +220,7 @@ class _InitialCluster:
         return [address for address in self._members.values() if address != own]
 
     def _founder_id(self, directory: Path) -> int:
-        """Return this node's id in a new cluster: the position of its name among the sorted names, from 1."""
+        """Return this node's id in a new cluster. Members are numbered from 1 in the order of their names."""
         has_default_address = f"http://{self._advertised}" == _PEER_URL
         if not self._are_members_given and not has_default_address:
             # The custom peer URL suggests a cluster of several members. Without --initial-cluster, each of them would
@@ -245,8 +245,8 @@ def _ask_for_node_id(directory: Path, own: Address, others: list[Address], peer_
 def _choose_directory(given: Path) -> Path:
     """Return the directory for the node's files: either `given`, or a private subdirectory of it.
 
-    The subdirectory is used if `given` is sticky and writable by all, like /tmp or the top of a tmpfs. In such a
-    directory, any user could create files under the node's file names before the node does.
+    The subdirectory is used if `given` is sticky and writable by all, like /tmp or the top of a tmpfs. In `given`
+    itself, any user could then create a file such as `state.db` before the node does.
     """
     subdirectory = given / INNER_DIRECTORY
     is_shared = os.path.isdir(given) and given.stat().st_mode & _SHARED_MODE == _SHARED_MODE
@@ -255,8 +255,8 @@ def _choose_directory(given: Path) -> Path:
         return subdirectory
     if has_data or os.path.isdir(given / "member"):
         # `given` already holds a store, or etcd's data (in `member`). Using the subdirectory would hide that data, and
-        # the node would start empty. So return `given`, and leave it to the start-up checks to refuse etcd's data, or a
-        # store in a directory that all users can write to.
+        # the node would start empty. So return `given`. The start-up checks then refuse it if it holds etcd's data, or
+        # if all users can write to it.
         return given
     return subdirectory if is_shared else given
 
@@ -447,7 +447,7 @@ for _name in (*IGNORED, *REFUSED):
 
 
 def _pop_ignored_flags(settings: dict[str, Any]) -> dict[str, str]:
-    """Remove the flags that have no effect from `settings`, and return why each given flag is ignored."""
+    """Remove the ignored flags from `settings`. For each that the user gave, return why it is ignored."""
     ignored = {}
     for flag, reason in IGNORED.items():
         value = settings.pop(flag.replace("-", "_"))

@@ -78,7 +78,7 @@ REFUSED: Final = _reason_by_flag(
 If such a flag is given, the node refuses to start, unless the flag's value turns the feature off.
 """
 
-# The endings of the flags that can take a number.
+# A flag whose name has one of these suffixes can take a number.
 _NUMERIC_SUFFIXES: Final = ("-bytes", "-interval", "-duration", "-timeout", "-retention", "-ops", "-ttl")
 _NANOSECOND_SUFFIXES: Final = ("-notify-interval", "-duration")
 _SCIENTIFIC_NOTATION: Final = re.compile(r"\d+(\.\d+)?[eE]\+?\d\d?")

@@ -258,7 +258,7 @@ def _build_config(settings: dict[str, Any]) -> ServerConfig:
     embedded_config = config.data_dir / EMBEDDED_CONFIG
     if os.path.exists(embedded_config):
         owner = embedded_config.stat().st_uid
-        # If this process ran as another user, the store's owner could not open the files that it creates.
+        # Require this process to run as the store's owner. Otherwise it would create files that the owner cannot open.
         if owner != os.geteuid():
             raise ConfigError(f"{config.data_dir} is an embedded store that belongs to user {owner}; run as that user")
     return config

@@ -76,8 +76,8 @@ from kvstore.system.platform import monotonic_clock
 
 CACHE_BYTES_MAX: Final = 32 << 20
 _ENTRY_BYTES: Final = 500  # the memory of an entry apart from its key and value
-# If a read has a longer key or a larger result than these sizes, it is sent to the node. Such a read may exceed one of
-# the node's limits, and must then fail as it would for any other client.
+# A read is sent to the node if its key or its result exceeds these sizes. Such a read may exceed one of the node's
+# limits, and must then fail as it would for any other client.
 _KEY_BYTES_MAX: Final = 1024
 _RESULT_BYTES_MAX: Final = RESPONSE_BYTES_MAX // 2
 _SEARCH_INTERVAL_S: Final = 0.05  # the minimum time between a failed search for the node's table and the next search
@@ -229,7 +229,7 @@ class EmbeddedReads:
         return inherited
 
     def close(self) -> None:
-        """Stop answering reads locally. Later reads take the client's ordinary path, and fail because it is closed."""
+        """Stop answering reads locally. Later reads take the ordinary path, and fail because the client is closed."""
         self._is_closed = True
         self._cache = None
 
@@ -294,7 +294,7 @@ class EmbeddedReads:
             sys.modules["gevent"].sleep(0)
 
     def _current_cache(self) -> _Cache | None:
-        """Return the cache of the table that the node publishes now, if any."""
+        """Return the cache that belongs to the node's current shared table, or None if no such table is available."""
         process.reset_clients_if_forked()
         cache = self._cache
         if cache is None or not cache.table.is_published():
@@ -305,7 +305,10 @@ class EmbeddedReads:
         return cache
 
     def _search(self) -> _Cache | None:
-        """Look for the node's table, and return an empty cache for it or None. Failed searches are rate-limited."""
+        """Look for the node's shared table. Return an empty cache for it, or None if it is not found.
+
+        After a failed search, return None without searching for the next `_SEARCH_INTERVAL_S`.
+        """
         if monotonic_clock() < self._search_at:
             return None
         table = self._node.open_row_table()

@@ -82,20 +82,19 @@ _OWN_FILE: Final = re.compile(
     r"(acceptor\.db|high-water|node\.(log|lock|sock)|state[.-]).*|(owners\.)?lock|embedded\.toml"
     r"|reset-root-password(\.tmp)?"
 )
-# Files that do not make a directory count as holding unrelated data, although they are not in `_OWN_FILE`. A new store
-# may be created in a directory that has these files.
+# Other files that may be present in the directory in which a new store is created. They do not count as unrelated data.
 _EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|init|reserve|audit\.log")
 
 # The `EmbeddedNode` objects in this process that have been opened and not yet released.
 _nodes: set["EmbeddedNode"] = set()
-# This thread lock is held whenever a lock file is opened for a short time. A fork hook acquires it too, so the process
-# cannot fork while such a file is open. Otherwise the child could inherit the file descriptor, and keep the file
-# locked.
+# This thread lock is held during any code that keeps a lock file open only briefly. A fork hook acquires the thread
+# lock too, so the process cannot fork while such a file is open. Otherwise the child could inherit the file descriptor,
+# and keep the file locked.
 _fork_lock = threading.RLock()
 
 
 class EmbeddedNode:
-    """A handle on the node of a directory. Each call of `kvstore.open` creates one, which is a *user* of the node.
+    """A handle on the node of a directory. Each call of `kvstore.open` creates one handle, a *user* of the node.
 
     Entering the context starts or replaces the node if necessary. Then call `wait_started`, and finally `close`. Call
     `__exit__` only if opening fails, because `__exit__` undoes the start.
@@ -118,21 +117,21 @@ class EmbeddedNode:
         self._config = self._directory / EMBEDDED_CONFIG
         self._log = self._directory / "node.log"
 
-        # The `stat` results that identify the directory and the `owners.lock` file that this user has locked.
-        # Comparing them with the current files shows whether either has been replaced.
+        # The `stat` results that identify the directory and the locked `owners.lock` file. Comparing them with the
+        # current files shows whether either has been replaced.
         self._identity: os.stat_result | None = None
         self._lock_identity: os.stat_result | None = None
-        # The file descriptor of `owners.lock`, while this object holds that file lock. The list has at most one item.
-        # The descriptor must be closed only once, even by a finalizer, which cannot safely take a thread lock. A list
-        # solves that, because its `pop` is atomic.
+        # The file descriptor of `owners.lock`, while this object holds that file lock. It is kept in a list of at most
+        # one item, so that it can be taken out with an atomic `pop` and is closed only once. A thread lock would not
+        # do, because a finalizer may close the descriptor, and a finalizer cannot safely take a thread lock.
         self._owner_fds: list[int] = []
         self._is_released = False
 
         # Holds `node.lock`, the lock that gives the right to start or replace the node. If `open` starts a node, the
         # lock is kept until the node has started.
         self._turn = ExitStack()
-        self._child: Process | None = None  # the last node that this user started
-        self._created: list[Path] = []  # the directories that this user created, outermost first
+        self._child: Process | None = None  # the last node that this object started
+        self._created: list[Path] = []  # the directories that this object created, outermost first
         # What the directory was like before this object changed it: whether `owners.lock` existed, and what
         # `embedded.toml` contained. If opening fails, `__exit__` restores both.
         self._had_lock_file = True
@@ -188,9 +187,9 @@ class EmbeddedNode:
 
         def has_started() -> bool:
             nonlocal head
-            # If this call attached to a running node and that node has died since, start a new node. But never start a
-            # node twice. `_start` saves the old contents of `embedded.toml` for `__exit__` to restore, and a second
-            # start would overwrite that copy.
+            # If this `open` attached to a running node and that node has died since, start a new node. If this `open`
+            # has already started a node, do not start another. `_start` saves the old contents of `embedded.toml` for
+            # `__exit__` to restore, and a second start would overwrite that copy.
             if self._child is None:
                 if not self._is_running():
                     self._try_to_start_or_attach()
@@ -215,7 +214,7 @@ class EmbeddedNode:
         self._start_supervising()
 
     def check_connection(self, sock: socket.socket) -> None:
-        """Raise `OSError` unless the node behind `sock` runs under this account and the store is still open."""
+        """Raise `OSError` unless the node behind `sock` runs under this Unix account and the store is still open."""
         _check_peer(sock)
         if self._is_released or self._is_deleted():
             raise OSError(f"the store in {self._directory} was deleted or moved while it was open")
@@ -233,7 +232,7 @@ class EmbeddedNode:
         return open_table(pid, table_name(self._identity), confirm=is_node)
 
     def is_in_place(self) -> bool:
-        """Return whether the path still leads to the store that this user opened, rather than to a replacement."""
+        """Return whether the path still leads to the store that this object opened, rather than to a replacement."""
         with suppress(OSError):
             lock_file = (self._directory / OWNERS_LOCK).lstat()
             return self._lock_identity is not None and os.path.samestat(self._lock_identity, lock_file)
@@ -255,7 +254,7 @@ class EmbeddedNode:
         self._unlock()
 
     def close(self) -> None:
-        """Release the node and, if it has no other user, wait until it has stopped."""
+        """Release the node. If nobody else has the store open, wait until the node has stopped."""
 
         def is_stopped_or_in_use() -> bool:
             with _fork_lock:
@@ -360,7 +359,7 @@ class EmbeddedNode:
         return self._try_to_lock()
 
     def _try_to_lock(self) -> bool:
-        """Lock the current `owners.lock`, replacing any lock that this user holds. Return whether that succeeded."""
+        """Lock the current `owners.lock`, replacing this object's earlier lock. Return whether that succeeded."""
         with ExitStack() as on_failure:
             try:
                 fd = hold_directory(self._directory, blocking=False)
@@ -396,13 +395,13 @@ class EmbeddedNode:
                 os.close(fd)
 
     def _is_lock_file(self, fd: int) -> bool:
-        """Return whether `fd` is still open and refers to the `owners.lock` that this user locked."""
+        """Return whether `fd` is still open and refers to the `owners.lock` that this object locked."""
         with suppress(OSError):
             return self._lock_identity is not None and os.path.samestat(self._lock_identity, os.fstat(fd))
         return False
 
     def _is_deleted(self) -> bool:
-        """Return whether the directory that this user opened has been deleted, moved or emptied."""
+        """Return whether the directory that this object opened has been deleted, moved or emptied."""
         with suppress(FileNotFoundError, NotADirectoryError):
             if self._identity is not None and os.path.samestat(self._identity, self._directory.lstat()):
                 return not any((self._directory / name).exists() for name in _STORE_FILES)
@@ -437,7 +436,7 @@ class EmbeddedNode:
         return self._child is not None and processes.is_alive(self._child)
 
     def _is_listening(self) -> bool:
-        """Return whether a node accepts connections on the socket. If so, check its account and record its pid."""
+        """Return whether a node accepts connections on the socket. If so, check its Unix account and record its pid."""
         with socket.socket(socket.AF_UNIX) as sock:
             sock.setblocking(False)
             if sock.connect_ex(self.endpoint.removeprefix("unix://")):
@@ -449,8 +448,8 @@ class EmbeddedNode:
     def _try_to_take_turn(self, turn: ExitStack) -> bool:
         """Try to lock `node.lock` without waiting, and return whether that succeeded.
 
-        On success, the lock is held until the caller closes `turn`. Closing `turn` also deletes the file. A forked
-        child may have inherited the locked descriptor, but its lock on a deleted file blocks nobody.
+        On success, the lock is held until the caller closes `turn`. Closing `turn` also deletes the file, in case a
+        forked child has inherited the locked descriptor. The child's lock is then on a deleted file, and blocks nobody.
         """
         path = self._directory / "node.lock"
         with ExitStack() as stack, suppress(BlockingIOError, FileNotFoundError):
@@ -542,7 +541,7 @@ class EmbeddedNode:
         with _fork_lock, ExitStack() as stack:
             fd = open_own(self._config, os.O_RDWR | os.O_CREAT)
             stack.callback(os.close, fd)
-            fcntl.flock(fd, fcntl.LOCK_EX)  # blocks only briefly, while another user polls the lock
+            fcntl.flock(fd, fcntl.LOCK_EX)  # blocks only briefly, while another `EmbeddedNode` polls the lock
             self._previous_config = os.pread(fd, 1 << 20, 0)
             os.ftruncate(fd, 0)
             os.pwrite(fd, self._new_config(), 0)
@@ -552,7 +551,7 @@ class EmbeddedNode:
     # Supervising the node
 
     def _start_supervising(self) -> None:
-        """Restart the node whenever it dies, in the background, until `release`."""
+        """Start a thread that restarts the node whenever the node dies. The thread ends after `release`."""
         # Use `_thread` directly. `Thread.start` would wait until the new thread is running, and it is safer not to wait
         # in a process that has just been forked.
         _thread.start_new_thread(self._supervise, (os.getpid(),))
@@ -563,8 +562,8 @@ class EmbeddedNode:
         restart_at = 0.0
         reaped_child: Process | None = None  # the last child that has been reaped
         was_dead = False
-        # Stop if the process has forked. Under gevent, this loop is a greenlet, and so keeps running in a forked child.
-        # That copy must end, because the child starts a new loop in `resume_after_fork`.
+        # Leave the loop in a forked child. Under gevent, this loop is a greenlet, so the child inherits a running copy
+        # of it. That copy must end, because the child starts a new loop in `resume_after_fork`.
         while pid == os.getpid():
             threading.Event().wait(_POLL_INTERVAL_S)
             child = self._child
@@ -573,8 +572,8 @@ class EmbeddedNode:
                 delay_s = self._on_exit(child, last_delay_s=delay_s)
                 restart_at = monotonic_clock() + delay_s
             if self._is_released:
-                # This object no longer uses the node. But if it started the node and other users keep the node running,
-                # keep polling, so that the node's process is reaped when it exits.
+                # This object no longer uses the node, but other clients may keep the node running. If this object
+                # started the node, keep polling, so that the node's process is reaped when it exits.
                 if child is None or child == reaped_child:
                     return
                 continue
@@ -668,12 +667,12 @@ def _find_sockets_directory(earlier_endpoints: str) -> Path:
     for path in map(Path, (*earlier, usual)):
         if _try_to_make_private(path):
             return path
-    # Another account has taken the usual name, but cannot guess a random name.
+    # Another Unix account has taken the usual name. Use a random name, which that account cannot guess.
     return Path(tempfile.mkdtemp(prefix=f"{Path(usual).name}-", dir=Path(usual).parent))
 
 
 def _try_to_make_private(directory: Path) -> bool:
-    """Create the directory if it is missing, and return whether only this account has access to it."""
+    """Create the directory if it is missing, and return whether only this Unix account has access to it."""
     with suppress(FileExistsError):
         directory.mkdir(mode=0o700)
     with suppress(FileNotFoundError):  # whoever created the directory has just removed it

@@ -19,8 +19,8 @@ Settings = dict[str, str | int]
 
 # The settings that `EmbeddedNode` derives from the directory's path. A caller cannot set them.
 OWN_SETTINGS: Final = ("data_dir", "owners_dir", "embedded_socket")
-# The settings that say how a node finds its cluster. If a call passes `peers` or `join`, the values of all these
-# settings that were saved by earlier calls are discarded, because they could conflict with the new values.
+# The settings that say how a node finds its cluster. If a call of `open` passes `peers` or `join`, the saved values of
+# all these settings are discarded, because they could conflict with the new values.
 _MEMBERSHIP: Final = frozenset(("peers", "auto_join", "join", "replace", "learner"))
 
 
@@ -36,8 +36,8 @@ def convert(keywords: Mapping[str, Any]) -> dict[str, str | int | None]:
 
 
 def merge(kept: Settings, given: Mapping[str, str | int | None]) -> Settings:
-    """Override the kept settings with the settings given to this call. A given value of None removes the setting."""
-    # Drop kept settings that are empty, because a node may refuse an empty value.
+    """Return the saved settings `kept`, overridden by `given`. A value of None in `given` removes the setting."""
+    # Drop any setting from an earlier call whose value is empty, because a node may refuse an empty value.
     kept = {name: value for name, value in kept.items() if value != ""}
     if any(given.get(name) for name in ("peers", "join")):
         kept = {name: value for name, value in kept.items() if name not in _MEMBERSHIP}
@@ -58,7 +58,10 @@ def from_toml(text: str) -> Settings:
 
 
 def check_path(path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
-    """Refuse the path of a store if it is empty, looks like an address, or could lead to the wrong directory."""
+    """Raise `OpenError` if a store's path is empty or looks like a network address.
+
+    With `auto_join` or `replace`, a relative path is refused too.
+    """
     text = os.fspath(path)
     if not text or ":" in text.partition("/")[0]:
         raise OpenError(

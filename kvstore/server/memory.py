@@ -20,8 +20,9 @@ _RELEASE_INTERVAL_MIN_S: Final = 30.0
 # The largest share of CPU time that full garbage collections may use. A full collection blocks the event loop, and the
 # more keys the store has, the longer it takes.
 _RELEASE_CPU_SHARE_MAX: Final = 0.0005
-# The largest share of time that may be spent on the trims that the scheduler requests. A limit is needed because, near
-# the clients' memory limit, the scheduler requests a trim at every measurement.
+# The largest share of time that may be spent returning free heap pages to the kernel (*trimming*) at the scheduler's
+# request. When the clients are near their memory limit, the scheduler requests a trim every time that it measures
+# memory.
 _TRIM_TIME_SHARE_MAX: Final = 0.1
 
 # Parameters of mallopt(3).

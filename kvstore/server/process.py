@@ -116,7 +116,8 @@ async def _run(server: Server, stop: asyncio.Event) -> None:
             _abort_process(failure)
         logger.info("stopping")
     except (DiskFull, StateFull):
-        # SQLite has rolled back, so the state in memory is ahead of the disk and must not be committed.
+        # SQLite has rolled back its transaction, so the state in memory is ahead of the state on disk, and must not be
+        # committed.
         shut_down = server.crash
         raise
     finally:

@@ -54,8 +54,9 @@ class NodeTls(Collector):
         config = self._config
         if config.peer_tls is None:
             return None
-        # A peer certificate must contain this node's id. If it contains no id, it must be valid for the host of this
-        # node's peer address.
+        # This node's own certificate for the peer port is checked in one of two ways. If the certificate contains node
+        # ids, one of them must be this node's id. Otherwise the certificate must be valid for the host in this node's
+        # peer address.
         addresses = [str(config.advertise_peer)]
         check_names = partial(Certificate.node_mismatch_reason, node_id=config.node_id, addresses=addresses)
         credentials = TlsCredentials(config.peer_tls, check_own_names=check_names)

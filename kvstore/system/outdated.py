@@ -1,7 +1,7 @@
-"""Recognizes data from before `FIRST_CLUSTER_VERSION`, to refuse it before it is modified or mistaken for corrupt.
+"""Recognizes data from before `FIRST_CLUSTER_VERSION`, which must be refused rather than modified or called corrupt.
 
-The cluster version is stored in database rows. A row's version is believed only if the row's checksum matches, so that
-a damaged file is reported as damaged rather than as outdated.
+The cluster version is stored in database rows. The version in a row is trusted only if the row's checksum matches, so
+that a damaged file is reported as damaged rather than as outdated.
 
 This module reads the rows itself instead of using the storage code, for two reasons. It must keep understanding old
 files when the formats change, and `kvstore.open` uses it without importing the server.
@@ -31,7 +31,7 @@ def describe_refusal(subject: Path | str) -> str:
 
 
 def is_outdated_directory(directory: Path) -> bool:
-    """Return whether a data directory, which need not exist, is from before `FIRST_CLUSTER_VERSION`."""
+    """Return whether a data directory is from before `FIRST_CLUSTER_VERSION`. The directory need not exist."""
     log = directory / "acceptor.db"
     state = directory / "state.db"
     if lacks_application_id(log) or lacks_application_id(state):
@@ -63,10 +63,11 @@ def is_outdated_state(state: sqlite3.Connection) -> bool | None:
             "SELECT * FROM configurations WHERE from_slot <= (SELECT applied_end FROM progress) ORDER BY from_slot DESC"
         ).fetchall()
         if not in_effect:
-            # No node has started on this state yet, so it records no version. One outdated case can still be
-            # recognized. A restore from a backup may write the row `revision_bump_pending`, which tells the node to
-            # raise the revision at its first start. This release always writes `revision_epoch_ms` along with that row,
-            # and needs it to compute the new revision. A state that has only the first row is outdated.
+            # No node has started on this state yet, so the state records no version. It can still be recognized as
+            # outdated in one case. A restore from a backup may write the row `revision_bump_pending`, which tells the
+            # node to raise the revision at its first start. This release needs a second row, `revision_epoch_ms`, to
+            # compute the new revision, and always writes both rows. So a state that has `revision_bump_pending` without
+            # `revision_epoch_ms` is outdated.
             names = {name for (name,) in state.execute("SELECT name FROM meta WHERE name GLOB 'revision_*'")}
             return True if "revision_bump_pending" in names and "revision_epoch_ms" not in names else None
         from_slot, encoded, checksum = in_effect[0]

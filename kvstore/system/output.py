@@ -165,8 +165,9 @@ def stderr_in_background() -> Iterator[None]:
 def print_any_text() -> None:
     """Keep standard output from failing on text that its encoding cannot represent.
 
-    In UTF-8, only a file name that is not UTF-8 is such text, and it is printed as its original bytes. In any other
-    encoding, such text is printed with backslash escapes.
+    If the encoding is UTF-8, the only such text is a file name with bytes that are not valid UTF-8. The name is printed
+    as its original bytes. With any other encoding, the characters that cannot be represented are printed as backslash
+    escapes.
     """
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="surrogateescape" if sys.stdout.encoding == "utf-8" else "backslashreplace")

@@ -77,7 +77,7 @@ def resolve_directory(path: Path, *, exclusive: bool = False, created: list[Path
 
 
 def open_unplanted(path: str | Path, flags: int) -> int:
-    """Open a file like `os.open`, creating it with mode 0600.
+    """Open a file like `os.open`. If the file is created, it gets mode 0600.
 
     Raise `OSError` if an untrusted user could have created the file, or a part of its path, in advance.
     """
@@ -90,7 +90,7 @@ def open_unplanted(path: str | Path, flags: int) -> int:
 
 
 def open_own(path: str | Path, flags: int) -> int:
-    """Open a file like `os.open`, creating it with mode 0600. Raise `OSError` for a link or another user's file."""
+    """Open a file like `os.open`, but raise `OSError` for a link or another user's file. A new file gets mode 0600."""
     with ExitStack() as on_failure:
         # Open with O_NONBLOCK. Another user may have put a named pipe at this path, and an ordinary open of a pipe
         # would block.
@@ -199,8 +199,8 @@ def _enter(path: Path, status: os.stat_result, parent: _Directory, *, is_shared:
     """Check a subdirectory of `parent` and return it, with its owner added to the trusted users.
 
     `is_shared` says whether untrusted users can write to `parent`. If they cannot, a trusted user must have created the
-    subdirectory. If the subdirectory belongs to someone else, a trusted user must therefore have *assigned* it to that
-    owner, as root does for a service account. An assigned subdirectory is accepted. With `exclusive`, it is accepted
+    subdirectory. If it now has an untrusted owner, a trusted user must have *assigned* it to that owner, as root does
+    for a service account. Without `exclusive`, an assigned subdirectory is accepted. With `exclusive`, it is accepted
     only if it is the top directory of a mounted file system (a volume).
     """
     if not stat.S_ISDIR(status.st_mode):
@@ -256,7 +256,7 @@ def _foreign(path: str | Path, status: os.stat_result) -> UnsafePath:
 
 def _writable_by_strangers(directory: _Directory) -> UnsafePath:
     # If the directory already holds data, the message advises fixing its permissions rather than choosing another
-    # directory. In a new, empty directory, the node could create a second cluster.
+    # directory. A node that is pointed at a new, empty directory could create a second cluster.
     other = "a directory inside it" if directory.is_sticky else "another directory"
     remedy = f"if it already holds your data, run chmod go-w on it, and otherwise choose {other}"
     mode = stat.S_IMODE(directory.status.st_mode)

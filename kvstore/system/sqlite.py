@@ -74,7 +74,8 @@ def describe_additions(connection: sqlite3.Connection, own: sqlite3.Connection, 
     statements = []
     for kind, name in objects:
         is_foreign = (kind, name) not in own_objects and not str(name).startswith("sqlite_")
-        # An added view is harmless by itself, but can keep a column from being dropped.
+        # An added view is harmless by itself, but can keep a column from being dropped. So drop views only if a column
+        # must be dropped too.
         if is_foreign and (kind != "view" or column_drops):
             statements.append(f"DROP {str(kind).upper()} IF EXISTS {_quote(name)};")
     statements += column_drops
@@ -148,7 +149,7 @@ def find_page_error(connection: sqlite3.Connection, *, with_indexes: bool = Fals
 
 
 def database_path(connection: sqlite3.Connection) -> str:
-    """Return the path of a connection's database file. SQLite returns it as bytes, because it need not be UTF-8."""
+    """Return the path of a connection's database file. The query reads the path as bytes, in case it is not UTF-8."""
     query = "SELECT CAST(file AS BLOB) FROM pragma_database_list WHERE name = 'main'"
     return os.fsdecode(connection.execute(query).fetchone()[0])
 

@@ -51,10 +51,12 @@ class Histogram:
 
 
 class StageTimers:
-    """Times the stages of a write on one node. The bucket bounds of the two disk histograms include etcd's bounds.
+    """Times the stages of a write on one node.
+
+    The bucket bounds of `log_sync` and `state_commit` include all the bounds that etcd uses for its disk histograms.
 
     Args:
-        clock: Monotonic time in seconds. By default time stands still.
+        clock: Returns monotonic time in seconds. The default clock always returns 0.
         slow_apply_s: Log a warning if executing commands blocks the event loop for longer than this.
 
     Attributes:

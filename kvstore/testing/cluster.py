@@ -111,7 +111,7 @@ class TestCluster(Cluster):
         return super()._settings(node_id) | self._common_settings
 
     def _on_started(self, node_id: int, *, is_joining: bool) -> None:
-        """Wait until a joining node has caught up and serves, or a restarted node accepts requests."""
+        """Wait until a joining node has caught up and is serving. After a restart, wait until it accepts requests."""
         if is_joining:
             self.wait_settled(node_id)
         else:

@@ -25,8 +25,9 @@ _POLL_S: Final = 0.01
 class BackgroundLog:
     """Passes warnings to their log handlers in order, on a thread that starts with the first warning.
 
-    The thread never ends. Under gevent, each thread on which a handler uses the network gets an event loop of its own,
-    and the file descriptors of that loop stay open after the thread has ended.
+    The thread never ends, because starting new threads would leak file descriptors under gevent. There, each thread on
+    which a handler uses the network gets its own event loop, whose file descriptors stay open after the thread has
+    ended.
 
     Attributes:
         uses_thread: If False, `warn` calls the handlers directly. A program whose handlers never block may set it to

@@ -27,5 +27,5 @@ class Contention:
 
     @property
     def is_over(self) -> bool:
-        """Whether no update has had the turn for a while, so that this record can be dropped."""
+        """Whether no update has held `turn` for `_CONTENTION_MEMORY_S`, so that this record can be dropped."""
         return not self.turn.locked() and monotonic() - self.used_at > _CONTENTION_MEMORY_S

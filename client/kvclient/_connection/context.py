@@ -32,8 +32,9 @@ DEFAULT_TIMEOUT_S = 5.0
 CONNECT_TIMEOUT_MAX_S = 0.5
 CONNECT_TIMEOUT_MIN_S = 0.05
 
-# Fail over when a server with requests in flight sends nothing for this long. With a single endpoint, there is no other
-# server to try, so the client waits much longer before it reconnects.
+# The client fails over when a server with requests in flight sends nothing for a certain time. That time is derived
+# from the client's timeout, and starts between the minimum and the maximum below. A client with a single endpoint has
+# no other server to try, so it waits for `STALL_TIMEOUT_SINGLE_S` before it reconnects.
 STALL_TIMEOUT_MIN_S = 0.25
 STALL_TIMEOUT_MAX_S = 2.0
 STALL_TIMEOUT_SINGLE_S = 10.0
@@ -154,9 +155,9 @@ class ClientContext:
         # Divide the timeout so that a call can try every endpoint once, and still has time for one more attempt.
         per_attempt_s = self.timeout_s / (len(self.endpoints) + 1)
         self.connect_timeout_s = min(CONNECT_TIMEOUT_MAX_S, max(CONNECT_TIMEOUT_MIN_S, per_attempt_s))
-        # How long a call waits for a login before it tries the next endpoint. This is long because failing over gains
-        # little. All calls share one login, so the call would go on waiting for that same login. The next endpoint also
-        # may not know the new token yet.
+        # How long a call waits for a login before it tries the next endpoint. The wait is long because failing over
+        # gains little. All calls share one login, so at the next endpoint the call would still be waiting for the same
+        # login. Also, the next endpoint may not know the new token yet.
         self.login_wait_s = max(self.connect_timeout_s, self.timeout_s / 2)
         self._failover_timeout_s = min(STALL_TIMEOUT_MAX_S, max(STALL_TIMEOUT_MIN_S, per_attempt_s))
         # The time that a call needs to give up on one unresponsive server and to succeed on another server, even if the
@@ -223,9 +224,9 @@ class ClientContext:
         The timeout doubles after each full pass through the endpoints. Without the doubling, if every server were
         slower than the timeout, the client would abandon each attempt before its answer arrived.
 
-        A client with a single endpoint normally waits much longer, because it has no other server to try. But if
-        `endpoint` is not in `endpoints`, it is an address that the leader advertises, and the client can fall back to
-        its configured endpoint. Such an address therefore always gets the short timeout.
+        A client with a single endpoint waits much longer for that endpoint, because it has no other server to try. The
+        longer wait does not apply to a leader's advertised address that is not in `endpoints`. If that address is
+        silent, the client can fall back to its configured endpoint.
         """
         rounds = min(stalls // len(self.endpoints), 10)
         timeout_s = self.stall_timeout_s if endpoint in self.endpoints else self._failover_timeout_s

@@ -17,8 +17,8 @@ DEFAULT_PORT = 2379
 UNIX_SCHEME: Final = "unix://"
 
 BAD_HINT_TTL_S: Final = 30.0  # how long to ignore an advertised leader address that did not work
-# The same time for a leader address that is also one of the client's configured endpoints. It is shorter, because that
-# server may just be restarting.
+# Used instead of `BAD_HINT_TTL_S` if the leader's address is also one of the client's configured endpoints. It is
+# shorter, because that server may just be restarting.
 BAD_CONFIGURED_HINT_TTL_S: Final = 2.0
 BAD_HINTS_MAX: Final = 64
 

@@ -539,9 +539,9 @@ class Connection(asyncio.BufferedProtocol):
         extra_ticks = (latency_s + upload_s) // LIVENESS_TICK_S
         self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + extra_ticks * LIVENESS_TICK_S
         self._send_mark()
-        # During an upload, marks are sent at regular distances, and their acknowledgements show that the upload is
-        # making progress. Sending the probe has reset that distance (`_bytes_since_mark`), so the probe replaces the
-        # upload's next mark. If an upload is under way, count the probe as one of its marks.
+        # During an upload, a mark is sent after every `UPLOAD_PIECE_BYTES`, and its acknowledgement shows that the
+        # upload is making progress. Sending the probe has reset `_bytes_since_mark`, which postpones the upload's next
+        # mark. So if an upload is under way, count the probe as one of the upload's marks.
         if self._marks_acknowledged < self._last_upload_mark or any(stream.unsent for stream in self._streams.values()):
             self._last_upload_mark = self._marks_sent
 
@@ -601,8 +601,8 @@ class Connection(asyncio.BufferedProtocol):
                 break
             if self._bytes_since_mark >= UPLOAD_PIECE_BYTES:
                 # Insert a mark, a frame whose acknowledgement will show that the upload has progressed this far. If all
-                # earlier marks have been acknowledged, this is the first mark of an upload, which has had no chance to
-                # show progress yet. So count the start of the upload as progress.
+                # earlier marks have been acknowledged, treat this as the start of an upload. No acknowledgement can
+                # show its progress yet, so count the start itself as progress.
                 if self._marks_acknowledged == self._marks_sent:
                     stream.advanced_at = self.loop.time()
                 self._send_mark()
@@ -688,7 +688,7 @@ class Connection(asyncio.BufferedProtocol):
             self.close(reason, cause)
 
     def _receive_frames(self, new_bytes: int) -> None:
-        """Handle the complete frames. Part of a DATA frame counts as progress of its stream."""
+        """Handle the complete frames. If a DATA frame has arrived only in part, record that its stream is advancing."""
         for kind, flags, stream_id, frame in self._frame_reader.read(new_bytes):
             payload = frame[frames.HEADER_BYTES :]
             if kind == frames.DATA:

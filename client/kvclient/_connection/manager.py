@@ -278,8 +278,8 @@ class ConnectionManager:
             unused_lease_ids = set(leases)
             raise
         finally:
-            # An idempotent call may have been sent more than once. An earlier attempt may have attached keys to these
-            # leases, so they must not be revoked.
+            # Do not revoke the leases of an idempotent call, which may have been sent more than once. Even if the last
+            # attempt left a lease unused, an earlier attempt may have attached keys to it.
             if not is_idempotent:
                 for lease_id in unused_lease_ids:
                     with suppress(KvError):

@@ -53,8 +53,8 @@ CONNECTIONS_MAX: Final = 256  # per endpoint
 LOGIN_TIMEOUT_S: Final = 30.0
 WRONG_PASSWORD_PAUSE_S: Final = 1.0  # checking a password is expensive for the server
 # How long the client treats an outdated password as an outage, while it waits for the password file to be updated.
-# After that, calls fail with the authentication error. The file may be a copy that only a restart of the program
-# replaces, as with systemd's `LoadCredential=`.
+# After that, calls fail with the authentication error. The wait is limited because the update may never come. For
+# example, systemd's `LoadCredential=` gives the program a copy of the file, which changes only on a restart.
 PASSWORD_ROTATION_S: Final = 60.0
 _DEFAULT_ENDPOINT_ADVICE: Final = (
     "this is the default address: start kv-server, or name your nodes with the endpoints argument or KV_ENDPOINTS"
@@ -199,11 +199,11 @@ class Channel:
         return failure
 
     async def _dial(self) -> Failure | None:
-        """Start connecting to each address in turn, while the earlier attempts continue.
+        """Try to connect to each address in turn, without cancelling the attempts that are still running.
 
         Returns:
-            None if an attempt has succeeded or was redirected, or if no attempt has failed yet. Otherwise the failure
-            of one attempt. A TLS failure is chosen over other failures.
+            None if an attempt has succeeded, if a node has redirected an attempt from its peer port to its client port,
+            or if no attempt has failed yet. Otherwise the failure of one attempt, preferably a TLS failure.
         """
         redirects = self._take_redirects()
         self.connections = [connection for connection in self.connections if not connection.task.done()]
@@ -297,7 +297,7 @@ class Channel:
 
 
 class _OutdatedPassword(NamedTuple):
-    """A password from a file that used to work, and that the servers now refuse."""
+    """A password, read from a file, that the servers used to accept and now refuse."""
 
     failure: Failure  # what calls get instead of a login
     since: float  # when the first refused login was sent
@@ -318,8 +318,8 @@ class ConnectionPool:
         self._next_login_at = 0.0
         self._outdated_password: _OutdatedPassword | None = None
         self._password_file = Refresher(context.credentials.read_password_again)
-        # The next time that an endpoint serves its first request after a dial or a failure, this future receives that
-        # endpoint. `pause` waits for the future, so that requests can retry early.
+        # When an endpoint recovers, this future receives that endpoint. An endpoint *recovers* when it serves its first
+        # request after a dial or a failure. `pause` waits for the future, so that requests can retry early.
         self._recovery: asyncio.Future[str] = self.loop.create_future()
         self._outage = Outage("use the cluster")
         self._retrying: set[Failover] = set()  # the background requests between `on_retry` and `on_retries_ended`
@@ -518,15 +518,16 @@ class ConnectionPool:
         return None
 
     def _on_outdated_password(self, refusal: Failure, sent_at: float) -> Failure:
-        """Note that a password from a file is refused although it worked before. Return the failure for the calls."""
+        """Note that the servers now refuse a password that came from a file. Return the failure to report to calls."""
         credentials = self.context.credentials
         advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
         failure = replace(refusal, message=f"{refusal.message}; unless the user was deleted, {advice}")
 
         # The password may become valid again, for example if a script deletes the user and adds it again. So the client
-        # keeps sending it. But all of the user's clients do the same, and each attempt is expensive for the server.
-        # Each pause is therefore as long as the trouble has lasted, which gives attempts after about 1, 2, 4 and 8 s.
-        # That time includes the wait for the server's answer, so the clients of an overloaded server pause for longer.
+        # keeps sending the password. But all of the user's clients do the same, and each attempt is expensive for the
+        # server. Each pause is therefore as long as the time since the first refused login was sent, which gives
+        # attempts after about 1, 2, 4 and 8 s. That time includes the wait for the server's answers, so the clients of
+        # an overloaded server pause for longer.
         now = monotonic()
         since = self._outdated_password.since if self._outdated_password else sent_at
         send_again_at = now + min(now - since, PASSWORD_ROTATION_S)

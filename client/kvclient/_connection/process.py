@@ -148,8 +148,11 @@ class ResetAfterFork(Protocol):
 objects_to_reset_after_fork: "weakref.WeakSet[ResetAfterFork]" = weakref.WeakSet()
 
 fork_locks: set[Any] = set()
-"""Reentrant locks that background threads hold while they work. A fork waits for them, so that the child inherits
-neither a half-updated watch nor a lock inside OpenSSL that nobody will release."""
+"""Reentrant locks that background threads hold while they work.
+
+A fork waits for these locks. Otherwise the child could inherit a half-updated watch, or a lock inside OpenSSL that
+stays locked forever.
+"""
 
 _pid = os.getpid()  # differs from the current pid in a forked child that has not reset its clients yet
 _sockets: dict[socket.socket, tuple[int, os.stat_result]] = {}  # each socket's descriptor and its `fstat` result
@@ -223,7 +226,8 @@ def _resume_threads() -> None:
         with suppress(RuntimeError):  # `_pause_threads` did not get this lock
             lock.release()
     if _forking_greenlets:
-        # If another greenlet has forked meanwhile, this code may run in that child, where the list has been cleared.
+        # The entry may be missing. If another greenlet has forked meanwhile, this code may be running in the child of
+        # that fork, where the list has been cleared.
         with suppress(ValueError):
             _forking_greenlets.remove(_current_greenlet())
 

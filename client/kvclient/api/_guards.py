@@ -125,7 +125,7 @@ class NewKeyGuard:
         self._leased_gaps = leased_gaps
 
     def add_key(self, key: bytes, *, is_leased: bool) -> None:
-        """Process the next key of the range. A permanent key closes the current gap and starts a new gap."""
+        """Process the next key of the range. If it is permanent, it ends the current gap between permanent keys."""
         if is_leased:
             self._leased_gaps.add(self._gap_start)
             return
@@ -143,8 +143,8 @@ class NewKeyGuard:
     def _guard_up_to(self, gap_end: bytes) -> None:
         """Add the conditions for the range up to `gap_end`.
 
-        The current gap, which runs from just after the latest permanent key to `gap_end`, may receive leased keys. In
-        the part before the gap that has no condition yet, any put is forbidden.
+        There are two parts. The current gap, from just after the latest permanent key to `gap_end`, may hold only
+        leased keys. The part from `_unguarded_start` up to the gap must have had no put since `revision`.
         """
         if self._unguarded_start < self._gap_start:
             self._guards.require_no_put_after(KeyRange(self._unguarded_start, self._gap_start), self._revision)

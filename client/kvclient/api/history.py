@@ -66,7 +66,7 @@ Moment: TypeAlias = int | datetime | timedelta | str
 - An `int` is a revision.
 - A `datetime` is a point in time. Without a time zone, it is taken as local time. A local time that
   daylight saving repeats or skips raises `ValueError`, unless its `fold` is 1.
-- A `timedelta` means that long ago, according to the cluster's clock.
+- A `timedelta` is the time that lies this far in the past, according to the cluster's clock.
 - A `str` is any of these as text, such as `"42"`, `"2025-01-31T12:00Z"` or `"15m"`. See `parse_moment`.
 """
 
@@ -110,9 +110,9 @@ def _parse_duration_or_time(text: str) -> timedelta | datetime:
 
 
 def _to_utc(time: datetime) -> datetime:
-    """Convert a time to UTC. Raise `ValueError` if it has no zone, and daylight saving repeats or skips that time."""
-    # `fold` chooses between the UTC offsets from before and after a change of the local clocks. A `fold` of 1 is such a
-    # choice, but 0 is also the default, and so may not have been chosen.
+    """Convert a time to UTC. Raise `ValueError` for a time without a zone that daylight saving repeats or skips."""
+    # When the local clocks change, `fold` selects the UTC offset from before the change (0) or after it (1). A `fold`
+    # of 1 shows that the caller has chosen an offset. A `fold` of 0 does not, because it is the default.
     if time.tzinfo is None and not time.fold:
         before, after = (time.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
         if before != after:
@@ -377,9 +377,9 @@ class History(Generic[V]):
                     if is_full and watch.revision >= event.revision:
                         return events, watch.revision + 1
                 elif watch.revision < last_revision:
-                    # After a reconnection, the server starts its search again from the last revision that it reported.
-                    # If every search were cut short in this way, the replay would never end. So once the watch has had
-                    # to reconnect, treat a long silence as a timeout.
+                    # When the watch reconnects, the server goes back to the last revision that it reported, and
+                    # searches the history from there again. If the connection broke during every search, the replay
+                    # would never end. So once the watch has had to reconnect, treat a long silence as a timeout.
                     if watch._is_reconnecting:  # noqa: SLF001
                         may_be_silent = False
                     if monotonic() > deadline:
@@ -392,10 +392,11 @@ class History(Generic[V]):
     async def _check_silent_replay(self, revision: int, *, may_be_silent: bool) -> None:
         """Handle a replay that has delivered nothing after `revision` for a whole timeout.
 
-        Return if it is worth waiting longer, and otherwise raise `KvError`. If `may_be_silent` is false, always raise.
-        If it is true, the server may just be skipping the changes of other keys, so test the server by replaying only
-        the current revision. The test fails if there is no quorum, or if the server does not answer progress requests.
-        Old releases of etcd and etcd's gRPC proxy do not answer them.
+        Return if it is worth waiting longer, and otherwise raise `KvError`.
+
+        If `may_be_silent` is false, always raise. If it is true, the server may just be skipping the changes of other
+        keys, so test the server by replaying only the current revision. The test fails if there is no quorum, or if the
+        server does not answer progress requests. Such servers include etcd's gRPC proxy and old releases of etcd.
         """
         if not may_be_silent:
             message = f"timed out reading the history after revision {revision}; check the node, or raise the timeout"
@@ -532,8 +533,8 @@ class History(Generic[V]):
         last_put = max((kv.mod_revision for kv in current.values() if not kv.lease), default=0)
 
         # The last change is usually the newest put (`last_put`) or a later delete, so first search only the history
-        # from that put on. The put may have written the value that the key already had, which is no change. If the
-        # first search finds nothing, search the older history too.
+        # from that put on. This search can find nothing, for example if the put wrote the value that the key already
+        # had. In that case, search the older history too.
         #
         # For a single key that exists, nothing has changed after the newest put, so the search can stop there. For a
         # prefix, the search must go on up to `base`, because the read above does not show keys that were deleted after
@@ -560,8 +561,9 @@ class History(Generic[V]):
             current: The keys at `base`.
         """
         pairs = self._compare(base, _State(start, start))
-        # The keys that a rollback from `base` to revision `start` would write. The loop below keeps this set up to date
-        # as it moves forward through the history. An event on a key in the set is a change that can be undone.
+        # The keys that a rollback from `base` to revision `start` would write. After each event, the loop below updates
+        # the set, as if the rollback's target were that event's revision. An event is a change that can be undone if
+        # its key was in the set just before the event.
         to_restore = {item.key async for item in pairs if _is_restored(item)}
 
         last_change = 0

@@ -140,11 +140,13 @@ class KeepAlive:
         self._scopes: WeakSet[CancelScope] = WeakSet()  # the blocks to cancel if the lease is lost
 
         self._was_released = False
-        # True once the client knows that the key is gone, or that the cluster has been replaced.
+        # True once the client knows that `key` was deleted or replaced, or that the cluster was replaced. `recover`
+        # then does not bring the lease back.
         self._was_given_up = False
         self._is_in_doubt = False  # whether an unfinished `start` may have granted the lease
         self._unrenewed = Failure(Code.NOT_FOUND, "not renewed within the TTL", connections.context.endpoints[0])
-        self._failure = self._unrenewed  # the reason to report if the lease is lost; a failed renewal replaces it
+        # The reason to report if the lease is lost. When a renewal fails, its failure becomes the reason.
+        self._failure = self._unrenewed
 
         self._connections = connections
         self._deadline = LeaseDeadline()
@@ -209,8 +211,8 @@ class KeepAlive:
         while True:
             result = await self._grant(grant, deadline)
             has_half_ttl_left = clock() < self._deadline.expires_at - self.ttl_s / 2
-            # The lease has enough time left for a first renewal, even if the renewal is as slow as the grant was.
-            # Otherwise, renew the lease before anyone relies on it.
+            # If half of the TTL is left, there is time for the first renewal, even if that is as slow as the grant was.
+            # If less is left, renew the lease now, before anyone relies on it.
             if has_half_ttl_left:
                 break
             await self._confirm(deadline)
@@ -398,9 +400,9 @@ class KeepAlive:
     def _patience_s(self) -> float:
         """The longest pause between attempts to renew, chosen so that trying every endpoint takes at most half the TTL.
 
-        Half the TTL is short enough to save the lease after an outage. A lease is renewed after each third of its TTL,
-        so it has about two thirds left when an outage begins. The cluster does not count time without a leader, so the
-        lease has just as much time left when the outage ends.
+        When an outage ends, the client thus finds a working endpoint before the lease expires, because the lease still
+        has about two thirds of its TTL left. It had that much left when the outage began, since it is renewed after
+        each third of its TTL, and the cluster does not count the time during which it has no leader.
         """
         pauses = max(len(self._connections.context.endpoints), RENEWALS_PER_TTL)
         return min(BACKGROUND_PATIENCE_S, self.ttl_s / 2 / pauses)
@@ -465,7 +467,8 @@ class KeepAlive:
     def _mark_lost(self) -> None:
         """Set `stopped`, cancel the `async with` blocks that depend on the lease, and log a warning.
 
-        The warning is needed because blocking code cannot be cancelled, and so carries on without the lease.
+        The warning is for users of the blocking client, whose code cannot be cancelled and keeps running without the
+        lease.
         """
         if not self.stopped.is_set() and not self.is_inherited:
             is_unintended = self._was_given_up or self.is_lost  # false if the client or its loop is just closing

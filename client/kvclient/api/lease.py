@@ -204,10 +204,10 @@ class AsyncLeaseHolder:
             await self._release()
 
     async def _abandon(self, use: Use) -> None:
-        """Clean up after `use`, an `acquire` call or the start of a `with` block, was interrupted, as by Ctrl-C.
+        """Clean up after `use` was interrupted, for example by Ctrl-C.
 
-        If `use` has already opened its block, close the block. If it has started or shared a lease, release that lease,
-        unless another open block still needs it.
+        `use` is an `acquire` call or the start of a `with` block. If it has already opened its block, close the block.
+        If it has started or shared a lease, release that lease, unless another open block still needs the lease.
         """
         was_open = use in self._blocks
         if was_open:
@@ -259,7 +259,7 @@ class AsyncLeaseHolder:
             self._is_acquired = True
 
     async def _start(self, _use: Use) -> None:
-        """Acquire the resource on the server. Here that is only a lease; subclasses also create their key on it."""
+        """Acquire the resource on the server by granting a lease. Subclasses also create a key with that lease."""
         keep_alive = await self._start_lease()
         keep_alive.subject = "a lease"
 

@@ -305,8 +305,8 @@ class AsyncMaintenance:
 
         context = self._connections.context
         for _ in range(len(context.endpoints)):
-            # `_scan` does not fail over, so first make a cheap read that does. The endpoint that answers the read
-            # becomes the first endpoint of the next failover.
+            # `_scan` does not fail over, so first make a cheap read to find a working endpoint. `new_failover` then
+            # starts at the endpoint that answered the read.
             await self._current_revision(None)
             result = await self._scan(call, context.new_failover().endpoint)
             if not isinstance(result, Failure):
@@ -355,7 +355,8 @@ class AsyncMaintenance:
         """Save a consistent backup from the first endpoint that can provide one, and return its size in bytes.
 
         Args:
-            path: The file to write, readable only by its owner. It appears only after its checksum has been verified.
+            path: The file to write. It is made readable only by its owner, and does not appear until the backup's
+                checksum has been verified.
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
 
         Raises:

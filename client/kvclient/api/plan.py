@@ -262,9 +262,9 @@ class Planner:
     async def _plan(self, revision: int, *, overwrite_since: int | None = None) -> _Attempt:
         """Read the keys at `revision`, and return the writes with their guards.
 
-        If `overwrite_since` is given, the writes are *blind*: they overwrite their keys whatever the values. In that
-        case, a key that was modified after `overwrite_since` is written even if it has the wanted value right now. If
-        the key were not written, it would get a guard that requires it to stay unchanged, and a key that keeps changing
+        If `overwrite_since` is given, the writes are *blind*: they overwrite their keys whatever the values. A key that
+        was modified after `overwrite_since` is then written even if it already has the wanted value. The reason is that
+        a key that is not written gets a guard that requires it to stay unchanged. If the key kept changing, that guard
         could make every attempt fail.
         """
         is_blind = overwrite_since is not None
@@ -302,16 +302,21 @@ class Planner:
             guards.require_revision(key, _mod_revision(item))
         elif item.new or not self._scope.range_end:
             # The plan skips this key because it has a lease, so require that the key still has a lease at the commit.
-            # The exception, which the condition above leaves out, is a leased key that lies in the `scope` range and
-            # has no wanted value. Such a key may expire without affecting the plan. If it loses its lease instead, the
-            # conditions of `NewKeyGuard` fail.
+            #
+            # A leased key does not get here if it lies in the `scope` range and has no wanted value. Such a key needs
+            # no guard of its own: it may expire without affecting the plan, and if it becomes permanent, the conditions
+            # of `NewKeyGuard` fail.
             guards.require_lease(key)
 
     async def _plan_again(self, plan: Plan, *, atomic: bool) -> _Attempt:
-        """Plan at the current revision. Without `overwrites`, raise `PlanConflict` if the writes have changed.
+        """Plan again at the current revision. Raise `PlanConflict` if the writes differ from those of `plan`.
 
-        It is no conflict if all keys now have their wanted values. If `atomic` is false, it is also no conflict if only
-        some keys have got their wanted values, because another client may be making the same change in steps.
+        These cases are not conflicts:
+
+        - The planner was created with `overwrites`.
+        - All keys now have their wanted values.
+        - `atomic` is false, and the only difference is that some keys now have their wanted values. Another client may
+          be making the same change in steps.
         """
         current = await self._reader.probe(self._scope.key)
         if self._overwrites:
@@ -320,7 +325,8 @@ class Planner:
         remaining = set(attempt.plan.differences)
         changed = set(plan.differences) ^ remaining
         if not remaining or not atomic:
-            # A write is no longer needed either because its key has the wanted value, or because the key has a lease.
+            # A write drops out of the plan if its key now has the wanted value, or if its key now has a lease. Count
+            # only the second case as a conflict.
             leased_keys = set(attempt.plan.leased_keys)
             changed = {item for item in changed if item in remaining or item.key in leased_keys}
         if changed:
@@ -401,8 +407,8 @@ class Planner:
     async def _commit_step(self, plan: Plan, writes: list[Difference[bytes]]) -> Plan:
         """Commit some of a plan's writes in one transaction, and return the part of the plan that was written.
 
-        If a guard fails, retry without the keys that another client has given their wanted values. Raise `PlanConflict`
-        if there are no such keys.
+        If a guard fails, another client may have set some of the keys to their wanted values. Leave those keys out, and
+        retry. If there are no such keys, raise `PlanConflict`.
         """
         while writes:
             step = self._attempt_for_step(plan, writes)

@@ -23,8 +23,8 @@ from kvclient._connection.unary import Answer, UnaryCall
 # A renewal divides its time among at least this many attempts, each on its own stream, even if the client has only one
 # endpoint.
 _STREAMS_TO_TRY: Final = 3
-# A lease's stream stays open between renewals only if it is on one of the first this many connections to its endpoint.
-# That is enough for about 4,000 leases. Keeping more streams open could use up the client's connections.
+# Only this many connections to an endpoint, the oldest ones, keep their leases' streams open between renewals. That is
+# enough for about 4,000 leases. Keeping more streams open could use up the client's connections.
 _KEPT_CONNECTIONS_MAX: Final = 32
 
 

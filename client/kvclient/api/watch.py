@@ -213,7 +213,7 @@ def _probe_request(keys: KeyRange) -> bytes:
     # is a zero byte, a longer key is used, because a zero byte as the end of a range means "no upper bound".
     key = keys.key + b"\0" if keys.key == NO_END else keys.key
     # The probe must not use watch id 0, which belongs to the real watch. If the stream's auth token has expired, etcd
-    # 3.4.16 refuses the probe and also stops sending the events of the watch with the probe's id.
+    # 3.4.16 refuses the probe. If the real watch had the same id, etcd would then stop sending its events.
     request = rpc.WatchCreateRequest(key=key, range_end=key, watch_id=1)
     return rpc.WatchRequest(create_request=request).SerializeToString()
 
@@ -376,13 +376,14 @@ class _WatchTask:
                     pool.on_retry(self._failover, failure)
                 await pool.pause(pause_s, self._failover)
         except KvError as error:
-            self._error = copy(error)  # drops the traceback, which would keep the connections alive
+            # Store a copy, which has no traceback. A traceback would keep the connections alive.
+            self._error = copy(error)
         except asyncio.CancelledError:
             pass  # re-raising would store a traceback in the task, which would keep the connections alive
         pool.on_retries_ended(self._failover)
 
     async def _find_start(self) -> None:
-        """Position the cursor of a watch that starts now or at a time, rather than at a revision."""
+        """Find the first revision of a watch that was given no start revision, or was given a start time."""
         cursor = self._cursor
         if cursor.look_up_start is None:
             await self._read_past_revision()

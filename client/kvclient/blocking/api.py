@@ -480,7 +480,8 @@ class Maintenance(Blocking[AsyncMaintenance]):
         """Save a consistent backup from the first endpoint that can provide one, and return its size in bytes.
 
         Args:
-            path: The file to write, readable only by its owner. It appears only after its checksum has been verified.
+            path: The file to write. It is made readable only by its owner, and does not appear until the backup's
+                checksum has been verified.
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
 
         Raises:

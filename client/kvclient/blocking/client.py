@@ -687,9 +687,9 @@ class Client(Blocking[AsyncClient[V]]):
                 run returned. The call writes either exactly that plan or nothing. With `atomic=False`, it leaves out
                 the writes that another client has made already.
             atomic: If False, the call may split its writes into several transactions. Each transaction checks only its
-                own keys for concurrent changes. The writes are split in two cases. First, they may not fit in one
-                transaction, which on a default server holds 1.5 MiB, or over 10,000 small keys. Second, the single
-                transaction may fail because other keys under the prefix have changed, such as keys with a TTL.
+                own keys for concurrent changes. The writes are split if they do not fit in one transaction, which
+                on a default server holds 1.5 MiB (more than 10,000 small keys). They are also split if the single
+                transaction fails because other keys under the prefix have changed, such as keys with a TTL.
             timeout: Time limit per request in seconds.
 
         Raises:
@@ -698,7 +698,7 @@ class Client(Blocking[AsyncClient[V]]):
                 you do want to delete them, pass `to=1`.
             NotFound: If none of the revisions in `changes` wrote to the key or prefix.
             PlanConflict: If the keys changed after `unchanged_since`, after the revisions in `changes`, or during the
-                call. If all keys have got their wanted values meanwhile, the call succeeds instead, and writes nothing.
+                call. If those changes have already restored all the keys, the call succeeds and writes nothing.
             PlanTooLarge: If the transaction is too large. Unchanged keys count towards its size too, because it
                 contains a comparison for each of them.
             UnknownOutcome: If the rollback may or may not have been applied. With `atomic=False`, the subclass

@@ -159,7 +159,7 @@ class Election(Blocking[AsyncElection[V]]):
         return self._run(self._inner.leader())
 
     def observe(self) -> Observer[KeyValue[V] | None]:
-        """Iterate over the current leader and then each change, with None for no leader.
+        """Return an iterator that yields the current leader, and then each change. It yields None if nobody leads.
 
         A slow consumer may skip intermediate leaders but always receives the latest.
         """

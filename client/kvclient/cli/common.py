@@ -118,8 +118,8 @@ class Settings:
         machines, such as `watch`.
 
         Otherwise the endpoints are tried in the given order, so that consecutive commands reach the same node. That
-        keeps finished sessions from piling up: a node remembers which commands' sessions have finished on it, and
-        deletes one of those sessions whenever it opens a new session.
+        keeps the sessions of finished commands from piling up. A node remembers the sessions whose commands have
+        finished on that node, and deletes one of them whenever it opens a new session.
         """
         timeout_s = None if self.has_default_timeout else self.timeout_s
         client = self.credentials.connect(Client, self.endpoints, timeout=timeout_s, shuffle_endpoints=spreads)
@@ -179,7 +179,10 @@ class Settings:
         return f"{error}; {advice}" if advice else str(error)
 
     def _describe_missing_quorum(self, error: KvError) -> str | None:
-        """Ask the node that gave `error` which voters it cannot reach. Return None if it has a quorum or won't say."""
+        """Ask the node that returned `error` which voters it cannot reach, and return a message that lists them.
+
+        Return None if the node has a quorum or gives no useful answer.
+        """
         endpoint = error.endpoint
         url = f"https://{endpoint}" if "https://" in self.endpoints.lower() else endpoint
         timeout_s = min(self.timeout_s, diagnosis.TIMEOUT_S)

@@ -17,7 +17,7 @@ from kvclient._data_files import refuse_node_file
 from kvclient.cli.common import ExitCode, fail
 from kvclient.cli.processes.runner import postpone_termination
 
-_SPOOL_MEMORY_BYTES: Final = 16 << 20  # piped input is copied to memory up to this size, and beyond it to disk
+_SPOOL_MEMORY_BYTES: Final = 16 << 20  # piped input is buffered in memory up to this size, and then on disk
 _LINKS_MAX: Final = 40  # the most symbolic links to follow in one path, as in Linux
 _STANDARD_OUTPUT: Final = ("-", "/dev/stdout")
 # The extended attributes that decide who may use a file.
@@ -52,7 +52,7 @@ def is_world_readable(path: str) -> bool:
 
 
 def _is_stream(path: str) -> bool:
-    """Return whether `path` is standard output, a descriptor, a pipe or anything else but a regular file."""
+    """Return whether `path` is standard output, a descriptor, or an existing non-regular file such as a pipe."""
     if path in _STANDARD_OUTPUT or path.startswith("/dev/fd/"):
         return True
     return os.path.exists(path) and not os.path.isfile(path)
@@ -62,7 +62,7 @@ def _is_stream(path: str) -> bool:
 def open_output(path: str) -> Iterator[IO[bytes]]:
     """Open `path` for writing. A regular file is replaced only if the block succeeds; a stream is written directly.
 
-    Only its owner can read a new file. No other user gains or loses access to an existing file.
+    A new file is readable only by its owner. If the file already exists, no other user gains or loses access to it.
     """
     if path in _STANDARD_OUTPUT:
         yield click.open_file("-", "wb")
@@ -126,8 +126,7 @@ if sys.platform == "linux":
     def _copy_permissions(path: Path, status: os.stat_result, descriptor: int) -> bool:
         """Try to give the open file `descriptor` the owner, group, ACL and mode of `path`. Return whether it worked.
 
-        If the owner and group cannot be copied, the result is normally False. That failure is ignored if both of these
-        conditions hold:
+        A failure to copy the owner and group makes the result False, unless both of these conditions hold:
 
         - The current user can read `path`, but cannot write to it.
         - A change of the owner and group would not affect anyone else's access.

@@ -10,8 +10,8 @@ def require_in_effect(what: str, *, is_in_effect: bool, advice: str) -> bool:
     in the error message, and `advice` tells the user what to write instead.
 
     Neither truth value is safe for a resource that is not in effect. If it were True, the body of
-    `if client.lock(name):` would run without the lock. If it were False, `put(key, value, lease=lease or None)` would
-    write a key that never expires once the lease was lost.
+    `if client.lock(name):` would run without the lock. If it were False, then after the loss of a lease,
+    `put(key, value, lease=lease or None)` would write a key that never expires.
     """
     if not is_in_effect:
         raise TypeError(f"this {what} has not started, or has ended, so it has no truth value; {advice}")

@@ -29,8 +29,8 @@ class _Window:
     """A part of the scanned range, which runs from the pager's current position to `end`.
 
     Attributes:
-        first_key: The width of the next narrower window is a multiple of the distance from this key to the last key
-            read. None until the pager first narrows this window.
+        first_key: The key from which the pager measures how far it has read. It multiplies that distance by `_GROWTH`
+            to get the width of a narrower window. None until the pager first tries to narrow this window.
     """
 
     end: bytes

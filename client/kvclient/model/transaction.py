@@ -227,7 +227,7 @@ class TransactionBuilder(Generic[V]):
 class ClientTransaction(TransactionBuilder[V]):
     """The base of `Transaction` and `AsyncTransaction`.
 
-    It warns if it is garbage collected with operations that were never committed.
+    If a transaction has operations but is never committed, it issues a warning when it is garbage collected.
     """
 
     _reminder: Reminder | None = None  # warns if `commit` is never called; created with the first operation

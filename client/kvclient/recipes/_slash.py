@@ -1,6 +1,6 @@
 """Logs a hint when a lookup finds nothing only because of a missing or extra slash.
 
-The commands of `kv-client` complete `shop` to the folder `shop/`, and `ls` prints the group `web` as `web/`. But the
+The commands of `kv-client` accept `shop` for the folder `shop/`, and `ls` prints the group `web` as `web/`. But the
 library takes a mirror's prefix and a group's name literally, so a user who copies such a spelling silently finds
 nothing.
 

@@ -175,8 +175,8 @@ class UpdateState(Generic[V]):
                     return
             contention = self._contended.setdefault(self._stored_key, Contention())
             if contention.owner == self._caller:
-                # The function of an update has itself called `update` on the same key. The outer update cannot finish
-                # first, so waiting for it would deadlock.
+                # This is a nested update: the function that was passed to `update` has called `update` on the same key.
+                # The outer update is waiting for this one, so waiting for the outer update would deadlock.
                 return
             await self.await_before_deadline(contention.turn.acquire())
             self._contention = contention

@@ -82,9 +82,9 @@ class AsyncGroup(Generic[V]):
         self._parse = partial(_parse_member, self._range.key, values)
         # Kept between calls, so that `members` warns about each bad entry only once.
         self._listed = Entries(self._range.key, self._parse)
-        # Maps each member that joined through this object to the thread or task that joined it. When that thread or
-        # task calls `wait_for`, the call examines every revision since the join. The entry is removed once such a call
-        # has succeeded, or when the member leaves.
+        # For each member created by this object, the thread or task in which the member joined the group. When that
+        # thread or task calls `wait_for`, the call checks whether the group had enough members at any revision since
+        # the join. The entry is removed once such a call has succeeded, or when the member leaves.
         self._arrivals: dict[AsyncGroupMember, object] = {}
 
     def join(self, data: V | str = "", *, member_id: str | None = None) -> "AsyncGroupMember":
@@ -345,7 +345,7 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return result.succeeded
 
     async def _wait_until_id_is_free(self, own_leases: set[int]) -> KeyValue | None:
-        """Wait while a newer member uses the same id. Then return the stored key, or None if it is absent."""
+        """Wait until no newer member has this member's id. Then return the stored key, or None if it is absent."""
         key_range = single_key(self._key)
         while True:
             result = await self._connections.run_unary(calls.range_(key_range), self._timeout_s)

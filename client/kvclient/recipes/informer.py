@@ -62,7 +62,7 @@ class Entries(Generic[V]):
         self.errors: dict[str, ValueError] = {}
 
     def by_arrival(self) -> list[KeyValue[V]]:
-        """Return the entries in the order of their creation, except those whose latest version `parse` has rejected."""
+        """Return the entries in the order of their creation. Leave out an entry if `parse` rejected its last change."""
         present = (kv for name, kv in self.good.items() if name not in self.errors)
         return sorted(present, key=lambda kv: kv.create_revision)
 
@@ -85,7 +85,8 @@ class Entries(Generic[V]):
             else:
                 self.good.pop(name, None)
         except ValueError as error:
-            self.errors[name] = copy(error)  # without the traceback, which would keep the watch alive
+            # Store a copy, which has no traceback. A traceback would keep the watch alive.
+            self.errors[name] = copy(error)
             if str(error) != str(previous_error):
                 logger.warning("ignoring a bad entry: %s", self.errors[name])
 
@@ -196,9 +197,10 @@ class Informer(Generic[V]):
             event = self.watch.next_nowait()
 
     async def recover_from(self, error: KvError) -> None:
-        """Close the watch and back off after `error`, so that `advance` lists the keys again.
+        """Close the watch after `error`, so that `advance` lists the keys again. Then back off.
 
-        Raise `error` instead of backing off if the first listing failed, access is denied or the client is closed.
+        In three cases, raise `error` instead of backing off: the first listing has failed, access is denied, or the
+        client is closed.
         """
         await self.watch.close()
         is_permanent = isinstance(error, ClientClosed | PermissionDenied | Unauthenticated)

@@ -152,8 +152,8 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
 class Contender(NamedTuple):
     """A key in a lock's queue, its description, and whether it holds the lock.
 
-    The holders of a semaphore depend on its limit, which each contender records in the name of a second key. If that
-    key is missing, `holds` is True only if the contender is first in the queue.
+    Whether a contender holds a semaphore depends on the semaphore's limit. Each contender records the limit in the name
+    of a second key. If the second key is missing, `holds` is True only if the contender is first in the queue.
     """
 
     kv: KeyValue
@@ -210,9 +210,9 @@ async def _format_holders(connections: ConnectionManager, queue: KeyRange, kvs: 
 
 
 async def _explain_refusal(connections: ConnectionManager, queue: KeyRange, create_revision: int) -> str | None:
-    """Return a phrase that says which contenders ahead of `create_revision` hold the lock.
+    """Return a phrase that says who holds the lock, or None if a request fails.
 
-    Return None if a request fails.
+    Only the contenders whose keys were created before `create_revision` are considered.
     """
     with suppress(KvError):
         # Read only the oldest keys first. If they include no holder, read all keys (limit 0).
@@ -500,7 +500,7 @@ class AsyncLock(AsyncLeaseHolder):
         return self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {self._wait_s} s; {explanation}")
 
     async def _release(self) -> None:
-        """Revoke the lease, which deletes the key from the queue, and let the next use of this object begin."""
+        """Revoke the lease, which deletes the key from the queue. Then let the next thread or task use this object."""
         owner = self._owner
         if self._pid != os.getpid():
             return
@@ -699,7 +699,7 @@ class AsyncElection(Generic[V]):
         return self._decode(holder)
 
     def observe(self) -> AsyncObserver[KeyValue[V] | None]:
-        """Iterate over the current leader and then each change, with None for no leader.
+        """Return an iterator that yields the current leader, and then each change. It yields None if nobody leads.
 
         A slow consumer may skip intermediate leaders but always receives the latest.
         """
@@ -721,7 +721,7 @@ class _Proclamations:
 
     Each write is conditional on the key's mod revision, so concurrent writes would make each other fail. The calls
     therefore take turns. When a call gets its turn, it writes the value of the newest call instead of its own value.
-    The calls that are still waiting need not write at all, so no backlog builds up.
+    That one write covers all the calls that were waiting, so no backlog builds up.
     """
 
     turn: Mutex = field(default_factory=Mutex)

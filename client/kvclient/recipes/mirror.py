@@ -326,8 +326,8 @@ class MirrorBase(Mapping[str, V]):
     def staleness(self) -> float:
         """An upper bound on the age of the contents: they include every write that is at least this many seconds old.
 
-        It normally stays below twice `check_interval`, and grows while the mirror cannot reach a quorum or is closed.
-        It is infinite if a serializable mirror has not reached a quorum since it started.
+        It normally stays below twice `check_interval`. It keeps growing if the mirror is closed or cannot reach a
+        quorum. It is infinite if a serializable mirror has not reached a quorum since it started.
         """
         self.snapshot()  # starts the mirror if necessary
         # Read this before the clock. Another thread advances `confirmed_at`, so the opposite order could give a

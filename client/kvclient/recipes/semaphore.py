@@ -23,8 +23,8 @@ L = TypeVar("L")  # the type of a permit: `AsyncLock`, or the blocking `Lock`
 class _Permit(AsyncLock):
     """One permit of a semaphore.
 
-    It is granted once fewer than `limit` contenders are ahead of it in the queue, and none of them is another kind of
-    lock.
+    It is granted once fewer than `limit` contenders are ahead of it in the queue. If a different kind of contender,
+    such as a plain lock of the same name, is ahead of it, the permit also waits for that contender to leave.
     """
 
     def __init__(self, connections: ConnectionManager, name: Text, *, limit: int, **options: Any) -> None:
@@ -55,7 +55,7 @@ class _ReadLock(AsyncLock):
 
 class _Holding(NamedTuple):
     owner: object  # the thread or task that took the permit
-    is_block: bool  # whether it did so for a `with` block
+    is_block: bool  # whether the permit was taken by a `with` block, and not by `acquire`
 
 
 class HeldPermits(Generic[L]):

@@ -260,7 +260,7 @@ async def warn_while_unreachable(config: ServerConfig, node: Node, transport: Pe
 
 
 async def warn_of_copies(config: ServerConfig, transport: PeerTransport) -> None:
-    """Warn repeatedly while a process connects as a member, but does not answer at that member's listed address."""
+    """Warn repeatedly while a caller claims to be a member, but does not answer at that member's listed address."""
     while True:
         callers = transport.unconfirmed_callers.persistent(time.monotonic())
         for caller in callers:
@@ -274,14 +274,16 @@ async def warn_of_copies(config: ServerConfig, transport: PeerTransport) -> None
 
 
 async def warn_of_other_clusters(config: ServerConfig, node: Node, connector: Connector, cluster_id: bytes) -> None:
-    """Log an error repeatedly while a node that `--peers` lists, and that is not a member, belongs to another cluster.
+    """Log an error repeatedly while a non-member that is listed in `--peers` belongs to another cluster.
 
-    That happens if `kv-admin force-new-cluster` was run on several nodes. The check at start-up misses it if the nodes
-    start at the same time, because a starting node does not answer yet.
+    That happens if `kv-admin force-new-cluster` was run on several nodes. The check at start-up misses the problem if
+    the nodes start at the same time, because a starting node does not answer yet.
 
-    This node keeps serving. Otherwise any process that takes over the address of a former member could stop it.
+    This node keeps serving despite the error. Otherwise any process that takes over the address of a former member
+    could stop this node.
     """
-    pause_s = _PUBLISH_RETRY_S  # doubles, so that nodes that start together notice each other soon
+    # The pause starts short, so that nodes that start together notice each other soon. It then doubles.
+    pause_s = _PUBLISH_RETRY_S
     while True:
         await asyncio.sleep(pause_s)
         pause_s = min(2 * pause_s, _REPEAT_WARNING_S)

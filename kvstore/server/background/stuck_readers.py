@@ -28,7 +28,10 @@ _RETRY_S: Final = 30.0  # the pause after a copy has failed, or could not be mad
 
 
 async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace) -> None:
-    """Switch to a copy of `state_db` whenever another program's read makes the WAL grow too large, until cancelled."""
+    """Switch to a copy of `state_db` whenever another program's read transaction makes the WAL grow too large.
+
+    Runs until cancelled.
+    """
     store = node.store
     wal = Path(f"{state_db}-wal")
 

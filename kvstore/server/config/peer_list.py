@@ -123,7 +123,7 @@ def remedy_for_shared_name(
     peers = {NodeId(number): address for number, address in enumerate(shared, 1)}
     if own is None:
         own_ids = [number for number, address in peers.items() if is_on_this_machine(address.host)]
-        if not own_ids:  # behind NAT, none of the addresses belongs to this machine
+        if not own_ids:  # None of the addresses belongs to this machine, which can happen behind NAT.
             own_ids = [node_id]
     else:
         aliases = _find_aliases(own, shared)
@@ -191,7 +191,8 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
     `listed` numbers the addresses by position, from 1. It may hold all nodes, or only the nodes other than this one.
     """
     if own is None:
-        # Clusters usually have an odd size. A list of even length, or of one address, probably omits this node.
+        # Clusters usually have an odd number of nodes. So a list with an even number of addresses, or with only one
+        # address, probably omits this node.
         if node_id in listed and len(listed) >= 3 and len(listed) % 2 == 1:
             return listed
         as_others = _number_others(listed.values(), node_id)
@@ -223,7 +224,7 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
 
 
 def _refuse_shared_name(entry: Address, node_id: NodeId, own: Address | None) -> None:
-    """Raise `ConfigError` if the only entry of `--peers` is a shared name that may include this node's address."""
+    """Raise `ConfigError` if the only entry of `--peers` resolves to several nodes, possibly including this node."""
     shared = find_shared_addresses(entry)
     remedy = remedy_for_shared_name(shared, node_id, own)
     if remedy is not None:
@@ -231,7 +232,7 @@ def _refuse_shared_name(entry: Address, node_id: NodeId, own: Address | None) ->
 
 
 def _number_others(addresses: Iterable[Address], node_id: NodeId) -> dict[NodeId, Address]:
-    """Assign ids from 1 to `addresses`, skipping this node's id."""
+    """Give the addresses the ids 1, 2, 3 and so on, skipping the id `node_id`."""
     other_ids = (NodeId(number) for number in itertools.count(1) if number != node_id)
     return dict(zip(other_ids, addresses, strict=False))
 
@@ -308,7 +309,8 @@ def _extrapolate(numbers: Mapping[NodeId, int], node_id: NodeId) -> int | None:
     For example, `{1: 2380, 2: 2390}` gives 2400 for node 3. Return None unless the numbers change in equal steps.
     """
     first, last = min(numbers), max(numbers)
-    # With only one other node, assume a step of 1 if its number ends in its id, such as port 5002 for node 2.
+    # With only one other node, assume a step of 1 if that node's id is the last digit of its port or host number, as
+    # with port 5002 for node 2.
     if first == last:
         ends_in_id = numbers[first] % 10 == first
         return numbers[first] - first + node_id if ends_in_id else None

@@ -396,7 +396,7 @@ class ServerConfig:
 
     @property
     def trusted_hosts(self) -> set[str]:
-        """The advertised and whitelisted host names, under which browsers may call the API without TLS."""
+        """The host names by which browsers may call the API without TLS: the advertised and whitelisted names."""
         urls = f"{self.advertise_client},{self.host_whitelist}".lower().split(",")
         scheme_or_port = r"^\w+://|(:\d+)?/?$"
         hosts = {re.sub(scheme_or_port, "", url.strip()) for url in urls}
@@ -486,8 +486,8 @@ def _check_membership_flags(given: SimpleNamespace) -> None:
         raise ConfigError("--auto-join needs --peers with all nodes, and cannot be combined with --join or --replace")
     if may_replace and not os.path.isabs(given.data_dir or ""):
         flag = "--auto-join" if given.auto_join else "--replace"
-        # The error suggests no absolute path. Such a path would have to be derived from the working directory, and this
-        # process may have been started in the wrong one.
+        # Do not suggest a specific absolute path in the error. It would have to be derived from the working directory,
+        # and this process may have been started in the wrong directory.
         raise ConfigError(
             f"{flag} needs --data-dir with an absolute path. With a relative path, a node that is started from "
             "another working directory would find no data and join as its own replacement. Its real data directory "

@@ -114,7 +114,7 @@ def setting(
     if option.get("metavar", "").endswith(",..."):
         option["cls"] = ListOption
     if type(default) is int:
-        option.setdefault("metavar", "N")  # click would show INTEGER RANGE in --help
+        option.setdefault("metavar", "N")  # otherwise click would show INTEGER RANGE in --help
     if default is False:
         option.setdefault("is_flag", True)
     option = {"default": default, "help": description} | option

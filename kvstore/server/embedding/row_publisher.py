@@ -42,8 +42,8 @@ class RowPublisher:
         self._table_name = table_name(directory.stat())
         self._table: RowTableWriter | None = None
         self._checkpointed_end = 0  # the rows below this number are known to be in the database's main file
-        # The end of the applied slots and the end of the rows when the last checkpoint was requested. Once the slots
-        # below `_requested_slot_end` are checkpointed, the rows below `_requested_rows_end` are in the main file.
+        # The values of `applied_end` and `_rows_end()` at the last request for a checkpoint. Once the slots below
+        # `_requested_slot_end` are checkpointed, the rows below `_requested_rows_end` are in the database's main file.
         self._requested_slot_end = 0
         self._requested_rows_end = 0
 
@@ -74,7 +74,7 @@ class RowPublisher:
         configurations = [entry.configuration for entry in replica.configurations()]
         configurations.append(self._node.configuration())
         is_alone = all(configuration.members == (status.acceptor_id,) for configuration in configurations)
-        is_elected = status.leader is not None  # filling a table any earlier would slow down the start
+        is_elected = status.leader is not None  # Filling a table before the election would slow down the node's start.
         return is_alone and is_elected and self._serving.accepts_calls and not self._store.auth.is_enabled
 
     async def run(self) -> None:
@@ -106,7 +106,10 @@ class RowPublisher:
         return self._store.key_change_count + 1
 
     def _create_table(self) -> RowTableWriter | None:
-        """Create an empty table, to which the store adds each new row. Return None if shared memory is unavailable."""
+        """Create an empty table, and have the store record each new row in it.
+
+        Return the table, or None if shared memory is unavailable.
+        """
         # A table that is full must be replaced, and the new table must be filled with all keys again. To make that
         # rare, size the first table for twice the current number of keys, and later tables for four times.
         growth = 2 if self._table is None else 4
@@ -139,7 +142,10 @@ class RowPublisher:
             self._node.inbox.post(lambda _now: self._node.replica.request_checkpoint())
 
     async def _publish(self) -> None:
-        """Publish the table, once a linearizable read has shown that the node leads, works and has applied its log."""
+        """Publish the table after a successful linearizable read.
+
+        The read shows that the node is the leader, is working and has applied its log.
+        """
         assert self._table is not None
         valid_until = monotonic_clock() + VALID_S
         with suppress(ApiError):

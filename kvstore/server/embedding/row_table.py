@@ -115,11 +115,11 @@ class RowTableWriter:
             self._words[index] = new_cell
 
     def publish(self, *, valid_until: float, checkpointed_end: int) -> None:
-        """Let users read through the table. All keys must have been added to it.
+        """Let the store's clients read through the table. All keys must have been added to it.
 
         Args:
-            valid_until: The time on `monotonic_clock` at which users stop using the table, unless it is published again
-                before then.
+            valid_until: The time on `monotonic_clock` at which clients stop using the table, unless it is published
+                again before then.
             checkpointed_end: The rows below this id are in the main file of `state.db`.
         """
         if not self.is_withdrawn:
@@ -128,7 +128,7 @@ class RowTableWriter:
             fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def withdraw(self) -> None:
-        """End local reads through this table, so that users ask the node instead."""
+        """End local reads through this table, so that clients send their reads to the node instead."""
         if not self.is_withdrawn:
             self.is_withdrawn = True
             self._free_cells = 0
@@ -195,8 +195,8 @@ class RowTableReader:
         return self.is_published() and monotonic_clock() * 1000 < self.words[_VALID_UNTIL_MS]
 
 
-# The resources of readers whose file descriptor the application has closed. Their descriptor numbers may now belong to
-# other files, so this list keeps the objects alive, and their destructors never close those numbers.
+# If the application has closed a reader's file descriptor, the reader's resources are put in this list. That keeps
+# their destructors from running and closing descriptor numbers that may now belong to other files.
 _abandoned: Final[list[ExitStack]] = []
 
 

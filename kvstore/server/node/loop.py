@@ -60,7 +60,7 @@ logger = logging.getLogger(__name__)
 # A slot that is slow to apply is applied in parts. This pause between the parts lets other threads get the GIL.
 _APPLY_PAUSE_S = 0.001
 _GATHER_PASSES_MAX = 16  # The most passes of the event loop that one iteration spends collecting client requests.
-_GATHER_REQUESTS_MAX = 512  # collecting also stops after this many new requests
+_GATHER_REQUESTS_MAX = 512  # An iteration stops collecting client requests once this many new requests have arrived.
 _INBOX_MAX = 65536  # with more queued actions than this, peer messages are dropped
 
 

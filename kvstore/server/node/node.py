@@ -103,8 +103,8 @@ class Node(ClientRequests):
         self._connected = frozenset({log.acceptor_id})  # this node, and the peers whose link is up
         self.membership_listeners = Listeners()
 
-        # Applied slots. `progress_listeners` are notified only on the leader: when it applies slots, or when a peer
-        # reports that it is still receiving a large message.
+        # Listeners for applied slots and for progress. `progress_listeners` are notified only on the leader: when it
+        # applies slots, or when a peer reports that a large message is still arriving.
         self.progress_listeners = Listeners()
         self.apply_listeners = Listeners()
         self.apply_listeners.add(self.notify_progress)

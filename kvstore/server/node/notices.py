@@ -38,7 +38,12 @@ class Notices:
             logger.warning("NOSPACE alarm is active; check --quota-backend-bytes and --quota-index-bytes", extra=sizes)
 
     def report_one_time_events(self) -> None:
-        """Log the first early compaction, a promotion to voter, and each time that the cluster's time is set back."""
+        """Log three kinds of event.
+
+        - The cluster's time is set back. This is logged each time.
+        - History is compacted early, to stay below a quota. This is logged only the first time.
+        - This node is promoted to voter.
+        """
         reset_ms = self._store.stamps.last_reset_ms
         if reset_ms is not None and reset_ms != self._last_reset_ms:
             self._last_reset_ms = before_ms, after_ms = reset_ms

@@ -21,7 +21,8 @@ from kvstore.server.supervisor import Supervisor
 logger = logging.getLogger(__name__)
 
 _QUARANTINE_TIMEOUT_S: Final = 5.0  # the longest wait for the CORRUPT alarm and the handover of leadership
-_REBUILD_BACKOFF_S: Final = 60.0  # delays the restart if this node's previous CORRUPT alarm is still active
+# How long to delay the restart if the state is corrupt again while this node's previous CORRUPT alarm is still active.
+_REBUILD_BACKOFF_S: Final = 60.0
 
 
 async def restart_when_quarantined(node: Node, serving: Serving, config: ServerConfig, supervisor: Supervisor) -> None:

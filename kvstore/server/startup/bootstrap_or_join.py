@@ -109,7 +109,7 @@ def membership_error(configuration: ClusterConfiguration, acceptor_id: AcceptorI
     reason = reason_node_must_exit(configuration, acceptor_id)
     if reason is None:
         return None
-    # A node that is still a member must exit only if its version is incompatible with the cluster.
+    # If the node is still a member, `reason` can only be that its release is too old for the cluster version.
     return ClusterMismatch(reason) if acceptor_id in configuration.members else NodeRemoved(reason)
 
 
@@ -126,9 +126,9 @@ def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
 def check_may_found(config: ServerConfig) -> None:
     """Raise `ClusterMismatch` if the only initial member has a host name that may stand for several nodes.
 
-    If several nodes were started with that name as their only member, each would found its own cluster. This function
-    resolves names. A name that does not resolve is accepted, because a new pod's name may not resolve until the pod is
-    ready.
+    If several nodes were started with that name as their only member, each would create a separate cluster. This
+    function does a DNS lookup. A name that does not resolve is accepted, because a new pod's name may not resolve until
+    the pod is ready.
     """
     if len(config.peers) > 1:
         return
@@ -234,8 +234,8 @@ class Startup:
             if outcome.needs_replacement:
                 raise ReplacementNeeded(outcome.reason)
             raise ClusterMismatch(outcome.reason)
-        # Neither a new store nor one restored from a backup lists any members or configurations. A store that does list
-        # some was used by an earlier cluster.
+        # A store that lists members or configurations was used by an earlier cluster. A new or freshly restored store
+        # lists neither.
         if self._store.members.all() or self._store.configurations():
             raise ClusterMismatch(
                 f"{self._log.directory.state} belongs to an earlier cluster; to start a new cluster with its data, "
@@ -300,7 +300,7 @@ class Startup:
         if (reason := reason_node_must_exit(cluster.configuration, self._log.acceptor_id)) is not None:
             raise ClusterMismatch(reason)
 
-        # The nodes listed in the flags need not answer, because they may have been removed long ago.
+        # Do not require an answer from the nodes that the flags list, because they may have been removed long ago.
         responses = await _list_members(self._client_connector, self._config.join)
         cluster_ids = [f"{response.header.cluster_id:016x}" for response in responses]
         member_addresses = {*cluster.peers.values(), *cluster.configuration.addresses.values()}
@@ -317,10 +317,10 @@ class Startup:
 
         config = self._config
         size = len(cluster.configuration.members)
-        # The only member of a cluster decides every membership change itself, so it cannot have missed a change. If
-        # another node of this cluster reports a later epoch, this data directory must be an old copy, from before the
-        # cluster grew. Refuse to start now. Once running, this node would be a quorum by itself, and no peer could stop
-        # it.
+        # If this node is its cluster's only member, it decides every membership change itself, and cannot have missed
+        # one. So if another node of this cluster reports a later epoch, this data directory must be an old copy, from
+        # before the cluster grew. Refuse to start now. Once running, this node would be a quorum by itself, and no peer
+        # could stop it.
         epochs = [reply.configuration.epoch for reply in replies.values() if reply.cluster_id == cluster.cluster_id]
         has_missed_changes = any(epoch > cluster.configuration.epoch for epoch in epochs)
         if size == 1 and has_missed_changes:
@@ -443,10 +443,10 @@ class Startup:
         return str(config.advertise_peer)
 
     async def _wait_for_seeds(self) -> list[str]:
-        """Return the peer addresses to which to send the request to join.
+        """Return the peer addresses to which this node should send its request to join.
 
-        If none is known yet and the node depends on the `--join` endpoints to learn them, wait until an endpoint
-        answers.
+        If no address is known yet and the node depends on the `--join` endpoints for the addresses, wait until an
+        endpoint answers.
         """
         while True:
             seeds = await self._find_seeds()
@@ -477,8 +477,8 @@ class Startup:
 
         The request to join can be sent directly to these addresses.
         """
-        # Use a separate connector, so that errors from this attempt are not reported. They would confuse an operator
-        # who has correctly given client ports.
+        # Use a separate connector, so that errors from this attempt are not reported. If the endpoints are client
+        # ports, as they should be, those errors would only confuse the operator.
         connector = Connector(self._connector.tls)
         replies = await _describe_cluster(connector, list(map(str, endpoints)))
         _check_one_cluster({reply.cluster_id.hex() for reply in replies.values()})

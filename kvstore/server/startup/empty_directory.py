@@ -30,12 +30,12 @@ logger = logging.getLogger(__name__)
 async def wait_for_data_or_init(config: ServerConfig, tls: NodeTls) -> None:
     """With `--require-init`, wait until the data directory has data or `INIT_MARKER`.
 
-    Meanwhile the node writes nothing, so that a backup can be restored into the directory. Its peer port stays closed,
-    so that other empty nodes cannot found a cluster with it.
+    Meanwhile the node writes nothing, so that a backup can be restored into the directory. The node's peer port stays
+    closed, so that other empty nodes cannot form a new cluster with this node.
 
     Raises:
         DirectoryUnusable: If the directory does not exist, which may be due to a typo.
-        ClusterExists: If a node with `--auto-join` finds a running cluster, which it may join without permission.
+        ClusterExists: If a node with `--auto-join` finds a running cluster. Joining it does not require `INIT_MARKER`.
     """
     has_found_cluster = config.auto_join and not config.may_bootstrap
     if not config.require_init or has_found_cluster:
@@ -84,8 +84,8 @@ def describe_empty_directory(config: ServerConfig) -> str:
 def _needs_init(directory: Path) -> bool:
     """Return whether the directory has neither data nor the operator's permission to begin without data."""
     with translate_os_errors(directory):
-        # A directory with traces of a restore or of lost data is left to `open_storage`, which founds no empty cluster
-        # in such a directory.
+        # If the directory has traces of a restore or of lost data, there is no need to wait for `INIT_MARKER`, because
+        # `open_storage` keeps the node from creating an empty cluster there.
         if (directory / INIT_MARKER).exists() or describe_missing_data(directory) is not None:
             return False
         # A file of zero bytes is not data, and neither is an unused log. An unused log is left by a node that started

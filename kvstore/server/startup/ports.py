@@ -64,8 +64,9 @@ def _find_other_client_port(config: ServerConfig) -> tuple[Remedy, ...]:
     if any(check_bind(str(address)) for address in config.peer_listeners):
         return ()
 
-    # Do not suggest a port that another node of this cluster may need when it starts. Begin the search at the standard
-    # client port (2379, 2389 and so on) of an id beyond the cluster: this node's id plus the number of nodes.
+    # Do not suggest a port that another node of this cluster may need when it starts. The standard client ports are
+    # 2379 for node 1, 2389 for node 2, and so on. Skip ahead by the number of nodes: for node 2 of three nodes, begin
+    # the search at the port for node 5.
     ports = standard_client_ports(config.peers.values(), NodeId(config.node_id + len(config.peers)))
     for port in ports:
         candidate = f"{host}:{port}"
@@ -98,8 +99,8 @@ async def serving_probes_only(
 ) -> AsyncIterator[Callable[[str], None]]:
     """Serve health probes in place of a node that is not running.
 
-    The probes report the node as live but not ready. HTTP clients and the console are told `reason`. gRPC
-    clients are told `reason` only if `refuses_grpc` is false (see `ServingState`).
+    The probes report the node as live but not ready. HTTP clients and the console are told `reason`. If `refuses_grpc`
+    is true, gRPC connections are refused (see `ServingState`). Otherwise gRPC clients are told `reason` too.
 
     Yields:
         A function that changes the reason.

@@ -38,13 +38,14 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.system.platform import monotonic_clock
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 
-# The time limit for shedding clients. By default, Docker kills a process 10 s after asking it to stop.
+# How long a stopping node may spend moving its clients to other nodes. By default, Docker kills a process 10 s after
+# asking it to stop.
 _SHED_MAX_S: Final = 8.0
 _CLIENT_GRACE_S: Final = 1.5  # how long the remaining calls may then take to finish
 # How long a starting node waits to compare its history with a peer that neither answers nor refuses the connection.
 _COMPARISON_TIMEOUT_S: Final = 3.0
-# How long a starting node delays serving while it expires the leases that ran out while it was down. After this time it
-# serves anyway, so that clients can renew the leases that are still valid.
+# A starting node expires the leases that ran out during its downtime before it serves clients. If that takes longer
+# than this, the node serves anyway, so that clients can renew the leases that are still valid.
 _EXPIRY_TIMEOUT_S: Final = 3.0
 _START_POLL_S: Final = 0.005
 
@@ -146,8 +147,8 @@ async def run_node(
             async with supervisor.running({"host monitor": monitor_leader_host(config, node, transport)}):
                 yield RunningNode(node, node_loop, methods, serving, divergence)
 
-            # Move the clients to other nodes one by one. The node keeps serving the clients that have not moved yet, so
-            # skip this step if its state cannot be trusted.
+            # Move the clients to other nodes one by one. Skip this step if the state cannot be trusted, because during
+            # the step this node keeps serving the clients that have not moved yet.
             if supervisor.is_state_trusted:
                 await frontend.shed_clients(within_s=_SHED_MAX_S, is_futile=lambda: replica.health.is_cluster_stopping)
             # Stop the frontend before the node loop, because the last requests still need the loop.
@@ -187,7 +188,7 @@ def _inform_write_window(window: WriteWindow, node: Node) -> None:
 
 
 async def prepare_to_serve(config: ServerConfig, running: RunningNode, transport: PeerTransport) -> None:
-    """Wait until the node may accept client calls. Do not wait for a leader, because each call can wait for one."""
+    """Wait until the node may accept client calls. A leader is not required, because calls can wait for a leader."""
     node = running.node
     serving = running.serving
 

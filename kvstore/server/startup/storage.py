@@ -137,10 +137,10 @@ def _check_is_new_store(config: ServerConfig) -> None:
 
 
 def _open_log(config: ServerConfig) -> SqliteAcceptorLog:
-    """Open the acceptor log, after starting it afresh in two cases.
+    """Open the acceptor log. In two cases, the existing log is discarded first.
 
-    With `--auto-join`, the log of a node that was removed or replaced is reset. And if the node may found a cluster,
-    an unused log that was created for another node id is replaced.
+    - With `--auto-join`, the log is reset if the node was removed or replaced.
+    - If the node may create a new cluster, the log is replaced if it is unused and was made for another node id.
     """
     check_not_diverged(DataDirectory(config.data_dir))  # this also creates the directory
     if config.auto_join:  # With this flag, a node that was removed or replaced joins its cluster again.

@@ -375,7 +375,10 @@ class Cluster(ClusterLayout, ABC):
         return node_id
 
     def _wait(self, node_ids: Iterable[int], condition: Callable[[int], bool], problem: str, timeout_s: float) -> None:
-        """Wait until `condition` holds for each node in turn. `problem` describes a timeout in the error message."""
+        """Wait for each node, one after another, until `condition` holds for it.
+
+        `problem` is the text for the error message after a timeout, such as "is not serving".
+        """
 
         def is_done() -> bool:
             self._check_running([node_id])

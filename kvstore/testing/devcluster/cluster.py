@@ -54,7 +54,8 @@ class _State:
     server_command: Sequence[str]
     server_flags: Sequence[str]
     environment: dict[str, str]
-    supervisor: Process | None = None  # the process that started the cluster; None once it has been stopped
+    # The process that started the cluster, or None once the cluster has been stopped.
+    supervisor: Process | None = None
     # Each node's current or last process.
     processes: dict[int, Process] = field(default_factory=dict)
 
@@ -195,7 +196,7 @@ class LocalCluster(Cluster):
                 )
 
     def _keep_layout_of(self, saved: _State) -> None:
-        """Take the set of nodes and the `secure` option from the earlier run, whose data is still in the directory."""
+        """Reuse the nodes and the `secure` option of the earlier run, whose data is still in the directory."""
         if saved.base_port != self._base_port:
             raise ClusterError(
                 f"the cluster in {self.data_dir} has base port {saved.base_port}, not {self._base_port}: "

@@ -5,8 +5,8 @@ thread or a gevent greenlet.
 
 The garbage collector runs finalizers on any thread and between any two lines, and a finalizer may call the client. Such
 a call can interrupt the client's own work, for example on the event loop's thread, where waiting for the loop would
-deadlock. `Bridge.can_wait` detects this situation. If the call is a `close`, or the release of a lock or lease, it runs
-in the background instead. Any other call raises RuntimeError.
+deadlock. `Bridge.can_wait` detects this situation. If the finalizer closes the client, or releases a lock or lease,
+that call then runs in the background. Any other call from the finalizer raises RuntimeError.
 """
 
 import asyncio
@@ -123,8 +123,8 @@ class Bridge:
         if process.is_background_thread():
             return asyncio._get_running_loop() not in (None, self._loop)  # noqa: SLF001
         if self._loop is None:
-            # If this thread holds `_lock`, a finalizer or signal handler has interrupted it while it was starting the
-            # loop, and is making the present call.
+            # If this thread holds `_lock`, it was in the middle of starting the loop. The present call then comes from
+            # a finalizer or signal handler that has interrupted the start.
             return not _is_held_by_this_thread(self._lock)
         return not _is_held_by_this_thread(self._fork_lock) or process.is_another_greenlet_forking()
 
@@ -149,12 +149,12 @@ class Bridge:
             with self._lock:
                 loop = self._ensure_loop()
                 self._inbox.calls.append(call)
-            # The main thread, a greenlet and a nested call from a finalizer do not pass on wakeups in the
-            # `WakeupChain`, so they wake the loop directly.
+            # A caller that does not pass on wakeups in the `WakeupChain` wakes the loop directly. Such a caller is the
+            # main thread, a greenlet, or a finalizer that has interrupted another call.
             if not waiter.wakes_next:
                 loop.notify()
-            # If other callers are still to be woken, do not wake the loop yet. The last of those callers will wake it,
-            # so that their next calls can share a batch with this call.
+            # If other callers are still to be woken, do not wake the loop yet, so that their next calls can share a
+            # batch with this call. The last of those callers will wake the loop.
             elif not self._chain.callers_to_wake:
                 self._inbox.schedule_drain()
             waiter.wait()
@@ -247,9 +247,9 @@ class Bridge:
         if sys.is_finalizing():
             return
         interrupts_client = not self.can_wait() or _is_held_by_this_thread(self._lock)
-        # A finalizer or signal handler may have interrupted the client's own work to call `close`. Waiting here could
-        # deadlock, so close from a new thread. That thread must acquire `_lock` first, so it cannot close the client
-        # while an interrupted call is only partly handed to the loop.
+        # This call may come from a finalizer or signal handler that has interrupted the client's own work. Waiting here
+        # could then deadlock, so close from a new thread. The new thread must acquire `_lock` first, so it cannot close
+        # the client while the interrupted call is only partly handed to the loop.
         if wait and interrupts_client:
             process.start_thread(lambda: self.close(wait=False))
             return

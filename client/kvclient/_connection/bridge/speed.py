@@ -107,7 +107,7 @@ class Inbox:
 class WakeupChain:
     """Wakes the callers whose results have arrived, one after another.
 
-    Waking all threads of a response batch at once would make them contend for the GIL, and their next calls would
+    One batch can answer many threads. If all woke at once, they would contend for the GIL, and their next calls would
     arrive one at a time. Instead the loop wakes one thread, and each thread wakes the next. The last thread wakes the
     loop, which sends the threads' new calls as one batch. With 32 threads, waking each thread directly would take 1.4
     times the CPU time.
@@ -143,9 +143,10 @@ class WakeupChain:
             self.wake_next_caller()
 
     def wake_next_caller(self) -> None:
-        """Wake callers, up to and including the first with `wakes_next`, which will wake the rest.
+        """Wake the waiting callers in order, and stop after waking a caller that has `wakes_next` set.
 
-        If no such caller is left, wake the loop to send the calls that are in the inbox.
+        That caller will wake the rest. If no caller has `wakes_next` set, also wake the loop, so that it sends the
+        calls that are in the inbox.
         """
         while self.callers_to_wake:
             try:

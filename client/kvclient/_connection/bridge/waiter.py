@@ -45,8 +45,8 @@ class Waiter:
             self.lock.acquire()
 
     def wait(self) -> None:
-        # The main thread must wake up regularly to handle signals, and a greenlet to notice a fork. A caller with
-        # `wakes_next` is neither of these, so it waits without a timeout (-1).
+        # The main thread must wake up regularly to handle signals. A greenlet must wake up regularly to notice a fork.
+        # A caller with `wakes_next` is neither the main thread nor a greenlet, so it waits without a timeout (-1).
         timeout_s = -1 if self.wakes_next else _SIGNAL_POLL_S
         while not self.lock.acquire(timeout=timeout_s):
             if self.pid != os.getpid():  # unlike threads, greenlets keep running in a forked child

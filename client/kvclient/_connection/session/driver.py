@@ -163,9 +163,9 @@ class SessionDriver:
             self._context.cluster.record_and_check_id(batch.header.cluster_id, endpoint=stream.endpoint)
             if stream is self._stream:  # False if the cluster id has just changed, which drops all streams
                 self._activate(stream, batch)
-                # The client's other requests start at the preferred endpoint. Set it here, but not when the session
-                # later switches to the leader. If it followed the switch, all clients would send their watches and
-                # lease renewals to the leader too, instead of spreading them over the nodes.
+                # The client's other requests start at the preferred endpoint. Set that endpoint only here, and not when
+                # the session later switches to the leader. Otherwise all clients would send their watches and lease
+                # renewals to the leader too, instead of spreading them over the nodes.
                 self._context.preferred_endpoint = stream.endpoint
         self._advance()
 
@@ -202,10 +202,10 @@ class SessionDriver:
             self._advance()
 
     def try_keep_opening(self, stream: "_SessionStream", failure: Failure) -> bool:
-        """Handle a `stream` that has timed out while opening a new session: let it continue, and try the next endpoint.
+        """Let `stream`, which has timed out while opening a new session, keep running while the next endpoint is tried.
 
-        Return False and do nothing if `stream` is not the current stream, or if an earlier attempt on the same endpoint
-        is still running in this way.
+        Return False and do nothing if `stream` is not the current stream, or if an earlier stream to the same endpoint
+        has timed out and is still running.
         """
         if stream is not self._stream or stream.endpoint in self._slow_opens:
             return False
@@ -459,8 +459,8 @@ class _SessionStream:
     def _check_opened(self, is_new_session: bool) -> None:
         """Handle the timeout for opening the session.
 
-        Fail the RPC, unless the session has opened in time, or the driver lets this attempt continue while it tries the
-        next endpoint.
+        Do nothing if the session has opened in time. Otherwise fail the RPC, unless the driver chooses to keep the RPC
+        running (see `try_keep_opening`).
         """
         if self.first_batch is not None:
             return

@@ -122,7 +122,7 @@ class SessionEngine:
 
     @property
     def is_idle(self) -> bool:
-        """Whether a stream is open and the server has answered all its requests."""
+        """Whether a stream is open, and has no requests in flight."""
         return self._window.is_open and not self._window.requests_in_flight
 
     @property
@@ -147,9 +147,9 @@ class SessionEngine:
         return batch
 
     def on_opened(self, opened: Opened, *, endpoint: str, stall_timeout_s: float, now: float) -> None:
-        """Start using a stream. If the server opened a different session, discard the old one.
+        """Start using a stream. If the server opened a different session, discard the old session.
 
-        `stall_timeout_s` is how long this server may send nothing while it has requests in flight.
+        `stall_timeout_s` is how long this server may stay silent while requests are in flight.
         """
         self._window.open(opened, now, stall_timeout_s=stall_timeout_s)
         if opened.session != self._writes.session:
@@ -415,7 +415,7 @@ class SessionEngine:
         self._window.pause(now)
 
     def _reset_session(self, message: str) -> None:
-        """Discard the session. Fail the writes that may have been applied with `message`, as they cannot be retried."""
+        """Discard the session. Writes that may have been applied cannot be retried, so they fail with `message`."""
         in_doubt = self._writes.reset_session()
         self._errors += [(call, pending.session_expired_error(message, self.endpoint)) for call in in_doubt]
 

@@ -83,7 +83,7 @@ class Histogram:
 
 @dataclass(slots=True)
 class Report:
-    """The latencies of successful calls, and error counts by exception name."""
+    """The latencies of the successful calls, and the number of failed calls for each exception name."""
 
     elapsed_s: float = 0.0
     latencies: Histogram = field(default_factory=Histogram)

@@ -50,7 +50,10 @@ def callers(settings: Settings, *, sort: str, seconds: float) -> None:
 
 
 def _report(before: EndpointCallers, after: EndpointCallers, elapsed_s: float, sort: str) -> dict[str, Any]:
-    """Return one endpoint's callers as JSON, with their shares of the time between the two measurements."""
+    """Return a JSON report of one endpoint's callers, based on the measurements `before` and `after`.
+
+    For each caller, the report gives the time used and the time waited, as fractions of `elapsed_s`.
+    """
     error = after.error or before.error
     if error is not None:
         return {"endpoint": after.endpoint, "error": str(error)}

@@ -148,9 +148,10 @@ def edit(settings: Settings, key: bytes) -> None:
 
 
 def _create_draft(key: bytes, value: bytes) -> Path:
-    """Write `value` to a temporary file whose name ends like `key`, so that editors highlight its syntax.
+    """Write `value` to a temporary file, and return the file's path.
 
-    The file gets a private directory, which also hides the editor's swap files from other users.
+    The file's name ends like `key`, for example in `.json`, so that editors highlight the value's syntax. The file gets
+    a private directory, which also hides the editor's swap files from other users.
     """
     name = re.sub(rb"[^\w.-]", b"_", key[-_FILE_NAME_LENGTH_MAX:]).decode()
     try:
@@ -175,7 +176,7 @@ def _run_editor(path: Path) -> bool:
 
 
 def _read_draft(path: Path, old: bytes) -> bytes:
-    """Return the edited value, without a final line ending unless the old value had one."""
+    """Return the edited value. If the old value did not end with a newline, remove one final newline."""
     try:
         new = path.read_bytes()
     except OSError as error:

@@ -117,8 +117,8 @@ def export(
     paths = list(arguments)
     if prefix is None:
         prefix = os.fsencode(paths.pop(0)) if paths else b""
-    # Catch the mistake `export app/ --prefix app.yaml`. In `get`, --prefix is a flag without a value, so a user may
-    # write it after the folder here too. But here it takes a value, and would take the file's name as the folder.
+    # Catch the mistake `export app/ --prefix app.yaml`. A user may write that because in `get`, --prefix is a flag
+    # without a value. In `export`, --prefix takes a value, so `app.yaml` would become the folder.
     elif prefix.endswith((b".yaml", b".yml", b".json", b".jsonl")):
         raise click.UsageError(
             f"--prefix must be followed by the folder, but {preview(prefix)} looks like a file name; "
@@ -263,7 +263,7 @@ def _export_tree(
 
 
 def _report_no_keys(prefix: bytes, file: str) -> None:
-    """Report that there are no keys to export. If the file has contents, exit so that they are not overwritten."""
+    """Report that there are no keys to export. If `file` is not empty, exit, so that it is not overwritten."""
     if files.has_contents(file):
         fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
     print_error(f"no key to export begins with {preview(prefix)}" if prefix else "there is no key to export")

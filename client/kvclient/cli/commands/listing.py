@@ -15,9 +15,9 @@ from kvclient.cli.output import render
 from kvclient.errors import PermissionDenied
 from kvclient.model.keys import prefix_range, to_printable
 
-# How many keys to request per page, for each entry (key or subfolder) that the page is expected to list. A subfolder is
-# a single entry, but may contain many keys. For a subfolder with up to about this many keys, reading all of them is
-# cheaper than sending another request to skip them.
+# A request asks for this many keys for each entry (key or subfolder) that it is expected to find. A subfolder is a
+# single entry, but may contain many keys. If a subfolder has up to about this many keys, reading all of them is cheaper
+# than sending another request to skip them.
 _KEYS_PER_ENTRY: Final = 16
 _PAGE_KEYS_MAX: Final = 1000
 
@@ -74,7 +74,8 @@ def _list_folder(client: Client, folder: bytes) -> Iterator[bytes]:
     """Yield the full names of the keys and subfolders, in order."""
     end = prefix_range(folder).range_end if folder else None
     start = folder
-    # 0 reads the first page at the latest revision. The later pages are read at the same revision as the first.
+    # The first page is read at revision 0, which means the latest revision. The later pages are read at the revision
+    # that the first page reports.
     revision = 0
     limit = _KEYS_PER_ENTRY
     while True:

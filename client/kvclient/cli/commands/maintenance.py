@@ -29,7 +29,10 @@ _HASH_ATTEMPTS: Final = 5
 
 
 def _advise_on_timeout(settings: Settings, error: KvError | None) -> str:
-    """Return advice to append to the error if a database scan exceeded a timeout that the user set, or else ""."""
+    """Return advice to append to the error message of a database scan.
+
+    The result is empty unless the scan exceeded a timeout that the user set.
+    """
     if isinstance(error, DeadlineExceeded) and not settings.has_default_timeout:
         return f"; a large database needs more than {settings.timeout_s:g} s, so leave out --timeout and KV_TIMEOUT"
     return ""

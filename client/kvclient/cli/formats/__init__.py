@@ -211,10 +211,12 @@ def _edit(
         if result.table == target:
             return edited, result
 
-    # The first attempt failed or gave the wrong result. Start again from the original text, and handle the two possible
-    # causes in two passes. First, a new multi-line string after `|` may have absorbed the comment below it, so write
-    # such strings in quotes. Second, a YAML alias may have the wrong value, so replace the alias by an explicit value.
-    # That pass comes last because the first pass may change the anchor, and thereby correct the alias.
+    # The first attempt failed or gave the wrong result. Start again from the original text, and make one pass for each
+    # of the two possible causes.
+    #
+    # Pass 1 writes new multi-line strings in quotes, because a string after `|` may absorb the comment below it. Pass 2
+    # replaces each YAML alias that still has the wrong value by an explicit value. Aliases come last because pass 1 may
+    # change an anchor, and thereby correct its aliases.
     text, parsed = edit_once(text, parsed, quote_lines=True)
     text, parsed = edit_once(text, parsed, quote_lines=True, overrides_aliases=True)
     if parsed.table != target:

@@ -167,7 +167,7 @@ class Editor:
         """Yield the edits that add and remove entries in a YAML block collection, which has no brackets."""
         first = _place(parent.written[0])
         new_line = "\n" + self._indentation(parent)
-        previous = None  # the place of the last old entry so far; new entries go after it
+        previous = None  # The place of the most recent old entry that the loop has seen. New entries go after it.
         for before, after in pairs:
             if before:
                 previous = _place(before)
@@ -182,8 +182,8 @@ class Editor:
     def _remove_lines(self, place: Place) -> _Edit:
         """Return the edit that removes an entry from a YAML list or mapping that is written without brackets.
 
-        The edit removes the line break before the entry, and keeps the line break after the entry. Another edit may
-        insert a new entry at the end of the removed line, and the two edits must not overlap.
+        The edit removes the line break before the entry, rather than the line break after it. Otherwise it could
+        overlap with another edit that inserts a new entry at the end of the removed line.
         """
         line_end = self._line_end(place.end)
         before = self._line_before(place.start)

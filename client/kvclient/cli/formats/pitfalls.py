@@ -67,7 +67,7 @@ def warn_of_losses(trees: Mapping[str, Table]) -> str | None:
 
 
 def _find_losses(original: Table, exported: Table, folder: str) -> Iterator[tuple[_Loss, str]]:
-    """Yield a pair for each name in `original` that `exported` lacks: why it was lost, and its line and path."""
+    """Yield (reason, location) for each name in `original` that `exported` lacks. A location has a line and a path."""
     for name, entry in original.entries.items():
         path = folder + name
         copy = exported.entries.get(name, Entry(name, Table({}))).value

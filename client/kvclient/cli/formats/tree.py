@@ -24,8 +24,8 @@ from typing import Final, NamedTuple, TypeAlias
 from kvclient.cli.common import preview
 
 EXPANSION_BYTES_MAX: Final = 16 << 20  # the total size to which a file's aliases or variables may expand
-# The limit on the total size of a file's keys. They can be much larger than the file, because each key repeats the
-# names of all its parents.
+# The limit on the total size of the keys that a file produces. Together, the keys can be much larger than the file,
+# because each key repeats the names of all its parents.
 _NAME_BYTES_MAX: Final = 256 << 20
 
 
@@ -110,7 +110,7 @@ class Table:
 
     @cached_property
     def name_prefixes(self) -> set[str]:
-        """For each name in the file's text that contains a slash, the part before the first slash: `a` for `a/b/c`."""
+        """The first parts of the names in the file's text that contain a slash. For example, `a/b/c` gives `a`."""
         return {entry.name.partition("/")[0] for entry in self.written if "/" in entry.name}
 
 

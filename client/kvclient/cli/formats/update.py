@@ -42,7 +42,7 @@ _EMPTY_VALUE: Final = Table({})
 
 
 def update_tree(root: Table, values: Mapping[str, str]) -> Table:
-    """Return a copy of `root` that has exactly the settings in `values`, whose names are joined by "/"."""
+    """Return a copy of `root` that has exactly the settings in `values`, which maps paths such as `db/host` to text."""
     updated = _copy_with_values(root, "", values)
     existing_paths = {path for path, _ in leaves(root)}
     for path in sorted(values.keys() - existing_paths):
@@ -107,9 +107,9 @@ def _add(table: Table, path: str, value: Node) -> None:
 
 
 def _choose_parent(table: Table, path: str) -> str | None:
-    """Return the name of the child mapping of `table` that `path` should go into. That mapping need not exist yet.
+    """Choose the child mapping of `table` that `path` should go into, and return its name. It need not exist yet.
 
-    Return None if `path` should be a name in `table` itself, with any slashes that it has.
+    Return None if the whole of `path`, including any slashes, should be a single name in `table` itself.
     """
     if "/" not in path or path in table.entries:
         return None
@@ -151,8 +151,8 @@ def _keep_type(old: Node, text: str) -> Node:
 def _is_number_like(old: Scalar, text: str) -> bool:
     """Return whether `old` and `text` are both integers or both floats.
 
-    A change between the two suggests that the value is not a number at all. If `tag: 16` changes to `1.10`, the new
-    value is probably a version.
+    A change from an integer to a float, or the reverse, suggests that the value is not a number at all. If `tag: 16`
+    changes to `1.10`, the new value is probably a version.
     """
     if not JSON_NUMBER.fullmatch(text):
         return False
@@ -233,8 +233,8 @@ def _parts(item: Node) -> list[tuple[str, str]]:
 def _guess_type(text: str) -> Node:
     """Return a node for `text`, with a guessed type.
 
-    The node is a boolean, a number, a list or an empty mapping if importing it would give exactly `text` again.
-    Otherwise it is a string.
+    The guess is a boolean, a number, a list or an empty mapping, provided that importing such a node would give exactly
+    `text` again. Otherwise the node is a string.
     """
     if text in ("true", "false"):
         return Scalar(text, Kind.BOOLEAN)

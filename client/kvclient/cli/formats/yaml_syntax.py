@@ -156,7 +156,7 @@ class _Composer:
         self._events: Iterator[Any] = yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
         self._anchors: dict[str, tuple[Node, int]] = {}  # each anchor's node, and its expanded size in bytes
         self._size_bytes = 0  # the size of the nodes so far, with aliases expanded
-        self._alias_bytes = 0  # the part of that size that comes from aliases
+        self._alias_bytes = 0  # the part of `_size_bytes` that comes from aliases
         self._end = 0  # where the last node ends in the text, without the comments and blank lines after it
 
     def document(self, number: int | None) -> Document:
@@ -301,7 +301,7 @@ class _Composer:
 
 
 def _merged_entries(merge: Entry) -> dict[str, Entry]:
-    """Return the entries that a `<<` supplies. If several of its mappings have the same name, the first one wins."""
+    """Return the entries that a `<<` supplies. If a name occurs in several of its mappings, the first mapping wins."""
     entries: dict[str, Entry] = {}
     sources = merge.value.written if isinstance(merge.value, Array) else [merge]
     for source in sources:

@@ -117,8 +117,8 @@ class CredentialOptions:
         if self.user and "user" in self.on_command_line:
             arguments += ["--user", self.user.partition(":")[0]]
             files["password_file"] = self.password_file
-        # With a context, the user may pass --key without --cert, or --password-file without --user, because the context
-        # supplies the certificate or the user name. So include these two options in that case too.
+        # A context can supply the certificate or the user name. So with a context, include --key even without --cert,
+        # and --password-file even without --user.
         if self.context_name:
             files |= {"key": self.key, "password_file": self.password_file}
         for name, path in files.items():

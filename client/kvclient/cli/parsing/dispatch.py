@@ -80,7 +80,11 @@ def _flag_of(option: str) -> str:
 
 
 def _with_value(option: str, words: Iterator[str]) -> list[str]:
-    """Return `option` and its value. Unless the value is attached, it is the next of `words`, if there is one."""
+    """Return `option` and its value as a list of words.
+
+    If the value is attached, as in `--output=json`, the list has only `option`. Otherwise the value is taken from
+    `words`, unless no word is left.
+    """
     if option != _flag_of(option):
         return [option]
     return [option, *islice(words, 1)]

@@ -47,9 +47,9 @@ def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, p
                 has_run = True
                 failed_calls = 0
                 if exit_code:
-                    # With unlimited patience, the pause grows to the backoff's maximum of about 20 s. A long pause is
-                    # fine here, because no caller is waiting for the result, and running the command costs far more
-                    # than retrying a request.
+                    # With `patience_s=math.inf`, the pause can grow to the backoff's maximum of about 20 s. A long
+                    # pause is fine here, because no caller is waiting for the result, and running the command costs far
+                    # more than retrying a request.
                     pause_s = backoff_delay_s(rng, failed_runs, patience_s=math.inf)
                     failed_runs += 1
                     print_error(f"{preview(command[0])} exited with {exit_code}; running it again in {pause_s:.2f} s")

@@ -140,8 +140,9 @@ def _stop(child: subprocess.Popen[bytes] | None) -> None:
 
 
 def _child_environment(environment: Mapping[str, bytes]) -> dict[str, str]:
-    # Windows accepts only text in the environment, and its `os.fsdecode` rejects invalid UTF-8, so decode with
-    # `surrogateescape`. On other systems, the child gets exactly the original bytes.
+    # Windows accepts only text in the environment, so the values must be decoded. `os.fsdecode` rejects invalid UTF-8
+    # on Windows, so use `surrogateescape` explicitly. On other systems, the child still gets exactly the original
+    # bytes.
     encoding = sys.getfilesystemencoding()
     added = {name: value.decode(encoding, "surrogateescape") for name, value in environment.items()}
     return _inherited_environment() | added
@@ -203,8 +204,8 @@ class _StopSchedule:
     def __init__(self, holder: LeaseHolder) -> None:
         self._holder = holder._inner
         self._stop_at = 0.0
-        # How messages refer to the lock, leadership or group membership. The lease of a group membership is the only
-        # kind that has no `subject`.
+        # The name for the lock, leadership or group membership in messages to the user. Only the lease of a group
+        # membership has no `subject`.
         self.subject = self._holder._require_keep_alive().subject or "the membership"
         self.notice_s = min(_NOTICE_MAX_S, _NOTICE_SHARE * self._holder._ttl_s)
 
@@ -383,7 +384,7 @@ class _Outcome:
 
     def __init__(self) -> None:
         self._stop_signal: int | None = None  # the first SIGINT or SIGTERM that `kv-client` got
-        self._has_ended_unasked = False  # whether the first process exited before any such signal
+        self._has_ended_unasked = False  # whether the first process exited before SIGINT or SIGTERM arrived
 
     def note_signal(self, number: int) -> None:
         if self._stop_signal is None and number in supervisor.STOP_SIGNALS:

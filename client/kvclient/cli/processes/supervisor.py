@@ -50,7 +50,7 @@ DEADLINE = struct.Struct("d")
 SIGNAL = struct.Struct("B?")
 """The number of a signal that `kv-client` got, and whether its whole process group got the signal, as with Ctrl-C."""
 END_OF_SIGNALS: int = getattr(signal, "SIGCHLD", 0)  # Windows lacks SIGCHLD, and imports this module too
-"""A special signal number for a `SIGNAL` message, which says that all earlier signals have been forwarded.
+"""A special signal number. A `SIGNAL` message with this number says that all earlier signals have been forwarded.
 
 SIGCHLD can serve this purpose because a real SIGCHLD is never forwarded.
 """
@@ -92,8 +92,7 @@ class _Phase(Enum):
     SETTLING = auto()
     """A short pause before the remaining processes are waited for or stopped.
 
-    The pause gives a daemon that was just started the time to call setsid(2), and lets a process such as `tee` finish
-    its output.
+    The pause gives a newly started daemon time to call setsid(2), and lets a process such as `tee` finish its output.
     """
     HANDLING_ORPHANS = auto()
     """The remaining processes are waited for or stopped."""
@@ -221,7 +220,7 @@ def _list_names(processes: list[_Process]) -> str:
 
 
 def _reap() -> tuple[dict[int, int], bool]:
-    """Return the exit codes of the children that have ended, by pid, and whether any child is left."""
+    """Reap the children that have exited. Return their exit codes by pid, and a flag that says if a child is left."""
     exit_codes: dict[int, int] = {}
     try:
         while True:
@@ -243,11 +242,11 @@ def _now() -> float:
 
 
 class _Job:
-    """The command's processes, which are treated as the table in the module's docstring says.
+    """The command's processes. The table in the module's docstring shows which of them are stopped, and when.
 
-    While the first process runs, signals are forwarded only to that process. After it has exited, they are forwarded to
-    the orphans. A server can thus stop its workers in its own way. If the server exits without stopping them, the
-    workers become orphans, and only then get a signal.
+    While the first process runs, signals are forwarded only to that process, so that a server can stop its workers in
+    its own way. After the first process has exited, signals are forwarded to the orphans. So the workers get a signal
+    from the supervisor only if the server exits without stopping them.
     """
 
     def __init__(self, channel: int, *, first_pid: int, grace_s: float) -> None:
@@ -311,10 +310,12 @@ class _Job:
             _signal(pid, number)
 
         if number in STOP_SIGNALS:
-            # Resume each suspended process for which the signal is still pending, because a suspended process cannot
-            # act on a signal. Nobody else may resume it: if a process suspends only itself, as the REPL of Node.js
-            # does, the shell does not notice. If the signal is no longer pending, the process handled it and was
-            # suspended afterwards, as by Ctrl-Z right after Ctrl-C. Such a process must stay suspended.
+            # A suspended process cannot act on a signal, so resume it if the signal is still pending. Otherwise it
+            # might never be resumed: the shell does not notice a process that suspends only itself, as the REPL of
+            # Node.js does.
+            #
+            # If the signal is no longer pending, the process handled it and was suspended afterwards, for example by
+            # Ctrl-Z right after Ctrl-C. Such a process must stay suspended.
             for process in _look_up([*targets, *already_signaled]):
                 if process.is_suspended and process.has_deliverable(number):
                     _signal(process.pid, signal.SIGCONT)
@@ -371,7 +372,7 @@ class _Job:
         return self.exit_code != 0 or self._was_told_to_stop
 
     def _belongs_to_job(self, process: _Process) -> bool:
-        """Return whether `process` must end before the job does. Otherwise it is a daemon that is left running."""
+        """Return True if `process` must exit before the job can end, and False for a daemon that is left running."""
         assert self.exit_code is not None, "the end of the first process decides"
         if process.session in self._job_sessions:
             return True
@@ -414,7 +415,7 @@ class _Job:
         return bool(children) and not self._orphans
 
     def _stop_orphans(self) -> None:
-        """Send SIGTERM to each orphan that has not been told to stop, or SIGKILL to all after the grace period."""
+        """Send SIGTERM to each orphan that has not been told to stop. After the grace period, kill all orphans."""
         if self._kill_at is None:
             self._kill_at = _now() + self._grace_s
         is_overdue = self._kill_at <= _now()
@@ -454,7 +455,7 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
     if child == 0:
         try:
             os.close(gate_opener)
-            os.read(gate, 1)  # blocks until the parent has left the group and closed its end of the pipe
+            os.read(gate, 1)  # Block until the parent has left the process group and closed its end of the pipe.
             restore_signals()
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             error_number = execute([os.fsencode(argument) for argument in command])
@@ -486,7 +487,7 @@ def execute(command: list[bytes]) -> int:
 
 
 def restore_signals() -> None:
-    """Undo what Python does to signals when it starts."""
+    """Undo the changes that Python makes to signal handling at start-up."""
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
@@ -496,8 +497,8 @@ def restore_signals() -> None:
 def restore_locale(pid: int) -> None:
     """Reset LC_CTYPE to the value that it had when process `pid` started.
 
-    If Python starts in the C locale, as it does under cron, it changes LC_CTYPE (PEP 538). The command should not
-    inherit that change.
+    Python changes LC_CTYPE if it starts in the C locale (PEP 538), which happens under cron, for example. The command
+    should not inherit that change.
     """
     with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as original:
         os.unsetenv("LC_CTYPE")
@@ -523,8 +524,8 @@ def _supervise(job: _Job, channel: int, stop_at: float) -> float | None:
     """Pass on signals until the job ends, the deadline passes or `kv-client` dies.
 
     Returns:
-        None if the job has ended. Otherwise the caller must stop the job, and the result is the time at which SIGTERM
-        became due.
+        None if the job has ended. Otherwise the time at which the job became due to get SIGTERM. The caller must then
+        stop the job.
     """
     wakeups, wakeup_sender = os.pipe2(os.O_NONBLOCK)
     signal.set_wakeup_fd(wakeup_sender, warn_on_full_buffer=False)
@@ -558,7 +559,7 @@ def _supervise(job: _Job, channel: int, stop_at: float) -> float | None:
 def _main() -> None:
     channel = int(sys.argv[1])  # the descriptor of the socket to `kv-client`
     notice_s = float(sys.argv[2])  # seconds between SIGTERM and SIGKILL when the job is stopped at the deadline
-    grace_s = float(sys.argv[3])  # seconds between SIGTERM and SIGKILL when orphans are stopped earlier
+    grace_s = float(sys.argv[3])  # Seconds between SIGTERM and SIGKILL when orphans are stopped before the deadline.
     blocked = [int(number) for number in sys.argv[4].split()]  # the signal mask that the command starts with
     command = sys.argv[5:]
 

@@ -170,7 +170,8 @@ class DataDirectory:
         try:
             lock_status = os.stat(self._open_files[0])
             for path in self._open_files[1:] + others:
-                # On a recent Linux, `stat` on the WAL makes its next sync about a third slower, and `access` does not.
+                # Test with `access` instead of `stat`. On a recent Linux, calling `stat` on the WAL makes the WAL's
+                # next sync about a third slower.
                 if not os.access(path, os.F_OK):
                     os.stat(path)  # raises the reason
         # Report only a missing file. Any other error, such as a failing disk, needs no report here, because it also
@@ -375,7 +376,8 @@ def open_state_read_only(state: Path) -> sqlite3.Connection:
             f"{state.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None, check_same_thread=False
         )
         try:
-            # The first read opens the -wal and -shm files. Replacing the database after that is harmless.
+            # SQLite opens the -wal and -shm files only at the first read, so read now, while the lock is held. Once all
+            # three files are open, a snapshot can safely replace the database.
             connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
         except BaseException:
             connection.close()

@@ -12,7 +12,10 @@ _CANNOT_VOTE = "this node must not vote with this log"
 
 
 class StorageError(Exception):
-    """Base class. `is_corruption` is set if the acceptor log can no longer be trusted and needs a reset."""
+    """The base class of the acceptor log's errors.
+
+    `is_corruption` is set if the log can no longer be trusted, and must be replaced with an empty log.
+    """
 
     is_corruption = False
 

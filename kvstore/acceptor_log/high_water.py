@@ -37,7 +37,8 @@ BLOCKS = 3
 BLOCK_BYTES = 4096
 CLUSTER_ID_BYTES_MAX = 32
 
-# A mark should be durable within 10 ms. This delay leaves 3 ms for acquiring the GIL and for the sync itself.
+# How long the background thread waits before it syncs, so that later marks can share the sync. A mark should be durable
+# within 10 ms, and this delay leaves 3 ms for acquiring the GIL and for the sync itself.
 _SYNC_DELAY_S = 0.007
 
 # A block holds a prefix, a body and a checksum of both.
@@ -115,8 +116,9 @@ class HighWaterFile:
         """Write `mark` to every block, syncing each one before touching the next."""
         assert not self._thread.is_alive(), "the sync thread must not be running"
         try:
-            # The loop below overwrites `_durable_block` last, so that this block holds a durable mark while the other
-            # blocks are written. But the previous process may have written the block without syncing it, so sync first.
+            # At least one block must hold a durable mark at all times. The loop below relies on `_durable_block` for
+            # that, and overwrites it last. But the previous process may have written that block without syncing it, so
+            # sync first.
             self._fdatasync(self._fd)
             for _ in range(BLOCKS):
                 self._active_block = (self._durable_block + 1) % BLOCKS
@@ -147,7 +149,11 @@ class HighWaterFile:
                 self._wakeups.put(True)
 
     def sync(self) -> None:
-        """Make the latest mark durable. Marks that are written during the sync go to the third, spare block."""
+        """Make the latest mark durable.
+
+        Of the file's three blocks, one is being synced and one holds the previous durable mark. Marks that are written
+        during the sync go to the remaining block.
+        """
         with self._lock:
             if not self._dirty:
                 return

@@ -245,7 +245,7 @@ class AcceptorLog(ABC):
 
 
 def _check_storage_id(cluster_info: ClusterInfo, identity: Identity) -> None:
-    """Raise `WrongCluster` unless the cluster knows this node by the unique storage id of its data directory."""
+    """Raise `WrongCluster` unless the storage id that the cluster lists for this node is the one in `identity`."""
     acceptor_id = make_acceptor_id(identity.node_id, cluster_info.generation)
     storage_id = cluster_info.configuration.storage_ids.get(acceptor_id)
     if storage_id != identity.storage_id:

@@ -55,9 +55,11 @@ _WRITE_TIMEOUT_MS = 100
 
 # The views `promises` and `accepts` are for people who inspect the database. The server does not read them.
 _BALLOT: Final = f"round || '.' || (acceptor_id & {NODE_ID_MAX}) AS ballot"
-# The view `promises`. A promise applies to all slots, so it has no slot to show. The view instead shows `next_slot`,
-# the slot at which the log ended when the promise was made. The first SELECT of the union adds one more row, with the
-# ballot that was promised when the log was last truncated. That ballot comes from the `meta` table.
+# The view `promises` has one row for each promise in the log. A promise applies to all slots, so the view has no `slot`
+# column. Instead, `next_slot` shows where the log ended when the promise was made.
+#
+# Truncating the log deletes old promises, but saves the promised ballot in the `meta` table. The first SELECT of the
+# union shows that ballot as one more row.
 _PROMISES: Final = f"""
     SELECT next_slot, {_BALLOT}, kind, sequence FROM (
         SELECT json_extract(value, '$.first_slot') AS next_slot, json_extract(value, '$.promised[0]') AS round,

@@ -26,7 +26,7 @@ _RESERVE_BYTES_MAX: Final = 16 * _MIB  # enough to checkpoint the WALs of both d
 _FULL_BYTES: Final = _MIB  # with less free space, the disk counts as full
 _START_BYTES: Final = 2 * _MIB  # the least free space with which a node opens its databases
 _INODES_MIN: Final = 16  # a first start creates about a dozen files
-# A node that is low on space stays low until its free space reaches this multiple of the minimum.
+# A node that is low on space stays low until its free space reaches this multiple of `--disk-free-min-mib`.
 _HYSTERESIS: Final = 1.125
 _RETRY_S_MAX: Final = 60.0  # the longest pause before the node starts again after a failed write
 
@@ -129,7 +129,8 @@ class DiskSpace:
     def check(self) -> str | None:
         """Return why the node is low on space, or None if it is not. Call this often.
 
-        This also deletes the reserve file if the disk is full, and creates it if there is enough free space.
+        This also manages the reserve file, which sets disk space aside. The file is deleted if two checks in a row find
+        the disk full, and is created if there is enough free space.
         """
         usage = self._volume.usage()
         available_bytes = usage.free_bytes + usage.reserve_bytes

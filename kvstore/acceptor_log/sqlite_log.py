@@ -262,7 +262,10 @@ class SqliteAcceptorLog(AcceptorLog):
         self._checkpoint_locks[self._connection].take()
 
     def _begin_incarnation(self) -> None:
-        """Durably increment the incarnation in the database and in the mark, and prepare both files for appends."""
+        """Durably increment the incarnation, both in the database and in the high-water file.
+
+        Also prepare the database for appends: preallocate its WAL, and stop SQLite from syncing each commit.
+        """
         identity = replace(self.identity, incarnation=self.identity.incarnation + 1)
         self._meta = replace(self._meta, identity=identity)
         schema.preallocate_wal(self._connection, self.directory.acceptor_db_wal)

@@ -209,10 +209,10 @@ class Backend(StateBackend, Protocol):
         """
 
     async def lease_age_ms(self, lease_id: int) -> int | None:
-        """Ask the leader how long ago it last renewed a delegated lease, which is a lease that it renews in memory.
+        """Ask the leader how long ago it last renewed a *delegated* lease, that is, a lease that it renews in memory.
 
-        Return 0 if a new leader is about to *inherit* the lease, which gives the lease a full TTL. Return None if the
-        lease is no longer delegated, because it has been revoked or has a deadline in the log again.
+        Return 0 if a new leader is about to take over (*inherit*) the lease, because the lease then gets a full TTL.
+        Return None if the lease is no longer delegated, because it has been revoked or has a deadline in the log again.
         """
 
     def time_ms(self) -> int:

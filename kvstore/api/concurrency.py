@@ -150,7 +150,8 @@ class WaitQueues(Service):
         self._kv = kv
         self._leases = leases
         self._watches = watches
-        # The memory of the running cleanups. It is counted by caller, because a cleanup may outlive its connection.
+        # The memory that each caller's running cleanup tasks hold (see `_clean_up`). It is counted by caller, and not
+        # by connection, because a cleanup may outlive its connection.
         self._cleanup_bytes: Counter[Group] = Counter()
         self._kv_without_timeout = KvService.create(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
@@ -204,7 +205,10 @@ class WaitQueues(Service):
     async def _wait_with_implicit_lease(
         self, name: bytes, grant: LeaseGrantRequest, value: bytes, context: Context
     ) -> tuple[LeaderKey, ResponseHeader]:
-        """Grant a lease and wait in the queue. This node renews the lease during the wait, and again on success."""
+        """Grant a lease for a request that has none, and wait in the queue with that lease.
+
+        This node renews the lease during the wait, and once more when the wait succeeds.
+        """
         granted = await self._leases.grant(grant, context)
         lease = granted.ID
         renewer = asyncio.create_task(self._keep_alive(lease))
@@ -283,7 +287,13 @@ class WaitQueues(Service):
         return _QueueEntry(leader_key, kv.mod_revision, kv.version)
 
     async def _find_predecessor(self, entry: LeaderKey, context: Context) -> tuple[ResponseHeader, bytes | None]:
-        """Find the next older key, checking in the same linearizable read that `entry` still exists."""
+        """Return the header of a linearizable read, and the key just ahead of `entry` in the queue.
+
+        The returned key is None if `entry` is the oldest key in the queue.
+
+        Raises:
+            KeyDeleted: If the same read finds that the key of `entry` was deleted, even if it has been created again.
+        """
         query = _queue_range(entry.name)
         query.max_create_revision = entry.rev - 1
         query.sort_order = RangeRequest.DESCEND
@@ -365,7 +375,13 @@ class WaitQueues(Service):
         return entry.version == 1 or previous in self._pending_deletes
 
     async def _dequeue(self, entry: _QueueEntry, account: Account) -> None:
-        """Delete the entry's key, unless a later call has overwritten it or an earlier call may hold the lock."""
+        """Remove a waiter from its queue by deleting the entry's key.
+
+        Calls for the same lock with the same lease share one key, so the key stays in two cases:
+
+        - A later call has overwritten the key.
+        - The key holds the lock, and an earlier call that wrote the key is not known to have failed.
+        """
         pending_delete = (entry.leader_key.key, entry.leader_key.rev, entry.version)
         is_sole_user = self._is_sole_user(entry)
         if is_sole_user:

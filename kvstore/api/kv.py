@@ -115,7 +115,8 @@ class KvService(Service):
 
         read_page = partial(self._reads.read_page, request, _STREAM_PAGE_BYTES, context)
         page = await read_page()
-        # A page's `count` covers only the keys in that page, whereas a Range response counts the whole range.
+        # The final response must count the keys of the whole range, as a Range response does. A page counts only its
+        # own keys, so add up the counts of the pages.
         revision = page.header.revision
         count = page.count
         if request.revision <= 0:
@@ -146,7 +147,11 @@ class KvService(Service):
         yield response
 
     async def put_group(self, requests: Sequence[Request[PutRequest]], context: Context) -> None:
-        """Answer a group of puts. They share one log entry, unless any put needs its key's previous state."""
+        """Answer a group of puts.
+
+        The puts are merged into one log entry. If any of them sets `prev_kv`, `ignore_value` or `ignore_lease`, every
+        put gets a separate entry instead.
+        """
         entry = merge_puts([request.message for request in requests])
         if entry is None:
             await self.writes.write(requests, context)

@@ -57,8 +57,8 @@ class LeaseService(Service):
         super().__init__(backend, writes.waits)
         self.grant = writes.write_one
         self.revoke = writes.write_one
-        # Detects clients that renew their leases one after another, in a loop. There is one detector for each
-        # connection, shared by its keep-alive streams.
+        # Detects clients that renew in a loop, sending each renewal as soon as the previous renewal is answered. There
+        # is one detector for each connection, shared by the connection's keep-alive streams.
         self._loop_detectors: WeakKeyDictionary[Account, _RenewalLoopDetector] = WeakKeyDictionary()
 
     async def keep_alive(
@@ -228,8 +228,9 @@ class _RenewalLoopDetector:
 class _RenewalStream:
     """The renewals of one keep-alive stream, numbered in order of arrival.
 
-    Renewals that arrive together go to the backend in one call, without waiting for earlier calls. Even with slow disks
-    or distant nodes, a stream can therefore renew `PENDING_RENEWALS_MAX` leases per round trip.
+    Renewals that arrive together go to the backend in one call, which starts even if earlier calls are unfinished. So
+    even if each round trip is long, because of slow disks or distant nodes, a stream can renew up to
+    `PENDING_RENEWALS_MAX` leases in that time.
 
     This class uses callbacks, because a task for each renewal would cost more than the renewal itself.
     """

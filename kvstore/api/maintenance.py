@@ -148,8 +148,8 @@ class MaintenanceService(Service):
         """Activate, deactivate or list alarms."""
         if request.action != AlarmRequest.GET:
             return cast("AlarmResponse", await self._writes.write_one(request, context))
-        # A listing is served as a read, without a log entry, because `etcdctl endpoint health` lists the alarms each
-        # time it runs.
+        # Serve a listing as a read. `etcdctl endpoint health` lists the alarms each time it runs, so a listing that
+        # went through the log would make every health check add a log entry.
         await self._waits.wait_for_read_index(context)
         response = AlarmResponse(header=self._header())
         for alarm in self._backend.store.alarms.all():

@@ -92,7 +92,11 @@ async def run_in_slices(work: Resumable[T], account: Account) -> T:
 
 @dataclass(slots=True)
 class _Allowance:
-    """The memory that one caller's unfinished reads share, in work units. See `ReadPacer.run`."""
+    """The memory allowance that one caller's unfinished reads share. See `ReadPacer.run`.
+
+    A read's memory is estimated from the work that it has done, so the allowance is counted in work units. Each work
+    unit stands for `BYTES_PER_WORK_UNIT` bytes.
+    """
 
     units_max: int
     used_units: int = 0

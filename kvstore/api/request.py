@@ -138,7 +138,8 @@ class Gets(ABC):
         return [self.pop(0) for _ in range(len(self.keys))]
 
 
-# No step modifies the next three types. They could be frozen, but frozen dataclasses are slower to create.
+# The pipeline never modifies a `ValidRead`, a `ValidWrite` or a `MeasuredWrite`. They are not frozen only because
+# frozen dataclasses are slower to create.
 
 
 @dataclass(slots=True, eq=False)

@@ -147,9 +147,9 @@ class Deadlines:
 
     def __init__(self, timeout_s: float, is_busy: Callable[[], bool] = lambda: False) -> None:
         self._timeout_s = timeout_s
-        # How old a call must be before the timer starts checking whether it has reached the server's timeout. The
-        # checks start `_BUSY_GRACE_S` early, because the timeout must be extended if the node is busy at any time in
-        # that final period. Only a check can notice that the node is busy.
+        # The age at which the timer begins to check a call against the server's timeout. This is `_BUSY_GRACE_S` before
+        # the timeout. The timeout must be extended if the node is busy at any time in those last `_BUSY_GRACE_S`
+        # seconds, and the timer notices that the node is busy only when it runs a check.
         self._unchecked_s = timeout_s - _BUSY_GRACE_S
         self._is_busy = is_busy
         self._busy_until = 0.0  # the server's timeout is suspended until this loop time

@@ -65,11 +65,13 @@ SLICE_S: Final = 0.005
 TASK_BYTES: Final = 6 << 10
 """The approximate memory of a task that serves one call, including its stack frames, futures and context."""
 
-# The normal length of a pause, in event loop passes. One iteration of the node loop takes several passes.
+# After each turn, the callers' work pauses so that consensus can run. This is the normal length of that pause, in
+# passes of the asyncio event loop. One iteration of the node loop takes several passes.
 _PAUSE_PASSES: Final = 8
 _IDLE_CALLERS_MAX: Final = 256  # how many callers without a connection keep their usage totals
-# This period has two uses. After a delay, a caller is reported as slowed for this long. And once a connection has made
-# no progress for this long, it can be closed to free memory.
+# This period has two uses. A caller that had to wait because it had used up its share is reported as slowed for this
+# long. And when memory is short, a connection that has made no progress for this long can be closed. (The time allowed
+# to the connection shrinks if the shortage is severe.)
 _RECENT_S: Final = 5.0
 
 T = TypeVar("T")
@@ -232,7 +234,10 @@ class Account(_Branch):
             asyncio.get_running_loop().call_soon(self.waiting.popleft())
 
     def close(self) -> None:
-        """Stop counting the account's memory. Any unfinished tasks of the account continue to wait for turns."""
+        """Stop counting the account's memory.
+
+        The account's unfinished tasks are not cancelled, and their slices are still scheduled in turns.
+        """
         if not self.is_closed:
             self._leave()
             self._memory.awaited_since.pop(self, None)
@@ -361,13 +366,14 @@ class Account(_Branch):
                 group.clock = start
             branch = group
         if self.is_closed and self.parent is not None:
-            # Give a closed account the maximum credit, so that its tasks go first. A closed account belongs to a closed
-            # connection, or it is a shared account (`Scheduler.shared_account`). The tasks of a closed connection
-            # should go first because they hold memory that is no longer counted. The tasks of a shared account should
-            # go first because they serve many calls.
+            # Let the tasks of a closed account go first. There are two kinds of closed account. The account of a closed
+            # connection should go first because its tasks hold memory that is no longer counted. A shared account
+            # (`Scheduler.shared_account`) is closed from the start, and should go first because its tasks serve many
+            # calls.
             #
-            # Less credit would not be enough. A nearly idle connection has almost the maximum credit, and would go
-            # ahead of these tasks whenever it had work.
+            # The account with the lowest tag goes next, so put the tag as far behind the clock as is allowed. A higher
+            # tag would not do: the tag of a nearly idle connection is almost that low, so that connection would go
+            # first whenever it had work.
             self.tag = self.parent.clock - SLICE_S
 
     def next_slice(self, _now: float) -> _Slice | None:
@@ -409,10 +415,10 @@ class Account(_Branch):
     def can_build_response(self) -> bool:
         """Return whether to build another response, rather than wait until the client has read earlier responses.
 
-        Once more than half of the memory is in use (`PRESSURE`), a connection's unread responses may take only a small
-        fraction of the free memory. As each connection leaves most of the free memory to the others, some memory always
-        stays free for new connections, without being reserved for them (Choudhury and Hahne, "Dynamic queue length
-        thresholds", 1998).
+        Once more than half of the memory is in use (`PRESSURE`), a connection must wait if its unread responses exceed
+        1/64 of the free memory (`UNREAD_RESPONSES`). Each connection thus leaves most of the free memory to the others.
+        So some memory stays free for new connections, although none is reserved for them (Choudhury and Hahne, "Dynamic
+        queue length thresholds", 1998).
         """
         if not self.unsent_bytes:
             return True
@@ -461,7 +467,10 @@ class Account(_Branch):
         return (self.held_bytes + size) * self.caller.connections <= self._memory.share_bytes
 
     def _is_below(self, threshold: float, size: int = 0) -> bool:
-        """Return whether the node would hold at most `threshold` times its limit with `size` more bytes."""
+        """Return whether the node, with `size` more bytes, would hold at most `threshold` times its memory limit.
+
+        The threshold may be raised for a caller that is within its share.
+        """
         root = self.scheduler.root
         is_caller_within_share = self.caller.held_bytes + size <= self._memory.share_bytes
         # A caller within its share gets a higher threshold, so that another caller's flood does not block it.
@@ -495,7 +504,9 @@ class _Wait(NamedTuple):
 
     account: Account
     is_over: Callable[[], bool]
-    blocks_input: bool  # The node is not reading the connection, so the client cannot be expected to make progress.
+    # Whether the node reads nothing from the connection during this wait. If so, the wait does not count as a stall of
+    # the client.
+    blocks_input: bool
 
 
 class Reservation:
@@ -639,20 +650,24 @@ class _Sliced(Coroutine[Any, Any, T], Generic[T]):
 class Scheduler:
     """Keeps the tree of one node's accounts, and shares the event loop between them.
 
+    Callers run their slices in *turns*. A turn that is used up is followed by a *pause*, in which the node does
+    consensus work.
+
     Args:
         memory_max: Limit in bytes on the memory that the node holds for all callers together.
         process: Measures the memory of the process. Pass None if that is impossible, or if the process runs anything
-            besides this node. Then only the memory that the accounts declare is counted.
+            besides this node. With None, only the memory that the accounts declare is counted.
         clock: Returns the time in seconds, for timing the node's own work. It must measure elapsed time and not CPU
-            time, because a slice that waits for the disk also blocks the event loop. It is not used to time how long a
-            connection has made no progress, which always uses `time.monotonic`.
+            time, because a slice that waits for the disk also blocks the event loop. Stalled connections are always
+            timed with `time.monotonic` instead.
         is_applying: Returns whether the node is in the middle of applying a long command. All later writes wait for
-            that command, so the scheduler then extends the pause.
+            that command, so the scheduler then extends the pause, up to `TURN_S`.
 
     Attributes:
         is_contended: Whether slices may have to queue. It is set when callers use up a turn, and cleared when a later
             turn ends with no slice waiting.
-        left_s: The time that is left for slices in this turn or pause.
+        left_s: The time that is left for slices in the current turn. During a pause, it is what remains of the
+            `SLICE_S` that is allowed to connections that have used less than their share.
         memory: Shares the memory between the callers.
         writes: Limits the writes that each caller has in flight.
     """
@@ -864,8 +879,8 @@ class MemoryLimit:
         self.overcommit_bytes = 0
         self.awaited_since: dict[Account, float] = {}
         self._waits: dict[asyncio.Future[None], _Wait] = {}
-        # A connection's input is blocked while the node does not read it for lack of memory. This is the last time at
-        # which no input was blocked, or at which blocked input had a chance to continue.
+        # When memory is short, the node stops reading some connections. This time is used to detect that those
+        # connections are stuck. `_note_input_progress` says when it is updated.
         self._input_progress_at = 0.0
         self.measure()
 
@@ -953,11 +968,10 @@ class MemoryLimit:
         return self._is_full() or bool(blocked)
 
     def _note_input_progress(self, blocked: set[Account], *, has_woken: bool) -> None:
-        """Restart the timer that measures how long input has been stuck, unless input is still stuck.
+        """Set `_input_progress_at` to now if no input is blocked, or if blocked input has a chance to continue.
 
-        `blocked` is the set of connections that the node has stopped reading for lack of memory. The timer restarts if
-        that set is empty. It also restarts if a waiting task has just been woken and the node is within its memory
-        limit.
+        `blocked` is the set of connections that the node has stopped reading for lack of memory. Blocked input has a
+        chance to continue if a waiting task has just been woken (`has_woken`) and the node is within its memory limit.
         """
         has_found_room = has_woken and not self._is_full()
         if not blocked or has_found_room:
@@ -986,7 +1000,9 @@ class MemoryLimit:
     def _will_free_memory(self, blocked: set[Account]) -> bool:
         """Return whether work is under way that will free memory without first needing more.
 
-        Such work is an upload or a response that is being transferred, or a write that waits for the write window.
+        That is the case if a write waits for the write window. It is also the case if the uploads and responses that
+        are being transferred hold more than the fraction `IN_TRANSIT` of the memory limit. Transfers on `blocked`
+        connections, which the node has stopped reading, do not count.
         """
         in_transit_bytes = sum(account.held_bytes for account in self.awaited_since.keys() - blocked)
         return in_transit_bytes > self._root.memory_max * IN_TRANSIT or self._writes.has_waiting

@@ -21,8 +21,8 @@ from kvstore.callers.thresholds import PRESSURE
 
 # The most memory that can be allocated between two measurements. The worst case is encoding the largest transaction.
 _STEP_BYTES: Final = 48 << 20
-# Limits how fast the baseline rises: it needs this many seconds to rise by an amount equal to the memory limit. With a
-# limit of 512 MiB, the baseline rises by at most 2 MiB a second.
+# The baseline, which estimates the node's own memory, may rise by the memory limit divided by this number in each
+# second. With a limit of 512 MiB, that is 2 MiB a second.
 _BASELINE_RISE_S: Final = 256
 
 

@@ -63,6 +63,7 @@ UNREAD_RESPONSES: Final = 1 / 64
 # the limit.
 IN_TRANSIT: Final = 1 / 8
 
-# Memory that no account has declared lowers the limit, but never below this fraction of the configured limit. There is
-# a floor because the undeclared memory may be the node's own, and have nothing to do with callers.
+# The process may use memory that is not charged to any account. That memory lowers the callers' limit, but never below
+# this fraction of the configured limit. There is a floor because that memory may be the node's own, and have nothing to
+# do with callers.
 FLOOR: Final = 1 / 4

@@ -1,8 +1,10 @@
 """Connects the server side of an HTTP/2 connection to an asyncio socket, for the client port and the peer port.
 
 `flush_soon` combines the output of an event loop iteration into a single write. Large responses are written in pieces,
-as fast as the socket accepts them, so that on a slow link a small response never waits behind much data. Requests are
-still read meanwhile. Reading stops only if the client also lets small responses pile up.
+as fast as the socket accepts them, so that on a slow link a small response never waits behind much data.
+
+While a large response waits for the socket, further requests are still read and small responses are still written. If
+the client does not take those either, the write buffer keeps growing, and the node stops reading requests.
 """
 
 import asyncio
@@ -22,8 +24,8 @@ from kvstore.system.platform import limit_unsent_bytes
 # The maximum number of events that are parsed in one slice for a caller that has not logged in. Each event may start a
 # task, and such callers are allowed little memory.
 _ANONYMOUS_EVENTS_MAX: Final = 32
-# A connection's account is not charged for buffers that total at most this size, which is enough for one small call.
-# The fixed amount of memory that is charged for every connection covers them.
+# If a connection's buffers total at most this size, which is enough for one small call, its account is not charged for
+# them. Every connection is already charged a fixed amount of memory, which covers such small buffers.
 _UNCOUNTED_BYTES: Final = 4 << 10
 # Large responses are written in pieces of this size. Roughly one piece at a time waits in the socket's write buffer,
 # and one more in the kernel.

@@ -98,7 +98,8 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
     def can_expect(self, missing_bytes: int) -> bool:
         """Return whether `expect(missing_bytes)` could reserve the memory that it needs, either now or after a wait.
 
-        A reservation of more than half of the node's usable memory must be possible now, without a wait.
+        Waiting is an option only for a reservation of up to half of the node's usable memory. For a larger reservation,
+        the result is True only if the memory is already reserved or can be reserved right now.
         """
         size = _UPLOAD_COPIES * missing_bytes
         reserved_bytes = self.account.reserved_bytes

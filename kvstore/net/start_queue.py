@@ -34,8 +34,9 @@ still succeeds.
 """
 _SET_UP_S: Final = 0.01  # A connection no longer counts as new once it has used this much of the node's time.
 _POLL_S: Final = 0.01  # the time between two batches while the node is busy
-# A connection needs several event loop passes to read its first request and begin to serve it. Only after these passes
-# does the scheduler show whether a batch has made the node busy.
+# The next batch starts early once the scheduler has not been contended for this many consecutive passes of the event
+# loop. A connection needs several passes to read its first request and begin to serve it, so a shorter wait would miss
+# the load of the previous batch.
 _SET_UP_PASSES: Final = 8
 
 
@@ -95,7 +96,10 @@ class StartQueue:
         return poll
 
     def _start_early(self, poll: asyncio.TimerHandle, calm_passes: int) -> None:
-        """Start the batch that `poll` waits for, once the scheduler has been uncontended for `_SET_UP_PASSES` in a row.
+        """Start the next batch before its timer `poll` fires, if the node has time to spare.
+
+        This method runs once per pass of the event loop. `calm_passes` counts the consecutive passes in which the
+        scheduler was not contended. When the count reaches `_SET_UP_PASSES`, the batch starts.
 
         The timer alone would start at most 1,600 connections a second, however idle the node is. If connections arrived
         faster than that, the queue would never become empty again.

@@ -555,9 +555,9 @@ class Paxos:
             self._outbox.send(sender, response)
 
     def _on_decided(self, sender: AcceptorId, message: Decided) -> None:
-        # A follower with a live leader ignores the sender's `decided_end`, and fetches only the slots that its leader
-        # has announced as decided. The Accepts for later slots may already be on their way, so fetching those slots
-        # could transfer them twice.
+        # Recording the sender's `decided_end` would make this node fetch all slots before it. A follower with a live
+        # leader does not record it, and fetches only the slots that its leader has announced as decided. The Accepts
+        # for later slots may already be on their way, so fetching those slots could transfer them twice.
         if self._proposer.role is not Role.FOLLOWER or not self._election.has_live_leader(self._now):
             self._catch_up.record_peer_progress(sender, message.decided_end)
         self._learner.learn(message.entries)

@@ -35,7 +35,10 @@ class AcceptRecord:
 
 @immutable
 class LearnRecord:
-    """`value` is known to be chosen in `slot`. This is not a vote, and `ballot` implies no promise."""
+    """This node has learned that `value` is chosen in `slot`.
+
+    Unlike an `AcceptRecord`, this record is not a vote, and does not imply a promise of `ballot`.
+    """
 
     slot: Slot
     ballot: Ballot
@@ -121,7 +124,8 @@ class DurabilityBarrier:
         self._records: list[Record] = []  # the records of the next write
         self.latest_write_id = WriteId(0)  # the write that contains the most recent record
         self._durable_write_id = WriteId(0)
-        # The held messages and the promises that are not durable yet, each with the write that it waits for.
+        # `_waiting` has the messages that are held back, and `_promises` has the promises that are not durable yet.
+        # Each item starts with the id of the log write that it waits for.
         self._waiting: deque[tuple[WriteId, AcceptorId, Message]] = deque()
         self._promises: deque[tuple[WriteId, Ballot]] = deque()
 

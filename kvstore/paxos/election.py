@@ -67,8 +67,8 @@ class Delay(enum.Enum):
     Each value is (lowest factor, highest factor, unit). The delay is the unit times a random factor in that range.
     """
 
-    # After the node starts, this leaves time for a leader's heartbeat to arrive. A short delay is enough, because a
-    # pre-vote cannot depose a live leader.
+    # A node that has just started waits long enough for a leader's heartbeat to arrive. It need not wait longer,
+    # because a needless pre-vote cannot depose a live leader.
     STARTED = 1.5, 3.0, Unit.HEARTBEAT
     LEADER_HEARD = 1.0, 2.0, Unit.TIMEOUT
     # After the connection to the leader breaks, the only reason to wait is that the followers should not all start at

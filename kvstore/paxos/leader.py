@@ -173,9 +173,9 @@ class LeaderState:
         Phase 1 finds every value chosen in a lower ballot. So if this leader neither found nor proposed the chosen
         value, the value was chosen in a higher ballot.
 
-        In that case the leader must step down, because it may have proposed a different value in that slot. When a
-        leader announces a slot as decided, each follower decides the value that it accepted from that leader. These
-        followers would thus decide a value that was not chosen.
+        In that case the leader must step down, because it may have proposed a different value in that slot. If it kept
+        leading, it would announce the slot as decided. Each follower that had accepted its proposal would then decide
+        that proposal, although `value` was chosen.
         """
         proposal = self.in_flight.get(slot)
         if proposal is not None:
@@ -245,9 +245,10 @@ class LeaderState:
     def _has_voted_for_later_accept(self, member: AcceptorId, slot: Slot) -> bool:
         """Return whether `member` has voted in a higher slot, for an Accept that was sent after the Accept of `slot`.
 
-        A member sends its votes in the order in which the Accepts arrived. So if a later vote has arrived, the missing
-        vote in `slot` is not just waiting for the member's disk. The leader cannot simply wait for a heartbeat reply
-        without `is_syncing` instead, because new Accepts can keep a slow disk syncing all the time.
+        While a member reports `is_syncing`, its missing vote in `slot` may just be waiting for its disk. The leader
+        cannot wait for the syncing to stop, because new Accepts can keep a slow disk syncing all the time. But a member
+        votes in the order in which the Accepts arrive. So a vote for a later Accept shows that the disk is not the
+        reason for the missing vote.
 
         The leader does not record the exact order in which it sent or repeated the Accepts, but only which heartbeat
         preceded each of them. An Accept therefore counts as later only if a heartbeat was sent between the two Accepts.
@@ -262,7 +263,11 @@ class LeaderState:
     # Heartbeats
 
     def is_heartbeat_due(self, now: float) -> bool:
-        """Return whether to send a heartbeat: its timer has expired, or an announcement or a read needs it now."""
+        """Return whether to send a heartbeat now.
+
+        A heartbeat is due when the regular interval has passed, when it is time to tell the followers about newly
+        decided slots, or when a read needs a heartbeat to confirm the leadership.
+        """
         return now >= min(self._heartbeat_at, self._announce_at) or self.reads.needs_heartbeat(self.heartbeat_number)
 
     def start_heartbeat(self, now: float) -> None:

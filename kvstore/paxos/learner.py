@@ -29,10 +29,12 @@ from kvstore.paxos.types import AcceptorId, Ballot, Configuration, PaxosConfig, 
 
 
 class Learner:
-    """Decides slots in order and without gaps, calling `on_decided` for each, and serves them to lagging peers.
+    """Decides slots in order and without gaps, and sends decided slots to lagging peers.
 
-    Local proposals are tracked here rather than in the leader, so that their outcome is reported even after this
-    node stops leading.
+    `on_decided` is called for each slot that is decided.
+
+    The learner also tracks the values that this node has proposed. The leader's state is discarded when the node stops
+    leading, but the outcome of those proposals must still be reported afterwards.
     """
 
     def __init__(

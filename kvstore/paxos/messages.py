@@ -122,7 +122,8 @@ class Heartbeat:
 class HeartbeatReply:
     """Confirms that the sender has promised no ballot above the leader's.
 
-    `is_syncing` says that the sender has records that are not durable yet, so votes may still follow.
+    `is_syncing` says that some of the sender's log records are not durable yet. A vote that the leader has not received
+    may then just be waiting for the sender's disk.
     """
 
     ballot: Ballot

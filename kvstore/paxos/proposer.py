@@ -117,7 +117,8 @@ class Proposer:
             lacking_promises = self.leader_state.configurations_lacking_promises(self._learner.decided_end)
         phase_one.resend_at = now + self._timeouts.resend_s if lacking_promises else inf
         for voter in dict.fromkeys(v for c in lacking_promises for v in c.voters):
-            # A long promise arrives in pages. This is the first slot of the next page, or None if all have arrived.
+            # A long promise arrives in several messages, called *pages*. Find the slot at which the voter's next page
+            # starts. The result is None if the voter's promise is complete.
             next_page_start = phase_one.next_page_start(voter)
             is_arriving = self.role is Role.CANDIDATE and self._detector.is_alive(voter, now)
             if voter != self._acceptor_id and next_page_start is not None and not is_arriving:
@@ -361,9 +362,10 @@ class Proposer:
     def _cannot_make_progress(self, leader_state: LeaderState, now: float) -> bool:
         if not self._is_quorum([self._acceptor_id, *self._detector.alive(now)]):
             return True  # this leader has lost contact with a quorum (CheckQuorum in the Raft thesis, §6.2)
-        # If a promise reported slots as decided, the leader must fetch their values from a peer instead of proposing in
-        # them. But the only node that has decided them may have gone down since. So if the leader stays stuck on those
-        # slots, it steps down. The next phase 1 can recover them from the votes of the remaining acceptors.
+        # If a promise reported slots as decided, the leader must fetch their values from a peer instead of proposing
+        # values for them. But the only node that has decided those slots may have gone down since. So if the leader
+        # makes no progress on them for two election timeouts, it steps down. The next phase 1 can recover the values
+        # from the votes of the remaining acceptors.
         return (
             self._learner.decided_end < leader_state.phase_one.reported_decided_end
             and now - leader_state.progress_at >= 2 * self._timeouts.election_timeout_s

@@ -80,7 +80,11 @@ def _start_of_own_votes(leader: LeaderState, *, before: Slot) -> Slot:
 
 
 def _waive_announcement(leader: LeaderState, follower: AcceptorId, end: Slot) -> None:
-    """Note that `follower` will decide the slots below `end` by itself, so it needs no immediate announcement."""
+    """Spare `follower` the leader's immediate announcement that the slots below `end` are decided.
+
+    The follower will decide those slots by itself, from its own votes and the leader's shared votes. This applies only
+    to slots in which the two nodes form a quorum.
+    """
     for slot, proposal in leader.in_flight.items():
         if slot < end and _is_quorum_with(leader, follower, slot):
             proposal.awaited_by = tuple(other for other in proposal.awaited_by if other != follower)
@@ -122,7 +126,7 @@ class SharedVoteCounter:
                 self._chosen_once_durable.setdefault(slot, (self._barrier.latest_write_id, entry))
 
     def learn_chosen(self) -> None:
-        """Learn the values that `count` has noted, each as soon as this node's own vote for it is durable."""
+        """Learn each value that `count` has noted, if this node's own vote for the value is durable by now."""
         for slot, (write_id, entry) in list(self._chosen_once_durable.items()):
             if self._barrier.is_durable(write_id):  # rule 1: both votes are durable
                 del self._chosen_once_durable[slot]

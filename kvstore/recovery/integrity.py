@@ -137,7 +137,10 @@ class _OpenFailed(StateFailed):
 
 
 async def _run_check(check: Callable[..., T], *arguments: Any) -> tuple[T, float]:
-    """Run `check` in a thread, retrying until the database opens. Return the last attempt's result and duration."""
+    """Run `check` in a thread, and return its result and how many seconds it took.
+
+    If `check` cannot open the database, wait and run it again. The failed attempts do not count towards the duration.
+    """
     while True:
         start_time = time.monotonic()
         try:

@@ -486,10 +486,12 @@ def _decode_unlogged(slot: Slot, encoded: bytes) -> LearnRecord:
 
 
 def missing_records(log: AcceptorLog, store: StoreReader) -> tuple[LearnRecord, ...]:
-    """Return the records that were committed with the state, but that a crash kept from reaching the log.
+    """Return the log records that a crash removed from the log, but of which the state has a copy.
 
-    Each is returned as a `LearnRecord`, even if it was originally a vote. A vote is sent only once it is durable in the
-    log, so no other node has heard of such a vote.
+    When the state commits slots whose records the log has not synced yet, it saves copies of those records.
+
+    Each record is returned as a `LearnRecord`, even if it was originally a vote. That is safe because a vote is sent
+    only once it is durable in the log, so no other node has heard of a vote that the log has lost.
     """
     first_slot, _ = log.slot_range
     missing = []

@@ -23,10 +23,10 @@ from kvstore.state.errors import StateCorrupt
 
 
 class Quarantine:
-    """Replaces `Router`, `Applier` and `Maintainer`, the three parts through which the loop uses the store.
+    """Stands in for `Router`, `Applier` and `Maintainer` while the node's state is corrupt.
 
-    `Replica.quarantine` creates this object. The constructor queues `alarm`, the log entry that raises this node's
-    CORRUPT alarm.
+    Those are the three parts through which the replica's loop normally uses the store. `Replica.quarantine` creates
+    this object. The constructor queues `alarm`, the log entry that raises this node's CORRUPT alarm.
     """
 
     def __init__(
@@ -56,7 +56,10 @@ class Quarantine:
     # In place of `Router`
 
     def dispatch(self, now: float) -> None:
-        """Propose or forward the queued writes, which other nodes can still apply. Skip reads and lease renewals."""
+        """Propose or forward the queued writes, but not the reads and lease renewals.
+
+        This node cannot apply the writes, but the other nodes can.
+        """
         self._router.flush_writes(now)
 
     def redirect(self, _now: float) -> None:

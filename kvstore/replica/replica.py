@@ -115,7 +115,8 @@ class Replica:
     writes: WriteTracker  # the driver submits the clients' writes here
     membership: Membership  # the driver submits membership changes here
     lease_ages: AgeQueries  # tells the driver when a delegated lease was last renewed
-    # Holds the log's reads and writes while a sync is in progress. The driver queues its reads of the log here.
+    # Queues the reads and writes of the acceptor log, and holds them back while a sync is in progress. The driver also
+    # submits its reads of the log here.
     log_queue: LogQueue
     health: Health  # the driver reports the impairments that it finds to this object
     _messages: list[Envelope[Message | ReplicaMessage]]  # for the next `Send` step
@@ -303,7 +304,8 @@ class Replica:
                 self._paxos.receive(sender, message, now)
                 self.health.on_heartbeat(message)
             case Accept() | Decided():
-                # While backlogged, drop the message. Retransmission or catch-up will bring its slots again.
+                # Drop the message if too many slots already wait to be logged or applied. The node gets the dropped
+                # slots again later, by retransmission or catch-up.
                 if not self.is_backlogged:
                     self._paxos.receive(sender, message, now)
             case ReadIndex() | ReadIndexReply() | Forward() | ForwardRejected() | RenewLeases() | RenewLeasesReply():
@@ -311,10 +313,10 @@ class Replica:
             case LeaseAge() | LeaseAgeReply():
                 self._leases.receive_age(sender, message, now)
             case PreVote() if self.leader is not None and not self.health.is_leader_working:
-                # The leader has reported that it cannot vote, so it should be replaced. But it hands over only if it
-                # sees a quorum of voters that can vote, and it may be cut off from some of them. The sender of the
-                # PreVote may be able to reach such a quorum. So treat the leader as lost, which lets Paxos grant the
-                # pre-vote.
+                # The leader has reported that it cannot vote, so it should be replaced. It may be unable to hand over,
+                # because a handover requires that it sees a quorum of working voters, and it may be cut off from some
+                # of them. The sender of the PreVote may be able to reach such a quorum. So treat the leader as lost,
+                # which lets Paxos grant the pre-vote.
                 self._paxos.on_link_lost(self.leader, now)
                 self._paxos.receive(sender, message, now)
             case Prepare() if self.log_queue.is_full:
@@ -432,9 +434,10 @@ class Replica:
         self.store.commit_to_sqlite(self.log_queue.find_unlogged(new_slots))
 
     def request_checkpoint(self) -> None:
-        """Request a checkpoint of the store, which starts as soon as no slot is partly applied.
+        """Request a checkpoint of the store. `Store.durable_end` advances when the checkpoint is done.
 
-        `Store.durable_end` advances when the checkpoint is done.
+        The node loop starts the checkpoint later. It waits while a slot is partly applied, and while a sync of the log
+        from an earlier iteration is still running.
         """
         self._scheduler.needs_checkpoint = True
 
@@ -514,7 +517,10 @@ class Replica:
 
     @property
     def is_behind_downtime(self) -> bool:
-        """Whether this node, as the only voter, has yet to expire the leases that ran out while it was down."""
+        """Whether leases that ran out while this node was down may not have been expired yet.
+
+        This applies only to a node that is the sole voter of its cluster.
+        """
         return self._leases.is_behind_downtime
 
     # Construction, and the functions that it passes to the parts

@@ -105,8 +105,9 @@ class Administrator:
             if log.cluster_info is None or log.acceptor_id in world.consensus_checker.newest_configuration.members:
                 continue
             # Work out which machines the node should know: the machines in its `--join` flag, and the members of the
-            # newest configuration that was sent to it. Do not use the node's own list of peers. If a bug made the node
-            # forget a peer, updating the flag would rescue the node and so hide the bug.
+            # newest configuration that was sent to it. Do not use the node's own list of peers, because a bug could
+            # have dropped a peer from that list. This method would then update the flag and rescue the node, which
+            # would hide the bug.
             epoch = max(log.cluster_info.configuration.epoch, machine.reported_epoch)
             known = {*machine.join_flag, *self._started_machines(epoch)}
             members = world.members()

@@ -346,7 +346,7 @@ def _draw_cut(rng: Random, kind: FaultKind, pairs: list[tuple[MachineId, Machine
         case FaultKind.PARTIAL_PARTITION:
             count = rng.randint(1, len(undirected))
             return _both_ways(rng.sample(undirected, count))
-        # Keep only the links to and from `order[0]`, which becomes the center of a star.
+        # For `QUORUM_LOSS`, cut all links except those to and from `order[0]`, which becomes the center of a star.
         case FaultKind.QUORUM_LOSS:
             return _both_ways([link for link in undirected if order[0] not in link])
         case FaultKind.CHAIN_PARTITION:

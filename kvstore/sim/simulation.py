@@ -30,7 +30,10 @@ from kvstore.sim.workloads.locks import LEASE_TTL_S, LeaseHolder
 from kvstore.sim.world import World
 
 _MINORITY_FAULT_ID: Final = -1
-"""The fault id of the link cuts that isolate the unhealed nodes. The faults of the plan have positive ids."""
+"""The fault id with which the simulation cuts the links of the minority of nodes that it leaves faulty on purpose.
+
+It is negative so that it cannot clash with the faults of the plan, whose ids are positive.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

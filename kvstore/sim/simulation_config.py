@@ -212,10 +212,9 @@ def _add_rare_faults(
             for change in changes:
                 plan += (replace(change, id=len(plan) + 1, kind=FaultKind.LEADERSHIP_TRANSFER, targets_leader=True),)
         elif not membership_profile and FaultKind.LINK_STALL in allowed.common:
-            # Provoke late replies to lease renewals. Add lease holders, and repeatedly stall a node's incoming links,
-            # except the link from one peer. A stall can hold up the leader's reply to a renewal that the node has
-            # forwarded. A client may then ask the node to renew the same lease again while that reply is still on its
-            # way.
+            # Provoke this race: a node has forwarded a lease renewal, the leader's reply is delayed, and meanwhile a
+            # client asks the node to renew the same lease again. To do so, add lease holders, and repeatedly stall all
+            # but one of a node's incoming links.
             config = replace(config, clients=config.clients + 8, lease_holders=config.lease_holders + 8)
             for stall in draw(kinds=(FaultKind.LINK_STALL,), count=8, first_id=len(plan) + 1):
                 inbound = [link for link in links if link[1] == stall.node]

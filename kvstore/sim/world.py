@@ -354,13 +354,16 @@ class World:
     def _read_clocks(self) -> ClockReadings:
         """Return the time on two imaginary clocks, against which `LeaseChecker` measures the lifetimes of leases.
 
-        A `clock_drift` of 0 means that there is no limit on how far faults may change the nodes' clocks. The slow clock
-        then shows the scheduler's time minus all the time that the nodes' clocks have lost. The fast clock shows the
-        scheduler's time plus all the time that they have gained.
+        The slow clock is used to check that a lease does not expire too late, and the fast clock to check that it does
+        not expire too early.
 
-        Otherwise, `clock_drift` limits the drift, and the slow clock runs at the lowest rate allowed. Leases are
-        designed to tolerate this much drift, so they must last for their full TTL in the scheduler's time. The fast
-        clock therefore simply shows the scheduler's time.
+        A `clock_drift` of 0 is a special value, which lets faults change the nodes' clocks by any amount. The slow
+        clock then shows the true (scheduler's) time minus all the time that the nodes' clocks have lost. The fast clock
+        shows the true time plus all the time that they have gained.
+
+        Any other `clock_drift` limits the rates of the nodes' clocks, and the slow clock runs at the lowest rate
+        allowed. The fast clock then simply shows the true time. Leases are designed to tolerate this much drift, so
+        they must last for their full TTL in true time even if a node's clock runs fast.
         """
         now = self.scheduler.now
         clocks = [machine.clock for machine in self.machines.values()]

@@ -373,7 +373,11 @@ class StoreReader:
         return (yield from self._read(self._stamps.find(changes)))
 
     def earliest_revision_in_steps(self, time_ms: int, *, now_ms: int) -> Resumable[int | None]:
-        """Find out whether a wrong clock has made a Unix time ambiguous. See `Stamps.earliest_revision_at`."""
+        """Return the earliest revision that may have been current at a Unix time, if that time is ambiguous.
+
+        A time can be ambiguous if the clock was set back. For any other time, return None.
+        `Stamps.earliest_revision_at` has an example.
+        """
         return self._read(self._stamps.earliest_revision_at(time_ms, now_ms=now_ms))
 
     def usage_in_steps(self, prefix: bytes) -> Resumable[dict[bytes, Usage]]:

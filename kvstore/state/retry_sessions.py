@@ -216,7 +216,11 @@ class RetrySessions:
         return self._cached_result(session, sequence)
 
     def _cached_result(self, session: _Session, sequence: int) -> CommandResult | None:
-        """Look for a result among the session's puts, then in the buffer, then in SQLite. Return None if absent."""
+        """Return the cached result of request `sequence`, or None if there is none.
+
+        The result of a put may be in `session.puts`, which stores only the revision. Any other result is in
+        `_unflushed` or, once it has been flushed, in SQLite.
+        """
         revision = session.puts.get(sequence)
         if revision is not None:
             response = PutResponse()
@@ -281,9 +285,9 @@ class RetrySessions:
         large_sessions = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
         total_bytes = 0
         for session in sorted(large_sessions, key=lambda session: (session.last_slot, session.id), reverse=True):
-            # Count at most `RESPONSE_BYTES_MAX` per session. If a response was too large to keep and an error is cached
-            # in its place, `logical_size` counts the error as `RESPONSE_BYTES_MAX`. With this cap, the same responses
-            # are evicted whether a session holds the large response or the error.
+            # A response that was too large to keep is replaced in the cache by an error, which `logical_size` counts as
+            # `RESPONSE_BYTES_MAX`. The same responses must be evicted whether a session holds the large response or the
+            # error. So count at most `RESPONSE_BYTES_MAX` per session.
             total_bytes += min(session.cached_bytes, RESPONSE_BYTES_MAX)
             if total_bytes > RESPONSE_CACHE_BYTES_MAX:
                 session.evicted_through = max(session.evicted_through, session.sizes[-1][0])
@@ -338,10 +342,10 @@ class RetrySessions:
             session.evicted_through = max(session.evicted_through, sequence)
 
     def _least_recently_used(self, *, is_transient: bool) -> _Session:
-        """Return the least recently used transient session, or the least recently used ordinary session.
+        """Return the least recently used session of the kind (transient or ordinary) that `is_transient` selects.
 
-        If several sessions were last used in the same slot, the lowest id wins. The order of use within the slot cannot
-        decide, because that order is not stored, so a replica that has restarted would not know it.
+        If several sessions were last used in the same slot, return the session with the lowest id. The order of use
+        within a slot is not stored, so a replica that has restarted could not break the tie by that order.
         """
         of_kind = (session for id_, session in self._sessions.items() if (id_ in self._transient) == is_transient)
         _, candidates = next(groupby(of_kind, key=lambda session: session.last_slot))

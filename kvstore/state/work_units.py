@@ -17,9 +17,9 @@ OPERATION: Final = 1  # the overhead of a log entry, or of an operation in a tra
 LOOKUP: Final = 1  # finding a key, the bounds of a range, or a lease
 LEASE_WRITE: Final = 1  # granting or renewing a lease
 LEASE_EXPIRY: Final = 2  # removing a lease, apart from deleting its keys
-# The cost of listing `PAGE_LEASES` leases. The API also uses a read's work units to estimate its memory, at
-# `BYTES_PER_WORK_UNIT` bytes per unit, so this cost is based on memory rather than time. Each lease takes about 64
-# bytes, including its part of the response.
+# The cost of listing one page of leases (`PAGE_LEASES`). Unlike the other costs, it reflects memory rather than time,
+# because the API estimates a read's memory from the read's work units. A lease takes about 64 bytes, including its part
+# of the response, and a work unit stands for `BYTES_PER_WORK_UNIT` bytes.
 LEASE_PAGE: Final = 16
 HEADER_READ: Final = 2  # following one link to an earlier row of a key
 STAMP_READ: Final = 4  # reading the time and the author of a change
@@ -63,7 +63,7 @@ def index_page(keys: int) -> int:
 
 
 def step_back(keys: int) -> int:
-    """Return the cost of reading one earlier header for each of several keys at once."""
+    """Return the cost of reading an earlier header for each of `keys` keys, in one query."""
     return (keys + 3) // 4
 
 

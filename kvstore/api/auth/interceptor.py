@@ -161,8 +161,9 @@ class AuthInterceptor(Service):
         context.audit = partial(self._record, method)
         context.policy = method.policy
         try:
-            # If `context.principal` is set, the calls' login has already been checked. Repeat that check only if this
-            # node has not caught up with the leader since it started. The pipeline will authorize each call anyway.
+            # If `context.principal` is set, the calls' login has already been checked. That is enough here, because the
+            # pipeline will authorize each call anyway. The exception is a node that has not caught up with the leader
+            # since it started: such a node checks the login again.
             if not context.principal or not self._backend.has_caught_up:
                 await self._enforce_policy(method, method.policy, context)
             await self._waits.check_leader_and_cluster_id(context)

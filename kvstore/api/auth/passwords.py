@@ -73,13 +73,16 @@ class PasswordChecker:
     async def wait_in_queue(
         self, account: Account, user: str, *, needs_thread: Callable[[], bool] = lambda: True
     ) -> AsyncIterator[bool]:
-        """Wait for a turn to call `hash` or `verify` for `user`.
+        """Wait for a turn to call `hash` or `verify` for `user`. These methods share one thread.
 
         The queue needs no limit of its own, because each waiting call counts against the memory limit for callers.
 
+        Args:
+            needs_thread: Called when the turn comes. If it returns False, for example because the password is
+                remembered as correct, the turn passes to the next login at once.
+
         Yields:
-            Whether the body of the `async with` block may use the thread. The value is False if `needs_thread` returned
-            False when the turn came. In that case, the turn has already passed to the next login.
+            Whether this call still has the turn, so that the body of the `async with` block may use the thread.
         """
         turn = asyncio.get_running_loop().create_future()
         login = _Login(account, user, needs_thread, turn)
@@ -138,7 +141,10 @@ class PasswordChecker:
         return sorted(logins, key=rank)
 
     def is_remembered(self, password_hash: str | None, password: str) -> bool:
-        """Return whether `verify` has accepted this password before. Even then, a login must wait for its turn."""
+        """Return whether `verify` has accepted `password` for `password_hash` before.
+
+        A remembered password need not be hashed again, but its login must still wait in `wait_in_queue`.
+        """
         return (password_hash, self._digest(password)) in self._verified
 
     def _digest(self, password: str) -> bytes:

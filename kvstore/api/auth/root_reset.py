@@ -79,7 +79,11 @@ async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: Aud
 
 
 async def _set_root_password(password_id: int, password_hash: str, backend: Backend, audit: AuditLog) -> None:
-    """Make one attempt to replace root's password `password_id`. Raise `ApiError` if the attempt fails."""
+    """Make one attempt to set root's password hash to `password_hash`. Raise `ApiError` if the attempt fails.
+
+    `password_id` identifies the password that is to be replaced. If root has a different password by now, nothing
+    changes.
+    """
     await backend.wait_for_read_index()
     root = backend.store.auth.users.get(ROOT)
     if root is None:

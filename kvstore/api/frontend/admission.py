@@ -118,10 +118,11 @@ class Dispatcher:
         """Authenticate the call or raise `ApiError`. Then wait until the connection may use more memory."""
         if method.authenticator is not None:
             await method.authenticator.authenticate(method, context)
-        # If the client has too many unread responses, wait until it has read some. Methods with a group handler, such
-        # as Put, skip this wait, and wait for memory later, in the pipeline. Making writes wait here could cause a
-        # deadlock. The responses may need an HTTP/2 window update from the client before they can be sent, and that
-        # update may be queued in the input behind the waiting writes.
+        # If the client has too many unread responses, wait until it has read some.
+        #
+        # Methods with a group handler, such as Put, wait for memory later instead, in the pipeline. Making writes wait
+        # here could cause a deadlock. The node may be unable to send the unread responses until it gets an HTTP/2
+        # window update from the client, and that update may be queued in the input behind the waiting writes.
         if context.account.unsent_bytes and method.group_handler is None:
             await context.account.wait_until(context.account.can_build_response)
 

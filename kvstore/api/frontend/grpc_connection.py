@@ -267,9 +267,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     # The HTTP/2 parser caches headers, so repeated headers are normally the same object.
                     if group is None or group.is_full or group.headers is not headers:
                         group = self._open_group(headers, message, is_alone=len(events) == 1)
-                        # Charge this connection for the memory of the group's task. The task's own account may not
-                        # count that memory: if calls of other connections join the group, the task moves to a shared
-                        # account, and shared accounts do not track memory.
+                        # If this connection already has calls in progress, charge it for the memory of the group's task
+                        # too. That memory might otherwise go uncounted: when calls of other connections join the group,
+                        # the task moves to a shared account, and shared accounts do not track memory.
                         if self.handlers:
                             held_bytes += TASK_BYTES
                     if group is None:

@@ -45,7 +45,10 @@ def is_repeated(field: Any) -> bool:
 
 
 def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
-    """Return whether the lists of messages in `data`, at all levels, have more than about `items_max` items in total.
+    """Return whether the encoded message `data` has more than about `items_max` items.
+
+    An *item* is an element of a repeated field of messages, such as one operation of a transaction. The items at all
+    levels of nesting are added up.
 
     Raises:
         DecodeError: If `data` is malformed.
@@ -64,9 +67,10 @@ def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
             values = getattr(parts, f"f{field.number}")
             if not values:
                 continue
-            # A field that is not `repeated` normally occurs at most once in each parent message, so one occurrence per
-            # parent is not counted. But an encoding may contain the field any number of times, and each extra
-            # occurrence may become a new object, so the extra occurrences count as items.
+            # Every value of a `repeated` field counts as an item. Any other field normally occurs at most once in each
+            # parent message, and those occurrences do not count. But the wire format allows such a field to occur any
+            # number of times. The parser may create a new object for each extra occurrence, so the extra occurrences
+            # count as items.
             counted_with_parents = 0 if is_repeated(field) else parent_count
             items += _SPLIT_ITEMS + max(0, len(values) - counted_with_parents)
             if items > items_max or depth == _DEPTH_MAX:

@@ -109,7 +109,8 @@ class CallGroup:
     """Calls of one method, and the task that serves them.
 
     Args:
-        key: The group's key in `dispatcher.open_groups`, where further calls find the group until its task starts.
+        key: The group's key in `dispatcher.open_groups`. Until the group's task starts, newly arrived calls can look
+            the group up there and join it.
     """
 
     def __init__(
@@ -122,8 +123,8 @@ class CallGroup:
         self._is_shared = False  # whether it has calls of several connections
         self._is_admitted = False  # whether its calls were authenticated before the task started
         self._has_started = False
-        # If this group's call has left another group partway through the pipeline, these are the steps that the call
-        # still has to take.
+        # A call can leave its group partway through the pipeline, and continue in a new group of its own (see
+        # `separate`). In the new group, this field holds the steps that the call still has to take.
         self._remaining_steps: RemainingSteps | None = None
 
         self._dispatcher = dispatcher
@@ -178,7 +179,14 @@ class CallGroup:
         return True
 
     def cancel_one(self) -> "asyncio.Task[None] | None":
-        """Note that a call was cancelled. If no client is waiting any more, stop the group's task and return it."""
+        """Note that one of the group's calls was cancelled.
+
+        If no client is waiting for an answer any more, cancel the group's task, provided that it has started.
+
+        Returns:
+            The group's task if no client is waiting any more. None if a client is still waiting, or if there is no
+            task.
+        """
         self._awaited_count -= 1
         if self._awaited_count or self._task is None:
             return None
@@ -319,7 +327,8 @@ class CallGroup:
         """Release a call, with its encoded response, its error, or None if it was cancelled."""
         del self._calls[call]
         self._dispatcher.requests_in_flight -= 1
-        # Free the request now, because a handler's list of calls may keep this object alive.
+        # Free the request's data now. A handler may still have `call` in its list of calls, which would keep the data
+        # in memory.
         call.data = b""
         call.message = None
         # This may close a connection to free memory, and so cancel other calls of the group.
@@ -340,8 +349,8 @@ class CallGroup:
     def _fail(self, error: ApiError) -> None:
         """Answer all unanswered calls with `error`."""
         for index, call in enumerate(list(self._calls)):
-            # If the error is a denial, each call needs an audit record. The code that raised the error has already
-            # written one record, so skip the first call.
+            # If the error denies access, the audit log needs one record per call. The code that raised the error has
+            # already written one record, which counts as the first call's.
             if index:
                 call.audit(error.message)
             self.finish(call, error)

@@ -53,9 +53,10 @@ PART_UNITS: Final = 128
 """A long list of writes enters the write window in parts of about this many write units."""
 # If the values that a write reads add up to at most this many write units, the write window does not count them.
 _SMALL_READ_UNITS: Final = 8
-# The work units of a scan that count as one write unit. That much work takes about as long as applying one put.
+# Converts the cost of a scan from work units to write units. This many work units take about as long as applying one
+# put, so they count as one write unit.
 _WORK_PER_WRITE: Final = 6
-# The minimum cost of a scan, in work units, is its number of keys divided by this constant.
+# A scan is charged at least one work unit per this many keys, even if its dry run took fewer work units.
 _KEYS_PER_WORK_UNIT: Final = 2
 
 _Denials = dict[ValidWrite[RequestT], type[AccessDenied] | None]
@@ -209,14 +210,14 @@ class WritePath:
     # Measure
 
     async def _measure(self, writes: deque[ValidWrite[RequestT]], context: Context) -> list[MeasuredWrite[RequestT]]:
-        """Take writes from the front of `writes`, measure them, and return them.
+        """Take writes from the front of `writes`, estimate how much each of them reads, and return them.
 
-        Stop once the reads of the measured writes add up to `PART_UNITS` write units.
+        Stop once the estimates add up to `PART_UNITS` write units. A write that reads little or nothing, such as a put,
+        does not count towards that sum. If validation could not determine which keys a write reads (`read_keys` is
+        None), the estimate comes from a dry run.
 
-        A write that reads little or nothing, such as a put, is accepted immediately. A write needs a dry run if
-        validation could not determine which keys the write reads (`read_keys` is None).
-
-        The result omits writes that are refused as too expensive, and writes that move to a task of their own.
+        Two kinds of write are left out of the result. A write that is too expensive is refused. A write that reads much
+        or needs a dry run is moved to a separate task if it would otherwise delay unrelated requests.
         """
         measured = []
         total_units = 0
@@ -267,9 +268,10 @@ class WritePath:
         except RequestRejected as error:
             if isinstance(error, LimitExceeded) and not write.request.may_be_retry:
                 raise
-            # Either the write may be a retry, whose first attempt may have been applied, or it was rejected for a
-            # reason other than its cost. Propose it anyway, and let the state machine decide. The cost is unknown, so
-            # assume the worst.
+            # The dry run was rejected, but the write must still be proposed, so that the state machine decides. There
+            # are two cases. The write was too expensive, but it may be a retry whose first attempt was already applied.
+            # Or the write was rejected for a reason other than its cost. In both cases the cost is unknown, so assume
+            # the worst.
             return WINDOW_UNITS + write_units(0, RESPONSE_BYTES_MAX)
 
     def _dry_run_in_steps(self, command: Message | Footprint, context: Context) -> Resumable[int]:

@@ -60,7 +60,7 @@ class SessionService(Service):
 
     @classmethod
     def create(cls, backend: Backend, metrics: RequestMetrics | None = None) -> Self:
-        """Create the service with a read path and a write path that share one timeout and one memory allowance."""
+        """Create the service, with a read path and a write path that share a `ConsensusWaits` and a `ReadPacer`."""
         # While there is no leader, requests fail instead of waiting, because kvclient can safely repeat any request on
         # another node.
         leader_monitor = NoLeaderMonitor(backend)

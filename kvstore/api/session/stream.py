@@ -241,8 +241,8 @@ class SessionStream:
             is_last = self._reader.done() and not self._pending and not self.reads.in_flight
             batch, encoded_ranges = self.buffer.take()
             self._add_header_and_leader(batch)
-            # Results of simple puts and gets have compact fields of their own. All other results are in `writes` and
-            # `reads`.
+            # A response can be in any of four fields. The results of simple puts and gets are stored compactly, in
+            # `put_sequences` and `get_results`. All other results are in `writes` and `reads`.
             has_responses = batch.put_sequences or batch.writes or batch.reads or batch.get_results.read_ids
             has_progress = self._has_progress
             self._has_progress = False

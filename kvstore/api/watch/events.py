@@ -67,7 +67,10 @@ class WatchLimits:
     It limits both the events that are matched to watches, and the watches that are queued for delivery.
     """
     step_responses_max: int = 256
-    """Soft limit on the responses produced in one step of the hub. Other delivery work also counts towards it."""
+    """Soft limit on the responses produced in one step of the hub.
+
+    Other delivery work, such as reading a page of history, is counted as an equivalent number of responses.
+    """
 
 
 class Selection(NamedTuple):

@@ -76,7 +76,8 @@ _COMPACTED_TRIM_DIVISOR: Final = 32
 _COPY_ROWS_MAX: Final = 8192  # one call of `queue_new_changes` stops once it has copied this many changes
 _STEP_BYTES_MAX: Final = 1 << 20  # after encoding this much, `read_history` stops even inside a revision
 
-# Each step has a budget, which is counted in responses. These constants convert other work to that unit.
+# Each call of `WatchHub.step` has a budget: the number of responses that it may build. Its other work is charged to the
+# same budget, and these constants say how many responses that work counts as.
 _BYTES_PER_RESPONSE: Final = 16 << 10  # assembling this much counts as one more response
 _PAGE_COST: Final = 16  # the fixed cost of fetching a history page, in responses; its rows cost extra
 _ROWS_PER_RESPONSE: Final = 4  # reading this many history rows counts as one response
@@ -327,8 +328,8 @@ class WatchStream:
         """Close like `close`, one watch at a time."""
         self._is_ready = False
         self._deliver = lambda _responses: None
-        # Drop the scheduled watches, because they refer back to this stream, and may hold the events of a partly read
-        # revision.
+        # Drop the scheduled watches, so that their memory can be freed. They form a reference cycle with this stream,
+        # and may hold the events of a partly read revision.
         self._scheduled_watches.clear()
         self._hub.remove_stream(self)
         for watch in list(self._watches.values()):
@@ -574,7 +575,8 @@ class WatchHub:
         self.revision = backend.store.revision  # the feeds are complete up to this revision
         self._next_revision_to_copy = self.revision + 1  # the first revision that is not fully copied to the inbox
         self._next_row_to_copy = 0  # where to continue inside revision `_next_revision_to_copy`, or 0 for its start
-        # The newest revision whose matching has begun. The feeds may have only some of its events.
+        # The newest revision whose changes the hub has begun to match to feeds. A large revision takes several steps,
+        # so the feeds may have only some of its events so far.
         self._matched_revision = self.revision
         self._feeds_to_wake: dict[Feed, int] = {}  # maps each feed to the first revision of its new events
         # A *pin* keeps garbage collection from deleting compacted history that the hub has yet to read.
@@ -872,7 +874,8 @@ class WatchHub:
         If the range has so many keys that reading the history is cheaper than checking them, return False.
         """
         store = self.store
-        # The index cannot tell, because compaction may have removed a key that was deleted since `revision`.
+        # If `revision` is not after the compacted revision, the index cannot answer. A key may have been deleted at or
+        # after `revision`, and compaction may then have removed that key from the index.
         if revision <= store.compacted_revision:
             return False
         keys_max = min(store.revision + 1 - revision, self.limits.page_rows_max)
@@ -921,7 +924,7 @@ class WatchHub:
                 del self._progress_requests[stream]
 
     def _match_inbox(self) -> None:
-        """Match as many changes as one step allows.
+        """Add the changes in the inbox to the feeds that select them, as many changes as one step allows.
 
         Then let the watches see the new events, unless the step has ended in the middle of a revision.
         """
@@ -946,7 +949,10 @@ class WatchHub:
             self._publish(revision)
 
     def _match(self, change: Change) -> int:
-        """Add a change's event to the feeds that select it. Return the cost, counted as a number of matches."""
+        """Add a change's event to the feeds that select it, and return the cost of that work.
+
+        The cost is 1 for the change, plus 1 for each feed that gets the event, or more if the event is large.
+        """
         revision = change.revision
         matches = 1
         # The event encoded without and with `prev_kv`. Each form is encoded only once, and shared by all feeds.
@@ -990,7 +996,7 @@ class WatchHub:
             self._trim_feeds()
 
     def _trim_feeds(self) -> None:
-        """Drop the events from before `_recent_start`, and start a new period of recent events."""
+        """Drop the events from before the current period (`_recent_start`), and begin a new period."""
         for feed in self._old_feeds:
             feed.trim(before=self._recent_start)
         self._old_feeds, self._recent_feeds = self._recent_feeds, {}

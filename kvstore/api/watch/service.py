@@ -191,7 +191,8 @@ class _WatchCall:
         self._waiter: asyncio.Future[list[bytes] | None] | None = None  # `next_responses` waits on this
         self._error: BaseException | None = None
         self._is_half_closed = False
-        self._drained = asyncio.Event()  # set by each delivery, so that `read` can go on if the stream was full
+        # While the stream has too many unsent replies, `read` waits for this event. Each delivery sets it.
+        self._drained = asyncio.Event()
 
     async def read(self, requests: AsyncIterator[WatchRequest], stopping: "asyncio.Future[None] | None") -> None:
         """Process requests until the client half-closes or the server stops."""

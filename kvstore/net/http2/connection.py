@@ -48,7 +48,7 @@ from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived, make_event
 
 UPLOAD_PROGRESS_BYTES: Final = 64 << 10
-"""How many bytes a connection must receive for its incomplete messages to count as having made progress.
+"""An incomplete message counts as making progress each time its connection has received this many more bytes.
 
 `partly_received` uses this to distinguish a slow upload from a stalled upload.
 """

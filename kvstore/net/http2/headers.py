@@ -167,7 +167,10 @@ class HeaderReader:
         self._interned: dict[object, RequestHeaders] = {}
 
     def read(self, block: bytes) -> RequestHeaders:
-        """Decode and parse request headers. Equal headers usually give the same object, unless they are large.
+        """Decode and parse request headers.
+
+        Results are cached unless the headers are large, so requests with equal headers usually share one
+        `RequestHeaders` object.
 
         Raises:
             Http2ConnectionError: If the block cannot be decoded.

@@ -113,7 +113,11 @@ class Sender:
     # Responses
 
     def try_respond_at_once(self, stream_id: int, stream: Stream, message: bytes) -> bool:
-        """Send a complete unary response if the message fits one frame and both windows. Return whether it did."""
+        """Try to send a complete unary response at once, and return whether it was sent.
+
+        Among other conditions, the message must fit into one frame, and into the flow control windows of the stream and
+        of the connection.
+        """
         size = len(message) + MESSAGE_PREFIX_BYTES
         if size > self.connection_window or size > stream.send_window or self._table_size_update:
             return False
@@ -145,7 +149,10 @@ class Sender:
         return True
 
     def send(self, stream_id: int, stream: Stream, message: ResponseData) -> bool:
-        """Send `message`. A tuple holds several gRPC messages, whereas a list holds the pieces of a single one.
+        """Send one or more gRPC messages on a stream.
+
+        If `message` is a tuple, each item is a separate gRPC message. If it is a list, the items are the pieces of one
+        gRPC message.
 
         Returns:
             False if flow control left some of the data queued.
@@ -258,9 +265,9 @@ class Sender:
     def _drain_stream(self, stream_id: int, stream: Stream) -> bool:
         """Send as much of one stream's queue as the windows allow, and return whether the queue is now empty.
 
-        The result of `_drain`, the streams whose queues it has emptied, can be ignored here, because it never includes
-        another stream. Other streams are waiting only while the connection's window or `room_bytes` is used up, and in
-        that case `_drain` sends nothing.
+        This calls `_drain`, which serves all waiting streams, but no other stream's queue can become empty here. Other
+        streams wait only while the connection's window or `room_bytes` is used up, and in that case `_drain` sends
+        nothing. The result of `_drain` can therefore be ignored.
         """
         if stream.send_window > 0:
             self._awaiting_connection_window[stream_id] = stream

@@ -200,5 +200,8 @@ def _write(path: Path, content: bytes, *, mode: int) -> None:
 
 
 def _now() -> datetime:
-    """Return the real time even in a test that freezes `datetime.now`, since other processes check the certificates."""
+    """Return the real time, even in a test that freezes `datetime.now`.
+
+    The certificates that such a test creates are checked by other processes, whose clocks are not frozen.
+    """
     return datetime.fromtimestamp(time.clock_gettime(time.CLOCK_REALTIME), UTC)

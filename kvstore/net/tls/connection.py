@@ -262,7 +262,11 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         return True
 
     def write_eof(self) -> None:
-        """Half-close the socket without TLS's close_notify. HTTP's own framing shows that nothing was cut off."""
+        """Close the sending side of the socket, without sending TLS's close_notify.
+
+        The purpose of close_notify is to prove that the data was not cut off. HTTP does not need it, because its own
+        framing shows where the data ends.
+        """
         self._is_half_closed = True
         self._socket.write_eof()
 

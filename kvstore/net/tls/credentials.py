@@ -263,7 +263,7 @@ def _read(path: Path) -> bytes:
 
 
 def _read_files(config: TlsConfig) -> tuple[bytes, ...]:
-    """Return the contents of the certificate, key and CA file. The last is empty if there is no CA file."""
+    """Return the contents of the certificate file, the key file and the CA file (empty if there is no CA file)."""
     paths = (config.cert_file, config.key_file, config.trusted_ca_file)
     return tuple(_read(path) if path else b"" for path in paths)
 

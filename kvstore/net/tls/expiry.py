@@ -20,7 +20,8 @@ from kvstore.net.tls.certificate import EXPIRY_WARNING, Certificate
 logger = logging.getLogger(__name__)
 
 WARNING_INTERVAL_S: Final = 3600.0
-# At most this many common names are remembered from handshakes, and at most this many warnings are logged per interval.
+# The most overdue certificates that are remembered from handshakes. It is also the most warnings that are logged in one
+# `WARNING_INTERVAL_S`.
 _NAMES_MAX: Final = 100
 
 
@@ -35,9 +36,10 @@ class ExpiringClients:
         self._warned: set[str] = set()  # the common names that have been logged in this interval
 
     def add(self, certificate: Certificate, connection: asyncio.BaseTransport) -> None:
-        """Record an accepted certificate, and warn if it is overdue.
+        """Record a certificate that a handshake has accepted, and warn if its renewal is overdue.
 
-        It replaces the certificate that was last presented with the same common name.
+        If an earlier handshake presented an overdue certificate with the same common name, the record of that handshake
+        is dropped.
         """
         now = datetime.now(UTC)
         name = certificate.common_name

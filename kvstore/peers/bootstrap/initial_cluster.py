@@ -36,8 +36,8 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.handshake import PROTOCOL_VERSION
 
 _POLL_INTERVAL_S: Final = 0.1
-# For how many rounds of polling a mismatch with another node, such as in `--peers`, is still reported to the operator
-# after it was last seen.
+# A node may find that another node's settings, such as `--peers`, differ from its own. It reports the difference to the
+# operator until it has not seen the difference for this many rounds of polling.
 _DIFFERENCE_LIFETIME_POLLS: Final = 30
 _DIFFERENCES_MAX: Final = 16
 
@@ -71,7 +71,10 @@ class HelloQuery:
 
 
 def derive_cluster_id(storage_ids: Mapping[NodeId, bytes]) -> bytes:
-    """Hash the storage ids to 8 bytes. The result is never zero, which etcd clients treat as unknown."""
+    """Hash the storage ids to a cluster id of 8 bytes.
+
+    The result is never zero, because etcd clients treat a cluster id of zero as unknown.
+    """
     digest = hashlib.sha256()
     for node_id in sorted(storage_ids):
         digest.update(node_id.to_bytes(8, "big") + storage_ids[node_id])
@@ -275,7 +278,11 @@ class ClusterBootstrap:
         self.outcome = BootstrapFailure(reason)
 
     def _note(self, difference: str) -> None:
-        """Add a message about a mismatch with another node to `differences`. If it is there already, renew it."""
+        """Add a message about a mismatch with another node to `differences`, unless the list is full.
+
+        Messages expire after `_DIFFERENCE_LIFETIME_POLLS`. If this message is listed already, its lifetime starts
+        again.
+        """
         if difference in self._differences or len(self._differences) < _DIFFERENCES_MAX:
             self._differences[difference] = _DIFFERENCE_LIFETIME_POLLS * len(self.other_nodes)
 

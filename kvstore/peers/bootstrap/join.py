@@ -66,19 +66,21 @@ class Joiner:
         log: The node's log, which belongs to no cluster yet.
         address: The node's advertised peer address.
         start_id: The random id of this process. The node must return it from `Hello` while it is joining, so that a
-            member that calls back can recognize it.
+            member that calls back can recognize the process.
         seeds: Peer addresses of members. Addresses that are stored in the data directory are tried too.
         stored_configurations: The member lists in the node's state database, as a further source of addresses.
         has_applied_entries: Whether the state database has applied any log entry.
         is_learner: Remain a learner instead of being promoted after catching up.
         replace: Take over from the member with the same node id.
         auto_join: Take over from the member with the same node id if there is one. Otherwise join as a new member, even
-            if this node was removed earlier. The cluster calls back before it lets the node take over, so an old disk
-            or a clone at another address cannot evict the member.
+            if this node was removed earlier. Before the cluster allows a takeover, it calls the member's listed
+            address, and checks that this process answers there. So a node that runs at another address, from an old
+            disk or as a clone, cannot evict the member.
         version: The newest version of the cluster's message and command formats that the node supports.
 
     Attributes:
-        waiting_for: Why the node has not joined yet. A member's answer is kept here as long as any member answers.
+        waiting_for: Why the node has not joined yet. Once a member has replied, a failed call overwrites this text only
+            if the calls to all addresses have failed since the last reply.
 
     Raises:
         JoinFailed: If the state database holds data that may be another cluster's, or no member's address is known.
@@ -160,10 +162,10 @@ class Joiner:
         return self._current_seed
 
     def on_reply(self, reply: pb.JoinReply | None) -> bool:
-        """Process a reply, or None after a failed call.
+        """Process the reply to a join request. Pass None if the call failed.
 
         Returns:
-            Whether the node's membership is now durable.
+            Whether the cluster has admitted this node. If so, the membership is now stored durably in the node's log.
 
         Raises:
             JoinFailed: If the cluster has refused the node for good.

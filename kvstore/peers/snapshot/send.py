@@ -44,7 +44,9 @@ _CHUNK_BYTES: Final = 256 << 10
 _GC_POLL_S: Final = 0.05
 # Garbage collection stays paused this long after the last chunk was taken, so that a peer can reconnect and resume.
 _GC_PAUSE_S: Final = 10.0
-_LOG_PIN_S: Final = 30.0  # long enough for a peer to install the snapshot and fetch the slots after it
+# How long the slots after a snapshot stay protected from truncation once its transfer has stopped. This gives the peer
+# time to install the snapshot and then fetch those slots.
+_LOG_PIN_S: Final = 30.0
 
 
 async def between_iterations(post: Post, function: Callable[[float], T]) -> T:
@@ -74,14 +76,15 @@ class _Timeout:
 
 
 class _Retention:
-    """Keeps the node from deleting data that one transfer needs.
+    """Keeps the node from deleting data that one snapshot transfer needs.
 
-    It pauses garbage collection and, if `pins_log` is set, pins the log against truncation. The pause and the pin
-    expire unless `renew` is called again in time.
+    It pauses garbage collection. If `pins_log` is set, it also *pins* the log, which keeps the slots from `end` on from
+    being truncated. The pause and the pin expire unless `renew` is called again in time.
 
     Args:
         end: The first slot after the snapshot.
-        allowance_bytes: The disk space that the pause and the pin may each use.
+        allowance_bytes: How much the state database may grow because of the pause. The log may grow by the same amount
+            because of the pin.
     """
 
     def __init__(self, replica: Replica, end: Slot, *, allowance_bytes: int, pins_log: bool) -> None:
@@ -110,7 +113,7 @@ class _Retention:
             self._log_timeout.restart()
 
     def end_pause(self) -> None:
-        """Resume garbage collection now.
+        """End this transfer's pause of garbage collection now.
 
         The log stays protected from truncation for up to `_LOG_PIN_S`, because the peer has yet to fetch the slots that
         follow the snapshot.

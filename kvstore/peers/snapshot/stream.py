@@ -302,9 +302,8 @@ class _HistoryCheck:
     def __init__(self, tables: sqlite3.Connection, row_id_end: int) -> None:
         self._missing_rows = expected_row_count(tables, next_row_id=row_id_end)
         self._leases = {lease for (lease,) in tables.execute("SELECT id FROM leases")}
-        # The ids of rows that refer to a lease that no longer exists. Only an old version of a key may do that, so a
-        # later row for the same key must follow. When the later row is found, the old row's id is removed from this
-        # set.
+        # The ids of rows that refer to a lease that no longer exists. That is valid only for an old version of a key,
+        # so a later row must replace each of these rows. An id is removed from this set when that later row is found.
         self._rows_without_lease: set[int] = set()
 
     def add(self, frame: sqlite3.Connection) -> None:

@@ -80,11 +80,11 @@ class Confirmations:
             return self._start_ids.get(caller) in (handshake.start_id, 0)
 
         # The caller claims to have joined in a configuration that this node has not seen yet, so this node has no
-        # address at which to confirm it. Normally the caller is rejected until this node has learned the new
-        # configuration, in one of two ways. A known member can send the configuration. Or, if the caller has replaced a
-        # member at the same address, this node gets the configuration by dialing that address. If neither way is
-        # possible, the caller is trusted without confirmation, because there is no other node to ask and the caller may
-        # be the leader.
+        # address at which to confirm the caller. Normally the caller is rejected until this node has learned the new
+        # configuration. This node can learn it from a known member. If the caller has replaced a member at the same
+        # address, this node can also learn it by dialing that address. If neither way is possible, there is no other
+        # node to ask, and the caller may be the leader. The caller is then trusted without confirmation, unless the
+        # following check of the addresses fails.
         claimed = handshake.configuration.addresses
         if any(claimed.get(member, address) != address for member, address in configuration.addresses.items()):
             # The caller and this node have different addresses for a member that both know. That member may have moved.

@@ -142,8 +142,8 @@ class Connector:
                     raise
                 finally:
                     # Close both relays before cancelling `accept_task`. If that task is cancelled while it is creating
-                    # a relay's transport, uvloop destroys the transport without marking it as closing. The relay could
-                    # not tell that its transport is gone.
+                    # a relay's transport, uvloop destroys the transport without marking it as closing. A relay that was
+                    # still open would then treat the destroyed transport as usable.
                     remote.other.close()
                     remote.close()
                     accept_task.cancel()

@@ -66,11 +66,13 @@ def read_traffic(sock: socket.socket) -> Traffic | None:
 class HostMonitor:
     """Watches the leader's host. Call `poll` every `interval_s`.
 
-    Time is counted in polls, so that a pause of this process is not blamed on the leader.
+    The monitor measures the leader's silence by counting calls of `poll`, instead of reading a clock. So if this
+    process is suspended for a while, that time does not count as silence of the leader.
 
     Args:
         heartbeat_s: The configured heartbeat interval.
-        election_timeout_s: The configured election timeout. A longer one makes the monitor more patient.
+        election_timeout_s: The configured election timeout. The monitor waits for at least a fixed fraction of it
+            before it calls `on_vanished`.
         traffic: Returns the state of the consensus connection to a peer, or None if it is unknown.
         send_probe: Writes a few bytes to that connection.
         on_vanished: Called with the leader when the probes go unanswered, once for each period of silence.

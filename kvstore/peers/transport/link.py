@@ -343,9 +343,9 @@ class PeerLink:
             self._stream.refreshed_at = -math.inf
 
     def redial_now(self) -> None:
-        """Dial again without waiting for the current backoff delay, because the peer is known to be up.
+        """End the current backoff delay and dial again, because the peer is known to be up.
 
-        At most one delay is skipped per `BACKOFF_MAX_S`.
+        If a delay was already cut short within the last `BACKOFF_MAX_S`, the link still waits for the whole delay.
         """
         self._redial.set()
 
@@ -463,7 +463,10 @@ class PeerLink:
         return await self._serve(call, handshake)
 
     def _handle_rejection(self, rejection: HandshakeRejection) -> str:
-        """Report a rejection unless it repeats the previous one, and return the reason why the stream ends."""
+        """Handle a rejected handshake, and return the text that explains why the stream ends.
+
+        The rejection is passed to `on_rejected`, unless it is the same as the previous rejection.
+        """
         if rejection != self._last_rejection:
             self._last_rejection = rejection
             self._on_rejected(self.peer, rejection)

@@ -178,7 +178,10 @@ class PeerListener:
         self._accepts_cluster_calls = True
 
     def disconnect(self, peer: AcceptorId) -> None:
-        """End the streams of a peer that is no longer acceptable. The peer learns why when it dials again."""
+        """Close the streams of a peer that is no longer a member, or whose history has diverged from this node's.
+
+        The peer learns the exact reason when it dials again.
+        """
         for channel in Channel:
             if (stream := self._streams.get((peer, channel))) is not None:
                 stream.reply.end(Code.ABORTED, "the node is no longer a member, or has another history")
@@ -260,10 +263,12 @@ class PeerListener:
 
     def _verify_member(self, handshake: Handshake, certificate: Certificate | None) -> HandshakeRejection | None:
         """Return why the caller is not accepted as a member, or None. This does not detect a clone of a member."""
-        # Verify the handshake first, and the certificate second. That is safe, because `_verify` neither accepts the
-        # caller nor reports anything. With this order, a node that has been replaced is told so and exits, even if its
-        # certificate no longer matches the member's address. The certificate needs checking only if this node would act
-        # on the handshake, by accepting the caller or by recording that the caller has diverged.
+        # Verify the handshake before the certificate. That way, a node that has been replaced is told so and exits,
+        # even if its certificate no longer matches the member's address.
+        #
+        # This order is safe, because `_verify` only returns a verdict. This node acts on the verdict in two cases: it
+        # accepts the caller, or it records that the caller has diverged. In both cases, the certificate is checked
+        # first.
         rejection = self._verify(handshake)
         would_have_effect = rejection is None or rejection.diverged_slot is not None
         if certificate is not None and would_have_effect:
@@ -329,7 +334,10 @@ class PeerListener:
         self._on_handshake(handshake)
 
     def _note_early_caller(self, handshake: Handshake, certificate: Certificate | None) -> None:
-        """Record the address of a caller that this node refuses only because this node is still starting."""
+        """Record the address of a peer that calls while this node is still starting.
+
+        The call is refused in any case. The address is recorded only if the caller passes the checks of its identity.
+        """
         if not self._knows_members:
             return
         rejection = self._confirm(handshake, self._verify_member(handshake, certificate))

@@ -25,7 +25,8 @@ answers the probe but the watched connection stays silent, the watchdog reports 
 still before the default election timeout has passed.
 """
 
-# After a successful probe, the watched connection gets this many times the probe's duration to respond.
+# After a successful probe, the watchdog gives the watched connection extra time to respond: the probe's duration
+# multiplied by this factor.
 _RECOVERY_PROBES: Final = 3
 
 

@@ -39,9 +39,9 @@ KEEPALIVE_S: Final = 0.2
 """Interval of keepalives. gRPC's own pings are not used: they queue behind data, and so time out on a slow link."""
 
 ACK_INTERVAL_S: Final = KEEPALIVE_S / 2
-"""How often, at most, the receiver of a `Link` stream acknowledges incoming bytes.
+"""The shortest interval at which the receiver of a `Link` stream acknowledges incoming bytes.
 
-While a large message is still arriving, the receiver calls `heard_from` at the same rate.
+While a large message is still arriving, the receiver also calls `PeerHandler.heard_from` at this interval.
 """
 
 GRPC_OPTIONS: Final = (

@@ -75,7 +75,10 @@ class Handover:
         return _WAIT_TIMEOUTS * self._backoff
 
     def run(self, now: float) -> None:
-        """If this node leads, start a handover if a fitter voter exists and the leader has waited long enough."""
+        """On the leader, start a handover once another voter has been fitter than this node for long enough.
+
+        The module docstring has the exact conditions.
+        """
         paxos = self._paxos
         progress = paxos.progress()
         if progress is None or progress.is_transferring:

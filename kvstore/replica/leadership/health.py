@@ -160,10 +160,7 @@ class Health:
             self._reasons[impairment] = reason
 
     def on_log_sync(self, duration_s: float, now: float) -> None:
-        """Record how long a sync of the log took, and report `SLOW_DISK` if syncs keep being slow.
-
-        A slow disk matters most on the leader, which delays all clients while it checkpoints its state.
-        """
+        """Record how long a sync of the log took, and report `SLOW_DISK` if syncs keep being slow."""
         self._sync_ms = int(1000 * duration_s)
         if ROUTINE_SYNCS * duration_s < self._timeout_s:
             self._slow_syncs_s = 0.0

@@ -261,7 +261,10 @@ def _add(current: ClusterConfiguration, change: AddMember) -> ClusterConfigurati
 
 
 def _join(current: ClusterConfiguration, join: Join) -> ClusterConfiguration | Refusal:
-    """Bind a member to the joining node's storage id, after adding or replacing the member if necessary."""
+    """Return a configuration that records the joining node's storage id, or a refusal.
+
+    If necessary, the node is first added as a new member, or replaces the member that has its node id.
+    """
     if join.node_id == 0:
         return _not_found(current, join.node_id)
     if too_old := check_version(current, join.node_id, join.version):
@@ -292,9 +295,9 @@ def _replace_member(current: ClusterConfiguration, member: AcceptorId, join: Joi
 
     Return a refusal if the request does not justify a replacement.
     """
-    # If the storage ids match, the joining node has the log of a member that is already a voter. But a voter's data
-    # directory records that the node has joined, so the voter itself would not ask again. The request must come from an
-    # old copy of that directory.
+    # If the storage ids match, the joining node has the log of `member`. That member is a voter, because `_join` has
+    # already handled a learner with a matching storage id. But a voter's data directory records that the node has
+    # joined, so the voter itself would not ask to join again. The request must come from an old copy of that directory.
     if current.storage_ids.get(member) == join.storage_id:
         return Refusal(
             RefusalReason.ID_EXISTS,

@@ -183,9 +183,10 @@ class Membership:
         self.has_work = has_work or bool(self._requests) or self._has_output
 
     def pad_with_noops(self, now: float) -> None:
-        """Propose no-ops in the slots that a membership request is waiting for.
+        """Propose no-ops if a membership request cannot finish until more slots are decided.
 
-        A change takes effect only a fixed number of slots after it is decided. A refusal may have to wait for slots too
+        There are two cases. A decided change takes effect only a fixed number of slots later. And before the leader
+        refuses a change, it may have to decide the slots in which an earlier leader could have proposed that change
         (see `Coordinator.displace_earlier_proposals`).
 
         Call this after `run`, and after proposing the queued writes, which can fill those slots instead.
@@ -279,7 +280,10 @@ class Coordinator:
         self._earlier_proposals_end: float = inf  # earlier leaders proposed only below this slot; inf until known
 
     def receive(self, sender: AcceptorId, message: ChangeRequest, now: float) -> None:
-        """Queue a request, or drop it if too many are waiting. Its sender repeats it until it gets a reply."""
+        """Queue a request, unless it was sent for another ballot or too many requests are waiting.
+
+        A dropped request is not lost, because the sender repeats a request until it gets a reply.
+        """
         self._forget_earlier_ballot()
         if message.ballot != self._ballot:
             return
@@ -443,7 +447,12 @@ class Coordinator:
     def _evaluate(
         self, request: _ReceivedRequest, current: ClusterConfiguration, progress: ClusterProgress, now: float
     ) -> ClusterConfiguration | Refusal | None:
-        """Return the configuration to propose, `current` if there is nothing to do, a refusal, or None to wait."""
+        """Decide what to do about a request for a membership change.
+
+        Returns:
+            The new configuration if the change should be proposed, or `current` itself if nothing needs to change. A
+            `Refusal` if the request is refused. None if the request must keep waiting.
+        """
         message = request.message
         # Refuse a request if many changes have been made since it was first sent. `change_ids` lists only the latest
         # changes, so it can no longer show whether this request was already carried out, and the change could be made
@@ -471,7 +480,7 @@ class Coordinator:
             if replaced in live:
                 where = f"node {node_id_of(replaced)} is still running at {current.addresses.get(replaced)}"
                 return Refusal(RefusalReason.STILL_ALIVE, f"{where}; stop it before you replace it")
-            # Wait until the member to be replaced has not replied for a whole election timeout.
+            # Wait until the old acceptor has been silent for a whole election timeout.
             if not progress.is_silent(replaced, now):
                 return None
 
@@ -484,7 +493,11 @@ class Coordinator:
         return None  # The missing heartbeat replies may still arrive.
 
     def _refuse_if_other_change_pending(self, change_id: str) -> Refusal | None:
-        """Return a refusal if another request's change is in progress. Otherwise return None, and the request waits."""
+        """Decide whether to refuse the request `change_id`, whose change the leader cannot propose yet.
+
+        Return a refusal if the change of a different request is in progress. Otherwise return None, which lets the
+        request wait.
+        """
         if self._paxos.pending_configuration is None:
             return None
         change_ids = ClusterConfiguration.of(self._paxos.pending_configuration).change_ids

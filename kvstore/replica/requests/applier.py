@@ -57,11 +57,13 @@ def member_set(configuration: Configuration) -> MemberSet:
 class Applier:
     """Feeds decided slots to the store, hands the results to waiting writes and notifies the corruption check.
 
+    The *backlog* is the queue of slots that are decided but not yet applied.
+
     Attributes:
-        has_backlog: Whether `apply` has left decided slots waiting.
-        backlog_ballot: The highest ballot of any batch that has waited in the backlog. `LeaseManager` compares the
-            ballot of its own batch with this value. It can thus tell that another leader has taken over, without
-            waiting for the backlog to be applied.
+        has_backlog: Whether the last call of `apply` left slots in the backlog.
+        backlog_ballot: The highest ballot of any batch that has waited in the backlog. If it is higher than the ballot
+            of a batch that `LeaseManager` proposed, another leader has taken over. `LeaseManager` thus learns of the
+            takeover without waiting for the backlog to be applied.
     """
 
     def __init__(
@@ -125,10 +127,10 @@ class Applier:
         return -inf if self._backlog and self._store.phase is not Phase.CHECKPOINTING else inf
 
     def apply(self, decided: Sequence[DecidedValue], now: float) -> None:
-        """Apply as much of the backlog and of the newly `decided` slots as fits into one iteration.
+        """Add the newly `decided` slots to the backlog, and apply as much of the backlog as fits into one iteration.
 
         Raises:
-            StateCorrupt: If the database is corrupt or differs from that of a majority.
+            StateCorrupt: If the database is corrupt, or a majority of the nodes has a different state hash.
         """
         self._enqueue(decided)
         timers = self._timers

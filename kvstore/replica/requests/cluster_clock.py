@@ -16,8 +16,9 @@ from kvproto.command_pb2 import Origin
 
 from kvstore.paxos.types import AcceptorId, Configuration
 
-# If a node's clock is this close to the cluster's time, the node uses its own clock, because the readings of its peers'
-# clocks are delayed by the network.
+# A node estimates the cluster's time from readings of the voters' clocks. The peers' readings are delayed by the
+# network, so the estimate is not exact. If the node's own clock is within this distance of the estimate, the node uses
+# its own clock instead.
 _TOLERANCE_MS: Final = 1000
 # The state records the latest time of any applied batch. That time is set back only if it is more than this far ahead
 # of the voters' clocks. If it is less far ahead, the clocks will soon catch up with it.
@@ -27,13 +28,14 @@ _PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000
 
 
 class ClusterClock:
-    """Combines a node's wall clock with those of its peers.
+    """Combines a node's wall clock with its peers' wall clocks.
 
     Args:
         wall: Returns the Unix time in seconds.
         monotonic: Returns the seconds since the machine booted.
         boot_id: Identifies that boot, or is 0 if the system has no boot ids.
-        has_remote_clients: Whether the holder of a lease can outlive a reboot of this machine.
+        has_remote_clients: Whether clients may run on other machines. Such a client can keep running, and still hold a
+            lease, while this machine reboots.
     """
 
     def __init__(
@@ -108,11 +110,13 @@ class ClusterClock:
         return None if upper_ms is None else time_ms
 
     def _read(self, configuration: Configuration) -> tuple[int, int | None]:
-        """Return the cluster's time, and the target time for a reset.
+        """Return the cluster's time, and the time to which a reset would set the state back.
 
-        If the time that is recorded in the state is far in the future, `stamp` orders a *reset*, which sets it back to
-        the target time. The target is no earlier than the local clock, and no earlier than the clocks of some majority.
-        The target is None while fewer than a majority of the clocks are known.
+        The state records a time too. If that time is far in the future, `stamp` orders a *reset*, which replaces it
+        with the second value that this method returns. To keep a reset from going back too far, that value is no
+        earlier than the local clock, and a majority of the voters' clocks are at or before it.
+
+        While fewer than a majority of the clocks are known, return the local time and None.
         """
         local_ms = self.local_ms()
         monotonic_ms = self._monotonic_ms()

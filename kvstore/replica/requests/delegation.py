@@ -68,7 +68,8 @@ class Delegation:
         self._leases: dict[int, _Times] = {}
         self._next_recall_at = inf
         self._unapplied: deque[ProposedBatch] = deque()
-        # This node has inherited every lease that another leader delegated in a slot below this slot.
+        # A new leader inherits the leases that other leaders have delegated. This node has finished doing so for all
+        # leases that were delegated in the slots below `_inherited_end`.
         self._inherited_end = 0
 
     def __contains__(self, lease_id: int) -> bool:

@@ -147,8 +147,8 @@ class Renewals:
     def on_reply(self, reply: RenewLeasesReply) -> None:
         """Respond to the requests that the leader's reply answers, or retry if the reply is a rejection.
 
-        A reply counts even if its message has timed out and been retried. Under a slow leader every message times out,
-        so otherwise no renewal would ever be answered.
+        A late reply is used too, even if this node has already timed out and sent the renewals again. With a slow
+        leader, every reply may be late, so ignoring late replies would leave all renewals unanswered.
         """
         if not reply.ttls_s:
             self.sent.retry(reply.message_id)
@@ -258,7 +258,10 @@ class LeaseManager:
             self._send(sender, RenewLeasesReply(message.message_id, {}))
 
     def dispatch_age_queries(self, leader: AcceptorId, now: float, *, timeout_s: float) -> None:
-        """Send `leader`, which may be this node, the questions in `ages` that are new or have timed out."""
+        """Ask `leader` how long ago delegated leases were renewed. The leader may be this node.
+
+        Only the queries in `ages` that are new or have timed out are sent.
+        """
         for message in self.ages.take_messages(now, timeout_s):
             if leader == self._config.acceptor_id:
                 self.ages.on_reply(self._tell_age(message, now))
@@ -310,7 +313,10 @@ class LeaseManager:
 
     @property
     def is_behind_downtime(self) -> bool:
-        """Whether a sole voter has yet to expire the leases that ran out while it was down."""
+        """Whether leases that ran out while this node was down may not have been expired yet.
+
+        This applies only to a node that is the sole voter of its cluster.
+        """
         downtime = self._stopwatch.downtime
         leases = self._store.leases
         if downtime is None:
@@ -355,9 +361,10 @@ class LeaseManager:
             clock_ms = self._store.leases.clock.now_ms + self._stopwatch.elapsed_ms(now)
             grace_ms = _OVERDUE_MAX_MS if now < self._grace_end else 0
             expire = self._store.leases.due(clock_ms - grace_ms, count_max=_EXPIRIES_MAX)
-        # This call of `due` is only for its side effect: it recomputes the earliest deadline of any lease. The lease
-        # that had the earliest deadline may have been delegated in the meantime, and a delegated lease has no deadline.
-        # If no deadline is left, no empty batch is needed.
+        # A tick (an empty batch that advances the lease clock) is needed only while some lease has a deadline. The
+        # cached earliest deadline may be out of date, because its lease may have been delegated since, and a delegated
+        # lease has no deadline. So when a tick seems due, the next branch calls `due` just to recompute the earliest
+        # deadline.
         elif now >= self._next_tick_at():
             self._store.leases.due(0, count_max=1)
         command = UpdateLeases(renew=renew, expire=expire)
@@ -396,7 +403,8 @@ class LeaseManager:
     def _admit(self, sender: AcceptorId, message: RenewLeases, now: float) -> bool:
         """Start to renew the leases of a message, on the leader. Return False if the leader is overloaded.
 
-        The delegated leases wait for a quorum to confirm the ballot. The other leases are queued for the log.
+        Delegated leases are renewed in memory, once a quorum has confirmed that this node is still the leader. The
+        renewals of all other leases are queued, to be proposed in a batch.
         """
         if delegated := tuple(lease_id for lease_id in message.lease_ids if lease_id in self._delegation):
             if self._confirming_count >= self._config.pending_requests_max:

@@ -74,7 +74,11 @@ class LinearizableReads:
         return needed_by_newest_read > max(self._latest_attempt, self._confirmed_attempt)
 
     def start_attempt(self, *, sent_at: float = inf) -> int:
-        """Return the number of a new attempt. A leader gives no `sent_at`, because its attempts cannot be lost."""
+        """Start a new attempt to get a read index, and return the attempt's number.
+
+        A follower passes `sent_at`, so that it can retry if the leader does not answer in time. A leader omits
+        `sent_at`, because it asks its own `Paxos`, and that request cannot be lost.
+        """
         self._latest_attempt = self._next_attempt
         self.sent_at = sent_at
         self._next_attempt += 1
@@ -86,7 +90,10 @@ class LinearizableReads:
         self.sent_at = inf
 
     def track_confirmation(self, read_id: ReadId, asker: int | RemoteReader) -> None:
-        """Associate a local attempt or a follower's request with the id that `Paxos.confirm_leadership` returned."""
+        """Remember who waits for the leadership check `read_id`, which `Paxos.confirm_leadership` has started.
+
+        `asker` is either the number of one of this node's own attempts, or a follower's request.
+        """
         self._confirming[read_id] = asker
 
     def pop_asker(self, read_id: ReadId) -> int | RemoteReader:

@@ -204,7 +204,11 @@ class Router:
         return self._applier.has_backlog or self._log_queue.is_full or self._scheduler.is_collection_owed
 
     def flush_writes(self, now: float) -> None:
-        """Propose or forward all queued writes at once, without using the store. `Quarantine` needs this."""
+        """Propose or forward the queued writes now, without waiting for more writes and without using the store.
+
+        A leader proposes only as many batches as Paxos can take. `Quarantine` calls this method, because a node with a
+        corrupt state must not use the store.
+        """
         self._end_backoff_if_due(now)
         self._retry_forwards(now)
         if self._paxos.is_leader:
@@ -293,7 +297,10 @@ class Router:
             self._send(leader, ReadIndex(attempt, self._paxos.latest_promise))
 
     def _forward(self, *, is_due: bool, now: float) -> None:
-        """As follower, reject the forwards that other nodes sent here. If `is_due`, forward the local writes too."""
+        """As a follower, forward the queued local writes to the leader if `is_due` and a leader is available.
+
+        Other nodes may have forwarded writes to this node, taking it for the leader. Reject those writes in any case.
+        """
         queue = self._writes.queue
         if queue.forwarded_count:
             for forwarded in queue.take_received_forwards():

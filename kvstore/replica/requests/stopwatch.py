@@ -70,10 +70,11 @@ class Stopwatch:
         return int(max(0, capped_ms))
 
     def stamp(self, origin: Origin, now: float) -> None:
-        """Write the elapsed time into a batch that is about to be proposed, and restart the stopwatch.
+        """Write the elapsed time into `origin`, the header of a new batch, and restart the stopwatch.
 
-        `origin` is the batch's header. This also sets `origin.decided_end`, which tells the lease clock that all lower
-        slots were proposed before the measured interval began.
+        The method also sets `origin.decided_end`. This field tells the lease clock that all slots below `decided_end`
+        were proposed before the elapsed time began. `LeaseClock` needs to know that, so that it does not count the same
+        period twice.
         """
         origin.elapsed_ms = self.elapsed_ms(now)
         origin.decided_end = self._decided_end
@@ -87,10 +88,10 @@ class Stopwatch:
             if self.downtime and item.slot < self.downtime.batches_end:
                 continue  # replayed from this node's own log
             if item.proposal_id is not None or not isinstance(item.value, Payload):
-                # The slot holds this node's own batch, a no-op or a configuration, so the stopwatch keeps running.
-                # Still, move `_decided_end` past the slot. The lease clock ignores a batch's interval unless all
-                # earlier batches of other ballots lie below the batch's `decided_end`. If this node proposes its next
-                # batch in a new ballot, that rule applies to its own earlier batches too.
+                # The slot holds this node's own batch, a no-op or a configuration, so the stopwatch keeps running. But
+                # `_decided_end` must still move past the slot, because `stamp` copies it into the next batch. The lease
+                # clock ignores that batch's interval if a batch of another ballot lies between `_decided_end` and that
+                # batch. After a re-election, this node's own earlier batches count as batches of another ballot too.
                 if item.slot == self._decided_end:
                     self._decided_end += 1
             # The slot holds another node's batch, which normally restarts the stopwatch. But while there is no leader,

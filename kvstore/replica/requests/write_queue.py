@@ -15,8 +15,9 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvstore.paxos.types import AcceptorId
 from kvstore.state.transactions.put_batch import count_requests
 
-# A small batch waits for more writes, but only until this much time has passed since the previous batch was taken. In a
-# busy cluster within one region, batches become due sooner than this anyway.
+# While earlier batches are in flight, a small batch waits for more writes. The wait ends this long after the previous
+# batch was taken from the queue, or later if round trips are long (see below). In a busy cluster within one region, the
+# queue fills up sooner than this anyway.
 _BATCH_INTERVAL_S: Final = 0.025
 # If round trips are long, small batches wait longer than `_BATCH_INTERVAL_S`, so that at most this many of them are
 # sent per round trip. They thus use at most half of the 16 slots that a leader may have in flight by default.
@@ -62,7 +63,10 @@ class ReceivedForward:
 
 @dataclass(slots=True)
 class ProposedBatch:
-    """The batch for one slot or forward. `local` lists the entries that originate on this node."""
+    """A batch of writes that a leader proposes in one slot, or that a follower sends in one `Forward` message.
+
+    `local` lists the writes in the batch that originate on this node.
+    """
 
     batch: CommandBatch
     local: list[Write]

@@ -41,8 +41,9 @@ class WriteTracker:
     """Tracks writes from submission until they are applied on this node.
 
     Args:
-        window: How many responses a session caches for retries. In the node's own session, a new sequence number may be
-            at most this far ahead of the lowest number that has no result.
+        window: How many responses a session caches for retries. This also limits the sequence numbers in the node's own
+            session, which holds the writes of clients that have no session. For example, if `window` is 100 and write 7
+            is the oldest without a result, numbers up to 106 can be assigned, and further writes wait.
 
     Attributes:
         responses: The responses from `on_applied`, for the caller to remove and deliver.
@@ -214,7 +215,10 @@ class WriteTracker:
             self.abandoned.add(write.entry)
 
     def _after_cancelling(self) -> None:
-        """Queue the unnumbered writes that now fit, and purge the queue if it holds mostly cancelled writes.
+        """Use the capacity that cancelled writes have freed, and purge the queue if it holds mostly cancelled writes.
+
+        Writes that were waiting for a sequence number are numbered and queued, as far as the limits on pending writes
+        allow.
 
         The purge is needed because nothing drains the queue while there is no leader. The writes of clients that time
         out would otherwise pile up.
@@ -227,9 +231,10 @@ class WriteTracker:
     # Forwarding and resending
 
     def try_queue_forward(self, forward: ReceivedForward) -> bool:
-        """Queue a forward, or return False if it does not fit.
+        """Queue the writes that a follower has forwarded. Return False if they would exceed `pending_requests_max`.
 
-        While no other forward is queued, any size fits, so that a large forward cannot starve.
+        If no other forwarded writes are queued, the limit does not apply. Otherwise a `Forward` that exceeds the limit
+        by itself would never be accepted.
         """
         queued = self.queue.forwarded_count
         if queued and queued + forward.request_count > self._config.pending_requests_max:
@@ -328,9 +333,10 @@ class WriteTracker:
         self.responses.append(WriteApplied(write, result))
 
     def _complete_open_session(self, request: OpenRetrySession, session: int) -> None:
-        """Start to use a newly opened session, or report it to its client.
+        """Handle an applied request to open a session.
 
-        A request that another node or an earlier process of this node made is ignored.
+        If the session is the node's own, start to use it. If a client asked for the session, report it to that client.
+        Ignore a request that was made by another node, or by this node before a restart.
         """
         is_ours = request.acceptor_id == self._config.acceptor_id and request.incarnation == self._config.incarnation
         if not is_ours or request.number not in self._opening:
@@ -445,9 +451,10 @@ class Proposals:
         return proposal
 
     def discard(self, proposal_ids: Iterable[ProposalId]) -> None:
-        """Remove proposals that this node will not apply.
+        """Remove proposals that this node will not apply, because they were lost or the node is in quarantine.
 
-        The writes of a lost proposal need no resending here, because the leader change has already requeued them.
+        This does not resend the writes of a lost proposal. `requeue_writes_in_flight` has already requeued them when
+        the leader changed.
         """
         for proposal_id in proposal_ids:
             self.in_flight.pop(proposal_id, None)  # membership changes are never in `in_flight`

@@ -32,13 +32,17 @@ def revision_to_compact(*, compacted: int, expired: int, quiet: HistoryLimit, bu
     Args:
         compacted: The revision of the latest compaction.
         expired: The history below this revision has expired.
-        quiet: History within this limit is kept even if it has expired (`HistoryRetention.quiet_bytes`). A limit of 0
-            bytes turns this off.
-        budgets: History beyond one of these limits is discarded even if it has not expired.
+        quiet: A size up to which the history is kept even if it has expired (`HistoryRetention.quiet_bytes`). With a
+            size of 0, expired history is not kept.
+        budgets: Limits on the size of the history. If the history exceeds one of them, its oldest part is discarded
+            even if it has not expired.
     """
 
     def to_fit(limit: HistoryLimit) -> int:
-        """Return the revision that shrinks the history to 7/8 of `limit`, or `compacted` if it already fits."""
+        """Return the revision at which to compact so that the history shrinks to 7/8 of `limit`.
+
+        If the history does not exceed `limit`, return `compacted`.
+        """
         if limit.history.kept_bytes(compacted) <= limit.bytes_max:
             return compacted
         return limit.history.revision_keeping(limit.bytes_max * (1 - 1 / _STEPS))
@@ -92,8 +96,9 @@ class CounterSampler:
     def resume(self, *, paused_s: float) -> None:
         """Continue after a pause of `paused_s`, which does not count towards the age of the samples.
 
-        The next `poll` repeats the value that `poll` last returned, unless a newer sample has become `age_s` old by
-        then.
+        Normally, `poll` returns each sample only once. This method puts back the sample that `poll` returned last, so
+        that the next `poll` returns it again. If a newer sample is `age_s` old by then, `poll` returns the newer sample
+        instead.
         """
         self._samples = deque(_Sample(taken_at + paused_s, value) for taken_at, value in self._samples)
         if self._last_returned is not None:
@@ -138,7 +143,8 @@ class AutoCompactor:
         self._quota = quota
         self._sampler = None if retention.seconds is None else CounterSampler(age_s=retention.seconds)
         self._expired_revision = 0  # the history below this revision has expired
-        self._proposed_revision = 0  # the latest result of `poll`, which may not be applied yet; 0 if there is none
+        # The revision that `poll` last returned for compaction, or 0. That compaction may not have been applied yet.
+        self._proposed_revision = 0
         self.early_count = 0
 
     def recall(self, now: float, *, time_ms: int) -> None:

@@ -119,7 +119,8 @@ class CorruptionCheck:
         self._digests = DigestTable(acceptor_id)
         self._alarm = AlarmMember(memberID=node_id_of(acceptor_id), alarm=CORRUPT)
         # Each activation of a CORRUPT alarm triggers a comparison of hashes. This is the slot of the latest such
-        # comparison. A match at an earlier slot does not clear this node's alarm.
+        # comparison. To clear its alarm, this node needs a hash that matches the majority's at this slot or a later
+        # slot.
         self._alarm_slot = Slot(0)
         # The slot of the last check that raised the alarm because no hash had a majority.
         self._last_split_slot: Slot | None = None

@@ -20,9 +20,9 @@ from kvstore.state.store import StoreMaintainer
 _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
-# The commit interval for slots that only keep leases alive. Such slots keep coming as long as a lease exists, and each
-# commit rewrites whole pages. A longer interval would save little more, and would leave more slots to decide again
-# after a crash.
+# The commit interval for slots that only keep leases alive. It is long because such slots keep coming as long as a
+# lease exists, and each commit rewrites whole pages. An even longer interval would save few disk writes, and a crash
+# would lose more uncommitted slots, which the node must then decide again.
 _IDLE_COMMIT_INTERVAL_S: Final = 5.0
 
 _GC_INTERVAL_S: Final = 0.01  # the pause between two steps of garbage collection
@@ -30,8 +30,9 @@ _GC_INTERVAL_S: Final = 0.01  # the pause between two steps of garbage collectio
 # collection keeps up with the writes although some steps only delete.
 _GC_ROWS: Final = 256
 _GC_EXTRA_ROWS_MAX: Final = 4096  # the most rows that a step collects in addition to `_GC_ROWS`
-# The lowest limit on scattered disk writes per checkpoint, and also the initial limit. A slow cloud volume needs a
-# quarter of a second for this many writes.
+# Deleting rows changes pages all over the file, which the next checkpoint must write separately (see
+# `ScatteredWrites`). Collection limits the number of these disk writes per checkpoint, and adapts the limit to the
+# disk. This is the initial and the lowest limit. A slow cloud volume needs a quarter of a second for this many writes.
 _GC_WRITES_MIN: Final = 32
 _GC_CHECKPOINT_S: Final = 0.1  # the target duration of a checkpoint during collection
 _GC_OWED_BYTES_MAX: Final = 4 * _COMMIT_BYTES_MAX  # bounds the wait of the writes that follow a huge delete
@@ -200,7 +201,11 @@ class DiskScheduler:
 
     @property
     def is_collection_owed(self) -> bool:
-        """Whether new writes should wait, because garbage collection has not yet made up for the previous writes."""
+        """Whether new writes should wait for garbage collection to catch up.
+
+        While collection is urgent, each byte that is written obliges it to delete two bytes of garbage. This property
+        is true while some of those bytes (`owed_bytes`) have yet to be deleted.
+        """
         return self._store.scattered_writes.owed_bytes > 0
 
     def wake_collector(self, now: float, *, has_history_grown: bool) -> None:

@@ -4,11 +4,12 @@ The leader expires unused sessions and compacts history. It times both tasks wit
 entries, so that all replicas agree whatever their clocks say. Followers keep the same timers, so that an election does
 not postpone the tasks.
 
-The timers stop while there is no leader. Sessions exist so that clients can retry, and clients cannot retry during that
-time.
+The timers stop while there is no leader. Clients cannot retry their writes during that time, so their sessions must not
+expire for lack of use.
 
-A starting node learns how old its history is from the times that are stored with the revisions, so that a restart does
-not begin the retention anew. `CounterSampler.recall` explains why a wrong clock does not make that history expire.
+The timers are kept only in memory. So that a restart does not postpone compaction by a whole retention period, a
+starting node reads the age of its history from the times that are stored with the revisions. `CounterSampler.recall`
+explains how it keeps a jump of the wall clock from making the history seem older than it is.
 """
 
 from collections.abc import Callable, Iterator
@@ -42,8 +43,9 @@ class Maintainer:
     Args:
         submit: Queues a write.
         time_ms: Returns the cluster's Unix time, or None while that is unknown.
-        replay_end: If this node is the only voter, the slot after the last batch that it proposed before its restart.
-            Otherwise 0. No compaction or session expiry is proposed until the slots below it are applied.
+        replay_end: No compaction or session expiry is proposed until all slots below `replay_end` are applied. If this
+            node is the only voter, this is the slot after the last batch that the node proposed before its restart.
+            Otherwise it is 0.
 
     Attributes:
         propose_at: When to call `propose_due`.
@@ -196,9 +198,10 @@ class Maintainer:
         self._unpersisted = newest
 
     def on_leadership_changed(self, change: LeadershipChanged, now: float) -> None:
-        """Pause the timers while there is no leader, and resume them when there is a leader again.
+        """Adjust the timers of session expiry and automatic compaction, so that time without a leader does not count.
 
-        A new leader proposes its maintenance at once, because an embedded store may be open only briefly.
+        This also makes maintenance due at once. A new leader thus proposes any expiry or compaction without waiting for
+        the next interval, which an embedded store may not stay open long enough to reach.
         """
         paused_s = 0.0 if self._has_leader else now - self._leadership_changed_at
         self._has_leader = change.leader is not None

@@ -1,13 +1,14 @@
-"""Enforces the storage quotas on the leader, which limits how many bytes each batch may add.
+"""Enforces the storage quotas. The leader does this by limiting how many bytes each batch may add.
 
-The database's quota counts the bytes of the rows that are kept. It does not count SQLite's pages, because how full
-those are depends on the order of past writes. Two kinds of rows do not count against the quota, as long as all rows
+The database's quota counts the bytes of the rows that are kept. It does not count SQLite's pages, because how full the
+pages are depends on the order of past writes. Two kinds of rows do not count against the quota, as long as all rows
 together take less than twice the quota:
 
 - *Garbage*: rows that are compacted but not yet deleted. Because garbage does not count, garbage collection can give
   way to writes. It can also pause for a *transfer*, which is a backup or a snapshot that is being sent.
 - History that *yields* to the quota, which means that it is compacted early if writes need the space. Because such
-  history does not count, it can be kept until a write has really taken its place.
+  history does not count, it need not be compacted in advance. It is compacted only after writes have really used up the
+  space.
 
 The space between the quota and twice the quota is the *reserve*. `Pressure` says how much of the reserve is taken, and
 so how urgent garbage collection is.
@@ -38,7 +39,8 @@ from kvstore.state.mvcc.history_size import HistorySize
 from kvstore.state.store import StoreMaintainer
 from kvstore.state.transactions.put_batch import split_entry
 
-# While at least this many bytes are free under the quota, batches carry no limit, which saves time.
+# Near the quota, the leader records in each batch how many bytes the batch may add (`quota_room`). While at least this
+# many bytes are free under the quota, the leader saves time by leaving that limit out.
 _AMPLE_ROOM_BYTES: Final = 256 << 20
 # History may always take this fraction of a quota. Discarding so little history would free almost nothing, and would
 # keep users from undoing recent changes.
@@ -94,7 +96,8 @@ class Quota:
     """Limits the size of the database and the memory of the key index.
 
     Attributes:
-        history_bytes_min: The history size that is always allowed, or inf if no quota limits the history.
+        history_bytes_min: A history of up to this size is never compacted early to stay within a quota. The value is
+            inf if no quota limits the history.
     """
 
     def __init__(self, config: ReplicaConfig, store: StoreMaintainer) -> None:
@@ -129,7 +132,8 @@ class Quota:
         """Return the limits on the history's size in the database and in the key index.
 
         In the database, history may take all the space that the current keys leave free under the quota. In the key
-        index, it may take 3/4 of the memory that they leave free.
+        index, history may take 3/4 of the memory that the current keys leave free. However much the current keys take,
+        each limit is at least the fraction `_HISTORY_SHARE_MIN` of its quota.
 
         There are no limits while the NOSPACE alarm is active. Writes are refused anyway, and the operator may need the
         history to undo the writes that caused the alarm.
@@ -145,7 +149,10 @@ class Quota:
         ]
 
     def pressure(self) -> Pressure:
-        """Return the pressure of garbage on the database or on the key index, whichever is higher."""
+        """Return how urgent garbage collection is.
+
+        The `Pressure` is computed separately for the database and for the key index, and the higher value is returned.
+        """
         if not self._store.has_garbage:
             return Pressure.NONE
         index = self._store.key_index

@@ -102,9 +102,10 @@ class _Node:
     """For each peer, the latest of this node's heartbeat rounds that the peer has acknowledged."""
     reads: dict[ReadId, _PendingRead] = field(default_factory=dict)
     requests_sent: dict[int, tuple[Ballot, Slot]] = field(default_factory=dict)
-    """For each ReadIndex message that this node has sent, the pair (ballot, slot) at the time of sending.
+    """A pair (ballot, slot) for each ReadIndex message that this node has sent, by message id.
 
-    The key is the message id. The ballot is this node's promise, and the slot is the highest `decided_end` of any node.
+    The ballot is what this node had promised when it sent the message. The slot is the highest `decided_end` that any
+    node had reached by then.
     """
     request_received: dict[AcceptorId, int] = field(default_factory=dict)
     """For each peer, the message id of the latest ReadIndex that this node has received from it."""

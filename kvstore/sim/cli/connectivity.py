@@ -136,7 +136,11 @@ class GraphResult:
 
 
 def check_graph(graph: Graph, seed: int) -> GraphResult:
-    """Partition a cluster as in `graph`. Check that writes succeed if and only if some node is quorum-connected."""
+    """Partition a cluster as in `graph`, and check whether writes succeed.
+
+    Writes must succeed if some node has two-way links to a majority of the nodes, counting itself. Otherwise no write
+    may succeed.
+    """
     config = WorldConfig(nodes=graph.nodes, election_timeout_s=0.5)
     cluster = ScriptedCluster(seed, config)
     world = cluster.world

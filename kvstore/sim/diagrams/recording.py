@@ -483,9 +483,10 @@ class Recording:
         return None
 
     def _line_time(self, cause: Arrow | None) -> float:
-        """Return the time of the trace line that would show a new state change with this `cause`.
+        """Return the time at which the trace shows a state change that the message `cause` has triggered.
 
-        This is the time at which the message `cause` was delivered, or the current time if there is no cause.
+        This is the time at which that message was delivered, or the current time if `cause` is None or has not been
+        delivered.
         """
         if cause is None or cause.ended_at is None:
             return self.now

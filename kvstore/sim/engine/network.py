@@ -105,7 +105,9 @@ class Link:
 
 @dataclass(slots=True)
 class Connection:
-    """One of the four connections between two nodes: bulk or consensus, in one direction.
+    """A simulated connection from one node to another.
+
+    Two nodes have four connections between them: a bulk connection and a consensus connection in each direction.
 
     The same object is reused after a redial. `resets` counts how often the connection has broken.
     """

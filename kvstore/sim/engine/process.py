@@ -108,7 +108,7 @@ class Failpoint:
 
 
 class _Killed(BaseException):
-    """Unwinds the iteration when the process ends in the middle of it, for example at a failpoint."""
+    """Aborts the current iteration of the node's loop when the simulated process dies, for example at a failpoint."""
 
 
 class ReceivedMessage(NamedTuple):
@@ -506,7 +506,10 @@ class SimulatedProcess:
         self.post(self.replica.on_state_checkpointed)
 
     def _hit_failpoint(self, point: str) -> None:
-        """Count a visit to the failpoint `point`. If a planned crash is now due, crash and then call its callback."""
+        """Count a visit to the failpoint `point`, and crash the process if a crash is planned for this visit.
+
+        After the crash, call the plan's `then` callback and raise `_Killed`.
+        """
         failpoint = self.failpoint
         if failpoint is None or failpoint.point != point:
             return

@@ -78,7 +78,10 @@ class StateFile:
             self.overwrite(self._rng.choice(survivors))
 
     def rows_from_unapplied_slots(self) -> list[str]:
-        """Describe the rows written by slots that, according to the `progress` table, have not been applied."""
+        """Look for rows that were written by slots that the `progress` table does not count as applied.
+
+        Return a description of each problem that is found.
+        """
         # The `progress` table records the next slot to apply, the next row id in `revisions` and the number of sessions
         # opened. The store must commit these counters in the same transaction as the rows of the other tables. A row
         # that is ahead of its counter therefore reveals a bug.

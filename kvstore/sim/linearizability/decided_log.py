@@ -62,7 +62,8 @@ def check_logs(history: History, requests: list[Request], logs: Logs) -> tuple[l
     """Replay the logs and match their commands to `requests`.
 
     Returns:
-        The violations, and the writes with an unknown outcome that took effect, keyed by revision.
+        The violations, and a dict of the writes that took effect although their clients never learned the outcome. The
+        dict's key is the revision that the write created.
     """
     slots, violations = _merge_logs(logs)
     if violations:

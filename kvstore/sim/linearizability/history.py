@@ -236,7 +236,11 @@ def collect_operations(requests: Iterable[Request]) -> tuple[Operation, ...]:
 
 
 def classify_extra_write(requests: list[Request]) -> Anomaly:
-    """Classify a change that no request accounts for, given the `requests` that would have made the same change."""
+    """Classify a change in the store that could not be matched to any request.
+
+    `requests` are the requests that asked for such a change. If there are none, the change is a phantom write. If they
+    all failed, a failed write was applied. Otherwise a write was applied twice.
+    """
     if not requests:
         return Anomaly.PHANTOM_WRITE
     return Anomaly.FAILED_WRITE_APPLIED if all(request.failed for request in requests) else Anomaly.DUPLICATE_WRITE

@@ -78,7 +78,10 @@ class LeaseHolder:
         self._renewer.run(self._keep_alive())
 
     def _use_leases(self) -> Script:
-        """Run the owner: repeatedly grant a lease, use it a few times, and then revoke it or let it expire."""
+        """Repeatedly grant a lease, use it a few times, and then revoke it or let it expire.
+
+        This is the script of the client `_owner`. The holder's other client, `_renewer`, renews the lease.
+        """
         while True:
             yield Sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
             if self._owner.stopping:

@@ -93,7 +93,11 @@ ACCESS_DENIED_MESSAGES: Final = frozenset({NotAuthenticated.message, InvalidToke
 
 
 class User(NamedTuple):
-    """A user, with its two principals: `id` for client certificates, and `password_id` for logins with the password."""
+    """A user.
+
+    Each user has two *principals*, the numbers that stand for the user in permission checks. `id` is used after a login
+    with a client certificate, and `password_id` after a login with the password.
+    """
 
     name: str
     id: int
@@ -443,7 +447,11 @@ class Auth:
             )
 
     def _set_password(self, user: User, password_hash: str | None) -> None:
-        """Store the user's new password, and assign a new `password_id`, which invalidates the old `password_id`."""
+        """Store the user's new password under a new `password_id`.
+
+        Login tokens are issued for a `password_id`, so this invalidates the tokens that were obtained with the old
+        password.
+        """
         self._last_principal += 1
         self._put_user(user._replace(password_id=self._last_principal, password_hash=password_hash))
 

@@ -133,7 +133,8 @@ class Database:
     """Wraps a connection with error handling, checkpoints and vacuuming. Methods may raise `StateUnusable`.
 
     Args:
-        refuse_additions: A function that raises `StateSchemaExtended` if another program has added to the schema.
+        refuse_additions: A function that raises `StateSchemaExtended` if another program has added something to the
+            schema, such as a column or a trigger. It is called to explain why a statement failed.
 
     Attributes:
         failure: The error that caused the connection to be closed, if any.
@@ -148,9 +149,9 @@ class Database:
         """Translate an SQLite error, and close the connection unless the error reports corruption.
 
         On a full disk or an I/O error, SQLite rolls back the open transaction, even if the failing statement is only a
-        read. The slots that were applied in that transaction are lost, but the code that applies slots would not
-        notice, because the error goes to the client that sent the read. The next commit would wrongly record the lost
-        slots as applied. Closing the connection prevents that commit.
+        read. The slots that were applied in that transaction are then lost. If the statement was a client's read, only
+        that client gets the error, and the code that applies slots does not notice the loss. Its next commit would
+        record the lost slots as applied. Closing the connection prevents that commit.
 
         Returns:
             The error to raise. Once the connection is closed, this is always `self.failure`.

@@ -294,7 +294,8 @@ def _create_table(
 ) -> None:
     """Create a table.
 
-    The statement is built by hand, so that its text never changes. The schema's fingerprint is a checksum of that text.
+    The schema's fingerprint is a checksum of the text of the `CREATE` statements, so that text must never change. This
+    function therefore builds the statement by hand.
     """
     definitions = []
     for column, kind in columns.items():

@@ -38,7 +38,12 @@ class _Rule:
 
 @dataclass(frozen=True, slots=True)
 class _TableScan:
-    """A scan of one table in primary key order. `check` verifies the checksums of the rows that a clause selects."""
+    """A scan that verifies one table in primary key order.
+
+    Attributes:
+        check: Verifies the checksums of some of the rows. It takes the connection, an SQL `FROM ... WHERE ...` clause
+            that selects the rows, and the clause's parameters.
+    """
 
     table: str
     key: tuple[str, ...]

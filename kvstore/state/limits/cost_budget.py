@@ -350,10 +350,10 @@ class CostBudget:
         self._charge(_SCAN_POINTS)
         index = self._keyspace.index
         compacted = self._compacted
-        # The loop below reads whole pages until it has seen more entries than the limit allows. The pages include
-        # tombstones that await garbage collection, so different replicas may stop at different entries. All replicas
-        # must nevertheless charge the same points. The entries are therefore charged once, after the loop, and their
-        # number is capped at `entries_max`, which is one more than the limit allows.
+        # The loop below reads whole pages, so it can overshoot the limit. How far it overshoots differs between
+        # replicas, because the pages include tombstones that each replica garbage-collects at its own pace. All
+        # replicas must nevertheless charge the same points. The entries are therefore charged once, after the loop, and
+        # their number is capped at `entries_max`, which is one more than the limit allows.
         points_max = _SMALL_POINTS if self._slot_is_full else _POINTS_MAX + _SCAN_POINTS
         entries_max = points_max - self._points + 1
 

@@ -41,7 +41,10 @@ def added_bytes(entry: Entry, index: KeyIndex) -> int:
 
 
 def puts_bytes(keys: Sequence[bytes], values: Sequence[bytes]) -> int:
-    """Estimate how much plain puts add. A row holds its key twice: as a column, and in the encoded pair."""
+    """Estimate how many bytes plain puts add to the database.
+
+    Each key counts twice, because a row stores the key both in a column and in the encoded key-value pair.
+    """
     return len(keys) * _ROW_CHARGE_BYTES + 2 * sum(map(len, keys)) + sum(map(len, values))
 
 

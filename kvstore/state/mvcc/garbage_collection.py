@@ -19,7 +19,10 @@ _ROUND_ROWS_MAX = 1 << 18  # the most rows that one round searches; the ids of i
 
 @dataclass(slots=True)
 class _Pass:
-    """A pass that collects the garbage up to `revision`, and has yet to visit the rows [`next_row`, `row_id_end`)."""
+    """The state of one pass over the history, which collects the garbage up to `revision`.
+
+    The pass has yet to visit the rows from `next_row` up to `row_id_end`, which is exclusive.
+    """
 
     revision: int
     next_row: int
@@ -58,7 +61,10 @@ class ScatteredWrites:
         return self.count >= self.limit and self.owed_bytes <= 0
 
     def add_row(self, row: int, size_bytes: int) -> None:
-        """Count the disk write that deleting a row causes. The estimate assumes that nearby rows have the same size."""
+        """Add the deletion of a row to the estimated number of disk writes.
+
+        The row's page is estimated from its id, on the assumption that the rows near it also have `size_bytes` each.
+        """
         # Estimate the row's page from its id. A page holds at least 2 ** shift rows of this size.
         shift = (PAGE_BYTES // 2 // size_bytes).bit_length()
         page = row >> shift
@@ -84,10 +90,10 @@ class GarbageCollector:
     Collection is local to a replica and does not affect the state hash.
 
     After a compaction at revision C, each key keeps its newest row up to C, and all its rows after C. The other rows
-    are *garbage*. A *pass* collects the garbage of a compaction. It visits only the rows that were added since the
-    previous compaction, and for each of them it deletes the older row that it replaced. It also deletes the tombstones
-    that are older than C, and removes them from the key index. Tombstones at C survive until the next compaction,
-    because a watch that starts at C must receive them.
+    are *garbage*. A *pass* collects the garbage of a compaction. The pass visits only the rows that were added between
+    the previous compaction and C. Each visited row links to the previous row of its key, if there is one, and that
+    previous row is garbage. The pass also deletes the tombstones that are older than C, and removes them from the key
+    index. Tombstones at C survive until the next compaction, because a watch that starts at C must receive them.
 
     A pass consists of *rounds*. A round first searches many rows for garbage, and then deletes that garbage in the
     order of the row ids, which is the order of the table. Each page of the table is therefore rewritten at most once
@@ -96,11 +102,11 @@ class GarbageCollector:
 
     Deleting in that order also makes it safe to stop at any point. A key's older rows are deleted before its newer
     rows, so a tombstone is never deleted before the values that it hides. Progress is saved at the end of each round.
-    After a restart, the search repeats an interrupted round, and finds the garbage that the round has left.
+    After a restart, the interrupted round is repeated, and finds the garbage that was not yet deleted.
 
-    The first round of a process searches for only one step. Each further round searches as many rows as all earlier
-    rounds together, up to `_ROUND_ROWS_MAX`. A process that runs only briefly, such as an embedded store in a script,
-    therefore still completes some rounds.
+    Rounds start small, so that a process that runs only briefly, such as an embedded store in a script, still completes
+    some of them. The first round of a process searches only the rows of one call of `step`. Each further round searches
+    about as many rows as all earlier rounds together, up to `_ROUND_ROWS_MAX`.
 
     Attributes:
         gc_revision: Revision of the last completed pass.
@@ -177,8 +183,9 @@ class GarbageCollector:
                 # Client writes wait while `owed_bytes` is positive. Reset it, or they would wait for the whole search.
                 self._writes.owed_bytes = 0
                 return
-        # A searched row reveals up to two rows of garbage. Deleting twice as many rows lets a process finish its first
-        # round in a single step.
+        # Each searched row reveals up to two rows of garbage: the key's previous row, and the row itself if it is a
+        # tombstone. So allow twice as many deletions as searched rows. A round that has searched for only one step, as
+        # the first round after a start does, can then finish in that same step.
         self._delete(current, 2 * rows_max)
         if not current.garbage:
             self._end_round(current)
@@ -240,8 +247,8 @@ class GarbageCollector:
         rows = self._keyspace.rows
         writes = self._writes
         candidates = [heappop(current.garbage) for _ in range(min(rows_max, len(current.garbage)))]
-        # `sizes` omits the candidates that no longer exist. Such a row was deleted before a restart, or it was a
-        # tombstone that an earlier round has deleted.
+        # Some candidates may already be gone: rows that were deleted before a restart, and tombstones that an earlier
+        # round deleted. `sizes` has no entry for them, so the loop below skips them.
         sizes = rows.data_sizes(candidates)
 
         deleted = []

@@ -81,7 +81,7 @@ class ChangeReader:
         changes: list[Change] = []
         next_row = start
         page_bytes = 0
-        # The page's last revision, and the rows and bytes of that revision that the page holds so far.
+        # The last revision in the page so far, and how many rows and bytes of that revision the page holds.
         revision = 0
         revision_rows = 0
         revision_bytes = 0
@@ -121,8 +121,8 @@ class ChangeReader:
         """
         row = last.row + 1
         try:
-            # Check whether `row` still belongs to the revision of `last`. `_next_row` is always the first row of a
-            # revision. If `row` equals `_next_row`, it therefore starts a new revision, and no lookup is needed.
+            # Check whether `row` still belongs to the revision of `last`. The first comparison often saves the lookup:
+            # `_next_row` is always the first row of a revision, so a `row` that equals it starts a new revision.
             is_same_revision = self._next_row != row and row < self._keyspace.first_row_id_after(last.revision)
         except sqlite3.Error as error:
             raise self._database.on_error(error) from error

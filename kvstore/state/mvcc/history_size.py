@@ -37,7 +37,10 @@ class HistorySize:
         self._collected_bytes = 0  # the part of `total_bytes` that garbage collection has deleted
 
     def add(self, size_bytes: int, revision: int) -> None:
-        """Count `size_bytes` that became history at `revision`. Revisions must not decrease between calls."""
+        """Add `size_bytes` to the total, for rows that began to count as history at `revision`.
+
+        `revision` must not decrease from one call to the next.
+        """
         self.total_bytes += size_bytes
         if self.total_bytes >= self.next_mark_bytes:
             self.mark(revision)

@@ -308,9 +308,10 @@ class KeyIndex:
             self._change_lease(key, old_lease, new_lease)
 
     def _count_history(self, key: bytes, old: bytes, header: bytes) -> None:
-        """Add to the history's size when the row `header` supersedes the row `old`.
+        """Update the history's size for a change of `key`, whose packed header changes from `old` to `header`.
 
-        A tombstone counts as history when it is written, and any other row when it is superseded.
+        The old row now becomes history, unless it is a tombstone. A tombstone counts as history from the time it is
+        written. So an old tombstone has been counted already, and a new tombstone is counted here.
         """
         row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
         revision = int.from_bytes(header[_REVISION])
@@ -344,7 +345,10 @@ class KeyIndex:
         self._extend_journal(headers[0], keys, 1)
 
     def delete(self, keys: list[bytes], tombstones: list[bytes]) -> None:
-        """Store the tombstones of live keys. The tombstones must share a revision and have consecutive row ids."""
+        """Mark `keys` as deleted, by replacing each key's header with the header of its tombstone.
+
+        All the keys must be live. The tombstones must share a revision and have consecutive row ids.
+        """
         shards = self._shards
         remove = self._live.remove
         add = self._deleted.add
@@ -499,7 +503,8 @@ class KeyIndexLoader:
                 was_deleted_or_leased = deleted_or_leased.pop(key, None)
                 if was_deleted_or_leased or not version:
                     count_history(key, old_header, header)
-                # This is `count_history`, inlined for speed: a million old versions load in 0.6 s instead of 1.0 s.
+                # The `else` branch does the work of `count_history` inline, for speed. With it, a million old versions
+                # load in 0.6 s instead of 1.0 s.
                 else:
                     history.total_bytes += ROW_OVERHEAD_BYTES + 2 * len(key) + old_length
                     if history.total_bytes >= history.next_mark_bytes:
@@ -539,7 +544,10 @@ def _count(keys: "SortedList[bytes]", span: Interval) -> int:
 
 
 def _count_fitting(page: list[bytes]) -> int:
-    """Return how many of the keys to take for a page of about `_PAGE_KEY_BYTES`."""
+    """Return how many keys to take from the start of `page`, so that their total length is about `_PAGE_KEY_BYTES`.
+
+    If all keys together are shorter than that, take them all.
+    """
     if sum(map(len, page)) <= _PAGE_KEY_BYTES:
         return len(page)
     running_totals = list(accumulate(map(len, page)))

@@ -282,8 +282,9 @@ class Keyspace:
     def lease_keys(self, lease_id: int) -> Resumable[list[bytes]]:
         """List the keys attached to a lease, sorted, as of the revision at which the listing starts.
 
-        The index has only each key's current lease. If a key changes during the listing, its lease is therefore read
-        from the last row that the key had before the listing started.
+        The listing can pause, so keys may change while it runs. The key index knows only each key's current lease. For
+        a key that has changed, the listing therefore takes the lease from the last row that the key had before the
+        listing started.
         """
         row_id_end = self._first_unfinished_row
         keys: dict[bytes, None] = {}
@@ -372,14 +373,14 @@ class Keyspace:
             raise FutureRevision
         self.compacted_revision = revision
         self._hash.add_event("compacted", revision)
-        # The index records the size of the history only at some revisions, and uses an earlier record for the revisions
-        # in between. Record the size now, so that after a compaction at the current revision the remaining history is
-        # reported as exactly 0 bytes.
+        # The index records the size of the history only at some revisions. For any other revision, it uses the nearest
+        # earlier record as an estimate. Add a record for the current revision, so that a compaction at the current
+        # revision is reported to leave exactly 0 bytes of history.
         self.index.history_in_database.mark(self.revision)
 
     @contextmanager
     def pin(self, revision: int) -> Iterator[None]:
-        """During a `with` block, keep garbage collection from deleting rows that reads at `revision` or later need."""
+        """Protect `revision` and all later revisions from garbage collection during a `with` block."""
         self._pins[revision] += 1
         try:
             yield

@@ -192,8 +192,9 @@ class RangeScan:
                     held_bytes -= sort()
                 if held_bytes > RANGE_BYTES_MAX and self._bytes_max is None:
                     held_bytes -= sort()
-                    # Fail if the remaining rows plus a margin of one eighth exceed `RANGE_BYTES_MAX`. Without the
-                    # margin, each further row could exceed the limit again and cause another sort.
+                    # Fail unless the sort has left a margin (one eighth of the remaining size) below `RANGE_BYTES_MAX`.
+                    # If the rows stayed just below that limit, every further row could exceed the limit again and cause
+                    # another sort.
                     self._check_size(held_bytes + held_bytes // 8)
                 if not field:
                     yield work_units.for_rows(1, size)

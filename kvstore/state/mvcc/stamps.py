@@ -7,12 +7,13 @@ by binary search.
 That rule causes a problem if most of the cluster's clocks were once far ahead, say by years. After the clocks are
 corrected, new stamps would keep the wrong time until the real time caught up with it. A leader that detects this
 situation therefore orders a *reset*, which sets the time of new stamps back to the correct time. The existing rows
-cannot be corrected, because rows never change. Instead, the reset is recorded in a separate table, and a row from
-before the reset is reported with at most the time of the reset.
+cannot be corrected, because rows never change. Instead, the reset is recorded in a separate table. If a row from before
+the reset has a later time than the reset, the time of the reset is reported for that row.
 
-A leader cannot tell clocks that have been corrected from clocks that have fallen behind, so clocks that are behind
-cause a reset too. The existing rows had the correct times in that case, and the binary search finds too late a
-revision. `Stamps.earliest_revision_at` detects this from the times that the rows still store.
+Clocks that are wrongly set far back cause a reset too, because to a leader they look like clocks that have been
+corrected. In that case the existing rows had the correct times, but are now reported with an earlier time. The binary
+search can then return a revision that was made after the requested time. `Stamps.earliest_revision_at` detects this
+from the original times, which the rows still store.
 """
 
 from bisect import bisect_left
@@ -52,7 +53,10 @@ class Stamp(NamedTuple):
 
 
 class _Reset(NamedTuple):
-    """A reset of the time: every change up to `revision` is reported with a time of at most `time_ms`."""
+    """A record that the time of new stamps was set back to `time_ms` (see the module docstring).
+
+    Every change up to `revision` is reported with a time of at most `time_ms`.
+    """
 
     revision: int
     time_ms: int
@@ -166,8 +170,9 @@ class Stamps:
         if not rows:
             return None
         latest = self._header(rows[-1]).revision
-        # `candidate` is the last revision before the stored times first pass `time_ms`, and `made_by_ms` is the time by
-        # which the clock says that it was made.
+        # The loop looks for the first row whose stored time is after `time_ms`. `candidate` becomes the revision just
+        # before that row, or stays `latest` if there is no such row. `made_by_ms` is the latest time at which
+        # `candidate` can have been made, if the clock was right.
         candidate = latest
         made_by_ms = self.time_ms if self.time_ms <= time_ms else self._keyspace.rows.stamp(rows[-1])[0]
         peak = (0, 0)  # the highest stored time up to `candidate`, and its revision
@@ -184,8 +189,9 @@ class Stamps:
                 break
             yield work_units.for_rows(len(page))
 
-        # If an earlier revision has a later time, the clock was behind when `candidate` was made. The revisions after
-        # the peak may then have been made after `time_ms`.
+        # If the peak's time is later than `made_by_ms`, the clock went backwards between the peak and `candidate`. The
+        # times of the revisions after the peak are then too early, and those revisions may really have been made after
+        # `time_ms`. So the earliest possible answer is the peak's revision.
         peak_ms, peak_revision = peak
         earliest = peak_revision if peak_ms > made_by_ms else candidate
         return earliest if earliest < latest else None
@@ -236,9 +242,11 @@ class Stamps:
     def _step_back(self, header: RowHeader, revision: int, *, first_row: int, compacted: int) -> RowHeader | None:
         """Return the header of an earlier row of the same key, one step closer to `revision`.
 
-        The step follows `header.skip_link`, a shortcut over several rows, unless the shortcut leads to a row before
-        `revision`. Return None if the key has no earlier row that is still readable. `first_row` is the id of the first
-        row at or after the compacted revision, and `compacted` is that revision.
+        The step follows `header.skip_link`, a shortcut over several rows, unless that leads to a row before `revision`
+        or before `first_row`. In that case it goes to the key's preceding row. Return None if the key has no earlier
+        row that is still readable.
+
+        `compacted` is the compacted revision, and `first_row` is the id of the first row at or after that revision.
         """
         if header.skip_link >= first_row:
             skip_target = self._header(header.skip_link)

@@ -22,7 +22,10 @@ _DECIMAL_BYTES_MAX: Final = 20  # a sign and 19 digits
 
 
 class IncrementRules(Extension[IncrementOp, IncrementResult]):
-    """Adds to a counter without changing its lease. `check` and `access` also accept the `Increment` command."""
+    """The operation that adds to a counter in a transaction. The counter's key keeps its lease.
+
+    An increment can also be a command of its own (`Increment`). The methods `check` and `access` accept both forms.
+    """
 
     def required_version(self, request: IncrementOp) -> int:
         return 0

@@ -40,7 +40,7 @@ class Unlogged(NamedTuple):
 
 
 NOTHING_UNLOGGED: Final = Unlogged(logged_end=0, records=())
-"""The argument for a commit while no replica runs. The commit neither adds nor drops records."""
+"""Tells a commit to neither add nor drop unlogged records. It is used when no replica runs, as during recovery."""
 
 
 def save_unlogged(connection: sqlite3.Connection, unlogged: Unlogged) -> None:

@@ -333,8 +333,8 @@ def execute_txn(
     """Execute the plan that `plan_txn` returned.
 
     Raises:
-        LimitExceeded: If the response of a read-only transaction is too large. Other transactions cannot be rejected at
-            this point.
+        LimitExceeded: If the response is too large. This is checked only for a read-only transaction that bypasses the
+            log, that is, if `pinned_revision` is given. Other transactions cannot be rejected at this point.
     """
     response = TxnResponse()
     yield from _execute(keyspace, plan, response, budget, pinned_revision)
@@ -345,7 +345,10 @@ def execute_txn(
 
 
 def execute_puts(keyspace: Keyspace, plan: Plan, budget: CostBudget) -> Resumable[EncodedTxnResponse]:
-    """Run a plan with `only_puts`. The puts all have the same response, so only one is encoded."""
+    """Run a plan that consists of plain puts (`Plan.only_puts`).
+
+    All the puts have the same response, so that response is encoded once and then repeated.
+    """
     count = len(plan.operations)
     if count < BULK_ROWS_MIN:  # too few puts for a bulk write to be faster
         for _, put in plan.operations:
@@ -412,7 +415,11 @@ def _holds_for_range(keyspace: Keyspace, compare: Compare, pinned_revision: int 
 
 
 def _compare_holds(keyspace: Keyspace, compare: Compare, header: RowHeader | None) -> bool:
-    """Evaluate a compare for one key. If the key is absent, a value compare fails and all other targets are zero."""
+    """Evaluate a compare for one key, whose `header` is None if the key does not exist.
+
+    For a key that does not exist, a compare of the value is always false. Any other field, such as the version, counts
+    as 0.
+    """
     target = compare.target
     holds = _OPERATORS[compare.result]
     # A compare may set a field that does not match its target, such as `value` with the target VERSION. As in etcd, the

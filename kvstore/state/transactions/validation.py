@@ -142,9 +142,12 @@ def check_txn(request: TxnRequest, limits: StateLimits, *, operations_max: int =
 def _check_and_parse(
     request: TxnRequest, written: list[bytes | None], operations_max: int, depth_max: int, remaining: int
 ) -> ParsedTxn:
-    """Check sizes and operations. At most `remaining` compares and operations are allowed, nested ones included.
+    """Check the sizes and the operations of a transaction, and return it in parsed form.
 
-    The key of each put is added to `written`, and None for each delete.
+    Args:
+        written: Collects the key of each put, and None for each delete.
+        remaining: The most compares and operations that the transaction may have in total, including those in its
+            nested transactions.
 
     Raises:
         TooManyOperations: If a list exceeds `operations_max` or the nesting exceeds `depth_max`.

@@ -199,11 +199,14 @@ def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
 
 
 def _check_and_normalize(field: Any, value: object) -> object:
-    """Raise `ValueError` for enum names and base64 text that protobuf's parser would silently drop.
+    """Check the JSON value of a field, and return it in the form to pass to protobuf's parser.
 
-    Returns:
-        The value, with base64 in the URL-safe alphabet. Protobuf uses Python's URL-safe decoder, and Python 3.15
-        deprecates "+" and "/" in that decoder's input.
+    Base64 text is converted to the URL-safe alphabet. Protobuf uses Python's URL-safe decoder, and Python 3.15
+    deprecates "+" and "/" in that decoder's input.
+
+    Raises:
+        ValueError: If a list has too many items, or if the value of an enum or bytes field is invalid. Protobuf's
+            parser would silently drop an unknown enum name or invalid base64 text.
     """
     items = value if isinstance(value, list) else [value]
     if len(items) > _SCALARS_MAX:

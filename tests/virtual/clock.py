@@ -51,6 +51,7 @@ class _Selector(DefaultSelector):
 class _LoopWithClock(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._now = _real_monotonic()
+        self.suspended_s = 0.0
         _replace_clocks()
         super().__init__(_Selector(self._wait))
 
@@ -84,11 +85,15 @@ class VirtualLoop(_LoopWithClock):
         self._jobs: set[asyncio.Future[Any]] = set()
 
     def wall_time(self) -> float:
-        return self._now + self._wall_offset_s
+        return self._now + self._wall_offset_s + self.suspended_s
 
     def block(self, seconds: float) -> None:
         """Advance the clock as a blocking call would."""
         self._now += seconds
+
+    def suspend(self, seconds: float) -> None:
+        """Advance the wall clock and CLOCK_BOOTTIME, but not the loop's timers, as a suspend of the machine would."""
+        self.suspended_s += seconds
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":  # type: ignore[override]
         job = super().run_in_executor(executor, func, *args)
@@ -169,7 +174,7 @@ def _time() -> float:
 
 def _clock_gettime(clock_id: int) -> float:
     if clock_id in (time.CLOCK_MONOTONIC, time.CLOCK_BOOTTIME) and (loop := _loop_with_clock()):
-        return loop.time()
+        return loop.time() + (loop.suspended_s if clock_id == time.CLOCK_BOOTTIME else 0.0)
     return _real_clock_gettime(clock_id)
 
 

@@ -21,11 +21,8 @@ import asyncio
 import logging
 import math
 import os
-import sys
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
-from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
@@ -36,6 +33,7 @@ from kvclient._connection.backoff import (
     CALLER_PATIENCE_S,
 )
 from kvclient._connection.calls import Call, new_lease_id, range_, revoke_call
+from kvclient._connection.clock import since_boot
 from kvclient._connection.context import RevisionRead, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient._connection.retry import TIMEOUT_MAX_S, Failure
@@ -63,10 +61,7 @@ CLOCK_CHECK_S: Final = 1.0
 T = TypeVar("T")
 
 # A lease can expire while this machine is suspended, so `clock` must include the time spent in suspension.
-# CLOCK_BOOTTIME includes it on Linux, and CLOCK_MONOTONIC on macOS. `time.monotonic` includes it only on Windows.
-_CLOCK_NAME: Final = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
-_CLOCK_ID: Final = getattr(time, _CLOCK_NAME, None)
-clock: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
+clock: Callable[[], float] = since_boot
 
 
 class LeaseDeadline:

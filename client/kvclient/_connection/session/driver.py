@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
+from kvclient._connection.clock import since_boot
 from kvclient._connection.context import ClientContext
 from kvclient._connection.endpoints import LeaderHints
 from kvclient._connection.failover import Request
@@ -56,7 +57,10 @@ class SessionDriver:
         self._failover = context.new_failover()
         self._hints = LeaderHints(context.endpoints)
         self._engine = SessionEngine(
-            endpoint=self._failover.endpoint, can_log_in=bool(context.credentials.user), rng=context.rng
+            endpoint=self._failover.endpoint,
+            can_log_in=bool(context.credentials.user),
+            rng=context.rng,
+            idle_clock=since_boot,
         )
 
         self._stream: _SessionStream | None = None  # active, or still opening
@@ -226,7 +230,7 @@ class SessionDriver:
     # Connecting and failover
 
     def _open(self, endpoint: str) -> "_SessionStream":
-        request = self._engine.open_request(self.loop.time())
+        request = self._engine.open_request()
         request.open.cluster_id = self._context.cluster.id
         request.open.is_transient = self._context.is_transient
         return _SessionStream(

@@ -17,7 +17,7 @@ outstanding responses. That way, the switch leaves no write in doubt.
 import enum
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import chain
 from random import Random
 from typing import Any, Final
@@ -69,10 +69,15 @@ class SessionEngine:
     Args:
         endpoint: The initial server, used in error messages.
         rng: Source of backoff jitter.
+        idle_clock: Returns the seconds by which the session's idle time is measured. Unlike `now`, this clock must
+            keep running while the machine is suspended, because the servers can expire the session meanwhile.
         can_log_in: Whether the client has a password with which to replace a rejected authentication token.
     """
 
-    def __init__(self, *, endpoint: str, rng: Random, can_log_in: bool = False) -> None:
+    def __init__(
+        self, *, endpoint: str, rng: Random, idle_clock: Callable[[], float], can_log_in: bool = False
+    ) -> None:
+        self._idle_clock = idle_clock
         self._can_log_in = can_log_in
         # Whether the server has rejected the auth token. If so, the client waits for the outstanding responses, and
         # then logs in again.
@@ -136,9 +141,9 @@ class SessionEngine:
         calls = chain(self._writes.retries, self._backoff.calls, self._queue)
         return any(call.state is not _DONE for call in calls)
 
-    def open_request(self, now: float) -> ClientBatch:
+    def open_request(self) -> ClientBatch:
         """Return the first message of a new stream, which opens or resumes the session."""
-        if not self._window.is_open and self._writes.session_may_expire_soon(now):
+        if not self._window.is_open and self._writes.session_may_expire_soon(self._idle_clock()):
             self._reset_session("the session was idle")
         batch = ClientBatch()
         batch.open.session = self._writes.session
@@ -156,7 +161,7 @@ class SessionEngine:
             self._reset_session("the server no longer knows the session")
             self._writes.session = opened.session
             self._resume_token = opened.token
-            self._writes.last_write_at = now
+            self._writes.last_write_at = self._idle_clock()
         self.endpoint = endpoint
         self._stream_failure = None
         self._backoff.reset()
@@ -291,7 +296,7 @@ class SessionEngine:
         if not requests_before:  # the stall timeout starts with the first request in flight
             window.last_activity_at = now
         if message.entries:
-            writes.last_write_at = now
+            writes.last_write_at = self._idle_clock()
         # Tell the servers that they may discard the cached responses to writes below this sequence number.
         message.acknowledged_below = writes.first_unacknowledged()
         return message
@@ -399,7 +404,7 @@ class SessionEngine:
 
     def _replace_session_if_idle(self, now: float) -> None:
         """Avoid sending a write in a session that the server may be about to expire."""
-        if not self._writes.session_may_expire_soon(now):
+        if not self._writes.session_may_expire_soon(self._idle_clock()):
             return
         has_queued_write = any(not call.is_read and call.state is not _DONE for call in self._queue)
         if has_queued_write:

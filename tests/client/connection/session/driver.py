@@ -62,7 +62,7 @@ class EngineDriver:
     """Feeds stream events and time to an engine and delivers its results to the calls."""
 
     def __init__(self) -> None:
-        self.engine = SessionEngine(endpoint=ENDPOINT, rng=Random(1))
+        self.engine = SessionEngine(endpoint=ENDPOINT, rng=Random(1), idle_clock=lambda: self.now)
         self.now = 1000.0
 
     def submit(self, *pending: PendingCall) -> None:
@@ -73,7 +73,7 @@ class EngineDriver:
 
     def open_stream(self, session: int = 7, *, requests_max: int = 100, bytes_max: int = 1 << 20) -> int:
         """Open a stream that is granted `session`. Return the session that the engine asked to resume, or 0."""
-        request = self.engine.open_request(self.now)
+        request = self.engine.open_request()
         assert (request.HasField("open"), len(request.entries), len(request.reads)) == (True, 0, 0)
         opened = Opened(session=session, requests_max=requests_max, bytes_max=bytes_max)
         self.engine.on_opened(opened, endpoint=ENDPOINT, stall_timeout_s=STALL_TIMEOUT_S, now=self.now)

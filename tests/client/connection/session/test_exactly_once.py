@@ -108,7 +108,7 @@ class ExactlyOnce(RuleBasedStateMachine):
     @precondition(lambda self: self.stream is None)
     @rule()
     def connect(self):
-        first_message = self.driver.engine.open_request(self.driver.now)
+        first_message = self.driver.engine.open_request()
         session = self.servers.open(first_message.open.session)
         self.driver.open_stream(session, requests_max=REQUESTS_MAX)
         self.stream = Stream()

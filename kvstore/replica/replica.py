@@ -571,7 +571,7 @@ class Replica:
             quota,
             config=config,
             log_queue=self.log_queue,
-            stopwatch=Stopwatch(paxos, store, downtime),
+            stopwatch=Stopwatch(paxos, store, downtime, clock.shared_suspend_ms if clock else lambda: 0),
             stamp_time=self._stamp_time,
         )
 

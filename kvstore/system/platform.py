@@ -81,6 +81,14 @@ monotonic_clock: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
 """
 
 
+def suspended_s() -> float:
+    """Return how long the machine has been suspended since it booted. On systems other than Linux, this is about 0.
+
+    The result is never too high: `monotonic_clock` is read first, so a pause between the two readings lowers it.
+    """
+    return monotonic_clock() - time.clock_gettime(time.CLOCK_MONOTONIC)
+
+
 def boot_id() -> int:
     """Return a 64-bit id of the machine's current boot, or 0 on systems other than Linux.
 

@@ -34,6 +34,7 @@ _SIMULATED: Final = "tests/sim/test_leases_and_locks.py"
 _MANY_ELECTIONS: Final = f"{_SIMULATED}::test_lease_of_a_dead_holder_gains_at_most_one_lifetime_from_many_elections"
 _DELEGATION: Final = "tests/replica/requests/test_delegation.py"
 _MANAGER: Final = "tests/replica/requests/test_lease_manager.py"
+_SUSPEND: Final = "tests/server/test_suspend.py::test_only_a_suspend_of_a_sole_local_node_ends_leases"
 _DOWNTIME: Final = "tests/sim/test_downtime.py"
 
 
@@ -98,6 +99,21 @@ MUTANTS: Final = (
         "stops the lease clock while a sole voter is down",
         Edit(Stopwatch.elapsed_ms, "self.downtime.elapsed_ms()", "0"),
         test=f"{_DOWNTIME}::test_lease_ends_on_time_in_a_series_of_short_runs",
+    ),
+    Mutant(
+        "counts a suspend towards the leases of clients on other machines",
+        Edit(ClusterClock.shared_suspend_ms, "self.has_remote_clients", "False"),
+        test=f"{_SUSPEND}[1-True-suspend-False]",
+    ),
+    Mutant(
+        "counts a suspend towards the leases of other members' clients",
+        Edit(Stopwatch.elapsed_ms, "len(self._paxos.proposal_configuration.members) > 1", "False"),
+        test=f"{_SUSPEND}[2-False-suspend-False]",
+    ),
+    Mutant(
+        "counts a suspend again during a later stall",
+        Edit(Stopwatch._restart, "self._past_suspended_ms += self._suspend_ms(now)", "pass"),
+        test=f"{_SUSPEND}[1-False-suspend-True]",
     ),
     Mutant(
         "measures a sole voter's downtime on the wall clock",

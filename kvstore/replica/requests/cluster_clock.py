@@ -32,6 +32,7 @@ class ClusterClock:
     Args:
         wall: Returns the Unix time in seconds.
         monotonic: Returns the seconds since the machine booted.
+        suspended: Returns how many of those seconds the machine has spent suspended.
         boot_id: Identifies that boot, or is 0 if the system has no boot ids.
         has_remote_clients: Whether the holder of a lease can outlive a reboot of this machine.
     """
@@ -41,6 +42,7 @@ class ClusterClock:
         *,
         wall: Callable[[], float],
         monotonic: Callable[[], float],
+        suspended: Callable[[], float] = lambda: 0.0,
         boot_id: int = 0,
         has_remote_clients: bool = True,
     ) -> None:
@@ -48,6 +50,7 @@ class ClusterClock:
         self.has_remote_clients = has_remote_clients
         self._wall = wall
         self._monotonic = monotonic
+        self._suspended = suspended
         # For each peer, its wall-clock time minus this node's monotonic time. The monotonic clock is used so that these
         # offsets stay valid when this node's wall clock is set.
         self._offsets_ms: dict[AcceptorId, int] = {}
@@ -58,6 +61,13 @@ class ClusterClock:
 
     def _monotonic_ms(self) -> int:
         return int(self._monotonic() * 1000)
+
+    def shared_suspend_ms(self) -> int:
+        """Return how long this node and all its clients have been suspended together since the machine booted.
+
+        The result is 0 if the node can have clients on other machines, because those clients keep running.
+        """
+        return 0 if self.has_remote_clients else int(self._suspended() * 1000)
 
     def on_peer_reading(self, peer: AcceptorId, time_ms: int) -> None:
         """Record a peer's `local_ms`."""

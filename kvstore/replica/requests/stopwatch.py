@@ -47,13 +47,20 @@ class Stopwatch:
 
     Followers run a stopwatch too, so that a new leader's first interval includes the election.
 
+    If the cluster has only one member, the time for which that member and all its clients were suspended counts in
+    full, as `Downtime` does. `suspended_ms` returns the total of that time since the machine booted.
+
     Attributes:
         started_ms: The local time at which the stopwatch last restarted, or -inf if this process has seen no batch.
     """
 
-    def __init__(self, paxos: Paxos, store: StoreReader, downtime: Downtime | None) -> None:
+    def __init__(
+        self, paxos: Paxos, store: StoreReader, downtime: Downtime | None, suspended_ms: Callable[[], int]
+    ) -> None:
         self._paxos = paxos
         self._store = store
+        self._suspended_ms = suspended_ms
+        self._past_suspended_ms = 0.0  # the part of `suspended_ms` that lies before `started_ms`
         self.downtime = downtime
         self.started_ms = -inf
         # The slots below this one were proposed before the stopwatch last restarted.
@@ -65,9 +72,12 @@ class Stopwatch:
         if self.started_ms == -inf:
             return self.downtime.elapsed_ms() if self.downtime else 0
         elapsed_max_ms = self._store.leases.tick_ms + _LATE_MAX_MS - self._stamped_ms
-        measured_ms = int(now * 1000) - self.started_ms
+        suspend_ms = self._suspend_ms(now)
+        if suspend_ms and len(self._paxos.proposal_configuration.members) > 1:
+            suspend_ms = 0  # the clients of the other members were not suspended, so this was an ordinary outage
+        measured_ms = int(now * 1000) - self.started_ms - suspend_ms
         capped_ms = min(measured_ms, elapsed_max_ms)
-        return int(max(0, capped_ms))
+        return int(suspend_ms + max(0, capped_ms))
 
     def stamp(self, origin: Origin, now: float) -> None:
         """Write the elapsed time into a batch that is about to be proposed, and restart the stopwatch.
@@ -100,6 +110,13 @@ class Stopwatch:
                 self._restart(now)
                 return
 
+    def _suspend_ms(self, now: float) -> float:
+        """Return how much of the time between `started_ms` and `now` was spent suspended."""
+        # The machine may have been suspended after `now` was read. The limit leaves that time for the next interval.
+        interval_ms = int(now * 1000) - self.started_ms
+        return max(0, min(self._suspended_ms() - self._past_suspended_ms, interval_ms))
+
     def _restart(self, now: float) -> None:
+        self._past_suspended_ms += self._suspend_ms(now)
         self.started_ms = max(self.started_ms, int(now * 1000))
         self._decided_end = self._paxos.decided_end

@@ -35,7 +35,7 @@ from kvstore.server.tls import NodeTls
 from kvstore.state.auth.access_control import ROOT
 from kvstore.state.reader import StoreReader
 from kvstore.state.restore import describe_restored_backup
-from kvstore.system.platform import boot_id, monotonic_clock
+from kvstore.system.platform import boot_id, monotonic_clock, suspended_s
 from kvstore.system.release import RELEASE
 from kvstore.system.threads import run_in_own_thread
 
@@ -199,7 +199,13 @@ def _create_bootstrap(config: ServerConfig, storage: Storage) -> ClusterBootstra
 
 def _create_clock(config: ServerConfig) -> ClusterClock:
     is_local = all(address.is_unix for address in config.client_listeners)
-    return ClusterClock(wall=time.time, monotonic=monotonic_clock, boot_id=boot_id(), has_remote_clients=not is_local)
+    return ClusterClock(
+        wall=time.time,
+        monotonic=monotonic_clock,
+        suspended=suspended_s,
+        boot_id=boot_id(),
+        has_remote_clients=not is_local,
+    )
 
 
 def _has_name_allowlist(config: ServerConfig) -> bool:

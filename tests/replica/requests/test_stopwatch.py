@@ -1,5 +1,6 @@
 """The interval that a leader writes into each batch, and the slot at which that interval began."""
 
+from collections.abc import Callable
 from unittest.mock import Mock
 
 import pytest
@@ -10,8 +11,11 @@ from kvstore.paxos.types import Noop, Payload
 from kvstore.replica.requests.stopwatch import Downtime, Stopwatch
 
 
-def stopwatch_of(*, leader: int | None = 2, downtime: Downtime | None = None) -> Stopwatch:
-    return Stopwatch(Mock(leader=leader, decided_end=5), Mock(leases=Mock(tick_ms=10_000)), downtime)
+def stopwatch_of(
+    *, leader: int | None = 2, downtime: Downtime | None = None, suspended_ms: Callable[[], int] = lambda: 0
+) -> Stopwatch:
+    paxos = Mock(leader=leader, decided_end=5, proposal_configuration=Mock(members=(1,)))
+    return Stopwatch(paxos, Mock(leases=Mock(tick_ms=10_000)), downtime, suspended_ms)
 
 
 def stamp(stopwatch: Stopwatch, now: float) -> tuple[int, int]:
@@ -42,3 +46,20 @@ def test_downtime_counts_unless_a_later_batch_is_decided(slot: int, expected: tu
     stopwatch = stopwatch_of(downtime=Downtime(batches_end=3, elapsed_ms=lambda: 60_000))
     stopwatch.on_decided([DecidedValue(slot, Payload(b""), None)], 12.0)
     assert stamp(stopwatch, 13.0) == expected
+
+
+def test_suspend_counts_once_and_never_ahead_of_the_clock() -> None:
+    suspended_ms = Mock(return_value=500_000)  # before the node started
+    stopwatch = stopwatch_of(suspended_ms=suspended_ms)
+
+    def interval_ms(now: float) -> int:
+        stopwatch.on_decided([DecidedValue(5, Noop(), None)], now)
+        return stamp(stopwatch, now)[0]
+
+    assert interval_ms(1000.0) == 0
+    stall_ms = interval_ms(2000.0)
+    assert stall_ms < 20_000
+    suspended_ms.return_value += 3_600_000  # just after the loop has read its clock
+    assert interval_ms(2001.0) == 1000
+    assert interval_ms(5602.0) == 3_601_000
+    assert interval_ms(9000.0) == stall_ms

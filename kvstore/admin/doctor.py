@@ -8,16 +8,18 @@ The reports can be saved as a *bundle* to share with others, so they contain no 
 metrics are dropped too, because they contain the names of users and hosts.
 """
 
+import socket
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
-from http.client import BadStatusLine, HTTPException
+from http import HTTPStatus
+from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPSConnection
 from math import inf
 from operator import itemgetter
 from ssl import SSLContext
 from typing import Final, NamedTuple
-from urllib.request import HTTPSHandler, ProxyHandler, build_opener
 
 from kvclient import Client, KvError
 from kvclient.api.cluster import describe_pending_upgrade
@@ -27,6 +29,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
 from kvstore.acceptor_log.space import VOLUME_ADVICE, advised_volume_bytes
+from kvstore.net import unix
 from kvstore.replica.leadership.health import judge
 from kvstore.replica.leadership.member_state import Impairment
 
@@ -113,13 +116,10 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
     if status.error is not None:
         report.error = status.error.message or status.error.code.phrase
         return report
-    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=tls))
-
-    scheme = "https" if tls else "http"
     sent_at = time.time()
     try:
-        with opener.open(f"{scheme}://{status.endpoint}/metrics", timeout=timeout_s) as response:
-            families = list(text_string_to_metric_families(response.read().decode()))
+        text = _fetch_metrics(status.endpoint, tls, timeout_s=timeout_s)
+        families = list(text_string_to_metric_families(text))
     # The reply was not HTTP/1, so the endpoint may be a peer port. That mistake did not show in the earlier status
     # call, because `Client` finds its own way from a peer port to the node's client port.
     except BadStatusLine:
@@ -137,6 +137,25 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
         nearest_local_time = min(max(node_time, sent_at), time.time())
         report.clock_offset_s = node_time - nearest_local_time
     return report
+
+
+def _fetch_metrics(endpoint: str, tls: SSLContext | None, *, timeout_s: float) -> str:
+    """Return the text at an endpoint's `/metrics`. A Unix socket never uses TLS."""
+    is_unix = endpoint.startswith(unix.SCHEME)
+    if tls and not is_unix:
+        connection: HTTPConnection = HTTPSConnection(endpoint, timeout=timeout_s, context=tls)
+    else:
+        connection = HTTPConnection("localhost" if is_unix else endpoint, timeout=timeout_s)
+    with closing(connection):
+        if is_unix:
+            connection.sock = socket.socket(socket.AF_UNIX)
+            connection.sock.settimeout(timeout_s)
+            connection.sock.connect(endpoint.removeprefix(unix.SCHEME))
+        connection.request("GET", "/metrics")
+        with connection.getresponse() as response:
+            if response.status != HTTPStatus.OK:
+                raise HTTPException(f"HTTP Error {response.status}: {response.reason}")
+            return response.read().decode()
 
 
 def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator[Finding]:
@@ -302,7 +321,7 @@ def _is_endpoint_of(member: Member, node: NodeReport) -> bool:
     """Return whether the report `node` is about `member`. Match by id, or by address if the report has no id."""
     if node.member_id:
         return node.member_id == member.member_id
-    return any(url.endswith(f"//{node.endpoint}") for url in member.client_urls)
+    return any(url == node.endpoint or url.endswith(f"//{node.endpoint}") for url in member.client_urls)
 
 
 def _list_by_node(values: Mapping[int, str]) -> str:

@@ -2,6 +2,7 @@
 
 import json
 import re
+import tempfile
 from contextlib import suppress
 from dataclasses import replace
 
@@ -12,6 +13,7 @@ from kvclient.errors import Code, NoLeader
 from kvclient.types import Member
 from prometheus_client.samples import Sample
 
+import kvstore
 from kvstore import __version__
 from kvstore.admin.doctor import NodeReport, check_links, diagnose
 from kvstore.cli.admin import cli
@@ -300,6 +302,19 @@ def test_upgraded_node_with_other_settings_and_clock_that_then_stops(tmp_path, m
         assert re.findall(r"(\S+): cannot connect.*\n  remedy: .*check that the node runs", output) == [endpoints[2]]
         assert output.count(endpoints[2]) == 1
         assert "differs" not in output
+
+
+@pytest.mark.e2e
+@pytest.mark.slow
+def test_node_is_examined_through_its_unix_socket(tmp_path):
+    bundle = tmp_path / "bundle.json"
+    with tempfile.TemporaryDirectory() as directory, kvstore.open(directory) as client:
+        (status,) = client.status()
+        assert status.endpoint.startswith("unix://")
+        CliRunner().invoke(cli, ["doctor", status.endpoint, "--timeout", "60", "--bundle", str(bundle)])
+    (node,) = json.loads(bundle.read_text())["nodes"]
+    assert not node["error"]
+    assert node["samples"]
 
 
 @pytest.mark.kv_cluster(nodes=1)

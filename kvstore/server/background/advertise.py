@@ -31,6 +31,7 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.replica.membership.changes import UpdateMember
 from kvstore.server.config.addresses import DEFAULT_PEER
+from kvstore.server.config.loopback import advise_on_own_loopback
 from kvstore.server.config.peer_list import format_peers
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.node.node import Node
@@ -244,7 +245,9 @@ async def warn_while_unreachable(config: ServerConfig, node: Node, transport: Pe
             continue
         is_listed = str(config.advertise_peer) in node.configuration().addresses.values()
         new_address = "HOST:PORT" if is_listed else str(config.advertise_peer)
-        remedy = (
+        members = list(node.configuration().addresses.values())
+        loopback_advice = await run_in_own_thread(advise_on_own_loopback, config, members)
+        remedy = loopback_advice or (
             f"If this node has moved, {_advise_on_move(config, config.node_id, new_address)}. If it is "
             f"a copy, stop it, and make it a separate cluster with 'kv-admin force-new-cluster {config.data_dir}' "
             "(see docs/guides/membership.md#copy-a-cluster)"

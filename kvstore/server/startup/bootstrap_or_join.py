@@ -52,7 +52,8 @@ from kvstore.peers.transport.transport import PeerTransport
 from kvstore.peers.transport.wire import IDLE_TIMEOUT_S
 from kvstore.recovery.replica import describe_missing_data, load_configurations
 from kvstore.replica.membership.changes import RefusalReason, reason_node_must_exit
-from kvstore.server.config.addresses import are_loopback, find_shared_addresses, resolve_promptly
+from kvstore.server.config.addresses import find_shared_addresses
+from kvstore.server.config.loopback import advise_on_listed_loopback, advise_on_own_loopback, describe_bound_address
 from kvstore.server.config.peer_list import remedy_for_shared_name
 from kvstore.server.config.server_config import Address, ServerConfig
 from kvstore.server.config.settings import Remedy, StartError
@@ -393,11 +394,17 @@ class Startup:
                 "move this directory away, and join with an empty one"
             )
 
+        seeds = await self._wait_for_seeds()
+        own_advice = await run_in_own_thread(advise_on_own_loopback, config, [*seeds, *map(str, config.join)])
+        seed_advice = await run_in_own_thread(advise_on_listed_loopback, config, seeds)
+        if seed_advice and set(seeds) == {self._own_address()}:  # no address would be left to call
+            raise ClusterMismatch(f"{seed_advice}; {own_advice}" if own_advice else seed_advice)
+
         joiner = Joiner(
             self._log,
             address=self._own_address(),
             start_id=start_id,
-            seeds=await self._wait_for_seeds(),
+            seeds=seeds,
             stored_configurations=load_configurations(self._store),
             has_applied_entries=self._store.applied_end > 0,
             is_learner=config.learner,
@@ -408,7 +415,13 @@ class Startup:
 
         def report(reason: str) -> None:
             is_replacement = joiner.request.join.replace or must_rejoin(self._log)
-            self._report(f"{reason}. {QUORUM_ADVICE}" if is_replacement and joiner.is_unanswered else reason)
+            if own_advice:  # this goes first, because the member that refuses the node can only guess at the cause
+                reason = f"{own_advice}; {reason}"
+            if joiner.is_unanswered and seed_advice:
+                reason += f"; {seed_advice}"
+            elif joiner.is_unanswered and is_replacement:
+                reason += f". {QUORUM_ADVICE}"
+            self._report(reason)
 
         # Log `QUORUM_ADVICE` before the first request to join. If the cluster has no quorum, that request takes many
         # seconds to fail, and the operator would see no advice until then.
@@ -552,20 +565,10 @@ def describe_peer_listener(config: ServerConfig) -> str:
 
     If other hosts cannot reach that address, the clause also says how to fix that. This function resolves host names.
     """
-    if (listener := config.listen_peer) is None:
+    if config.listen_peer is None:
         return ""
-    ips_by_host = resolve_promptly([*config.peer_listeners, *config.peers.values()])
-    ipv4_addresses = [address for address in ips_by_host[listener.host] if ":" not in address]
-    bound_host = min(ipv4_addresses, default=listener.host)
-    text = f"; this node listens for peers on {bound_host}:{listener.port}"
-
-    is_local = all(are_loopback(ips_by_host[own_listener.host]) for own_listener in config.peer_listeners)
-    if is_local and not all(are_loopback(ips_by_host[peer.host]) for peer in config.peers.values()):
-        text += (
-            f", which other hosts cannot reach: map {listener.host} to this host's network address in /etc/hosts, "
-            f"or pass --listen-peer 0.0.0.0:{listener.port}"
-        )
-    return text
+    advice = advise_on_own_loopback(config, map(str, config.peers.values()))
+    return f"; {advice or describe_bound_address(config.listen_peer)}"
 
 
 def _check_one_cluster(cluster_ids: set[str]) -> None:

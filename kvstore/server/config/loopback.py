@@ -1,0 +1,45 @@
+"""Advice for an operator whose node listens for peers on a loopback address, although its peers are on other hosts.
+
+That is easily overlooked, because Debian maps a host's own name to 127.0.1.1, and because the default peer address is
+127.0.0.1:2380. All functions here resolve host names, and take addresses in the form `HOST:PORT`.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from kvstore.server.config.addresses import Address, are_loopback, resolve_promptly
+from kvstore.server.config.server_config import ServerConfig
+
+
+def describe_bound_address(listener: Address) -> str:
+    """Say to which IP address the peer port `listener` is bound."""
+    ipv4_addresses = [ip for ip in resolve_promptly([listener])[listener.host] if ":" not in ip]
+    return f"this node listens for peers on {min(ipv4_addresses, default=listener.host)}:{listener.port}"
+
+
+def advise_on_own_loopback(config: ServerConfig, others: Iterable[str]) -> str:
+    """Return advice if this node listens only on loopback and one of `others` is on another host, and otherwise ""."""
+    listener = config.listen_peer
+    if listener is None or not _are_local(map(str, config.peer_listeners)) or _are_local(others):
+        return ""
+    flag = f"--listen-peer-urls {config.peer_scheme}://" if config.uses_etcd_flags else "--listen-peer "
+    remedy = f"pass {flag}0.0.0.0:{listener.port}"
+    is_own_name = listener.host != "localhost" and not listener.host.startswith(("127.", "["))
+    if is_own_name:
+        remedy = f"map {listener.host} to this host's network address in /etc/hosts, or {remedy}"
+    return f"{describe_bound_address(listener)}, which other hosts cannot reach: {remedy}"
+
+
+def advise_on_listed_loopback(config: ServerConfig, listed: Sequence[str]) -> str:
+    """Return advice if `--join` names another host that has `listed` only loopback addresses, and otherwise ""."""
+    if not listed or not _are_local(listed) or _are_local(map(str, config.join)):
+        return ""
+    port = listed[0].rpartition(":")[2]
+    return (
+        f"the cluster lists its peer port as {listed[0]}, a loopback address that other hosts cannot reach: "
+        f"restart the node that --join names with --listen-peer 0.0.0.0:{port}"
+    )
+
+
+def _are_local(addresses: Iterable[str]) -> bool:
+    hosts = [Address(address.rpartition(":")[0], 0) for address in addresses]
+    return all(map(are_loopback, resolve_promptly(hosts).values()))

@@ -36,6 +36,7 @@ from kvstore.state.leases import TTL_MIN_S, Lease
 from kvstore.state.store import Store
 
 NOT_IMPORTED: Final = (
+    "keys that were written through etcd's v2 API (--enable-v2), which kvstore does not support",
     "history: older revisions count as compacted",
     "writes that etcd accepts after the imported revision",
     "passwords, which etcd does not reveal: users and roles are imported without them",

@@ -585,7 +585,7 @@ def import_etcd_command(
     is only read, and may be in use. If it has authentication enabled, the user needs the role root.
 
     The backup holds all keys as of one revision, each with its revisions, version and lease. FILE is created only after
-    the copy has been compared with etcd.
+    the copy has been compared with etcd. Keys that were written through etcd's v2 API are not imported.
     """
     require_suitable_sqlite()
     refuse_node_file(backup)
@@ -602,7 +602,7 @@ def import_etcd_command(
         click.echo(json.dumps(asdict(summary) | {"not_imported": NOT_IMPORTED}))
         return
     click.echo(f"saved {summary.keys} keys and {summary.leases} leases at revision {summary.revision} to {backup}")
-    click.echo("\n  - ".join(("every key matches etcd's. Not imported:", *NOT_IMPORTED)))
+    click.echo("\n  - ".join(("every v3 key matches etcd's. Not imported:", *NOT_IMPORTED)))
     if summary.auth_enabled:
         click.echo(
             "authentication stays enabled, and no password works yet: after restoring, run "

@@ -81,6 +81,13 @@ RESTORE_SCRATCH_PREFIX = "state.db.restoring-"
 INNER_DIRECTORY = "kvstore-member"
 """The subdirectory in which `kvstore-etcd` keeps its files if the given data directory has mode 1777, like /tmp."""
 
+ETCD_MEMBER = "member"
+"""The subdirectory in which etcd keeps its data.
+
+After a migration, the operator creates a plain file with this name, which keeps etcd from starting in the directory.
+kvstore leaves that file alone.
+"""
+
 
 @contextmanager
 def translate_os_errors(path: Path) -> Iterator[None]:
@@ -232,6 +239,11 @@ def holds_log(directory: Path) -> bool:
     return any((directory / name).exists() for name in ("acceptor.db", "acceptor.db.reset", "high-water"))
 
 
+def is_newly_restored(directory: Path) -> bool:
+    """Return whether a restore into `directory` has finished, and the node has not yet formed its new cluster."""
+    return os.path.exists(directory / RESTORE_MARKER) and not is_state_lost(directory)
+
+
 def is_state_lost(directory: Path) -> bool:
     """Return whether `state.db` is missing or empty.
 
@@ -252,7 +264,7 @@ def _refuse_data_in_subdirectory(path: Path) -> None:
     inner = path / INNER_DIRECTORY
     if os.path.lexists(inner):
         raise DirectoryUnusable(path, reason=f"kvstore-etcd keeps its data in {inner}; give that as the data directory")
-    if os.path.isdir(path / "member"):
+    if os.path.isdir(path / ETCD_MEMBER):
         reason = (
             "it holds etcd's data, which kvstore cannot read; copy it from the running etcd with "
             "`kv-admin import-etcd`, and restore that into an empty directory"

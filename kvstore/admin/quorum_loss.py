@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from kvstore.acceptor_log import SqliteAcceptorLog
-from kvstore.acceptor_log.directory import DataDirectory, open_state_read_only, sync_directory
+from kvstore.acceptor_log.directory import ETCD_MEMBER, DataDirectory, open_state_read_only, sync_directory
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.acceptor_log.opening import read_node_id
 from kvstore.acceptor_log.records import decode_value, encode_value
@@ -236,7 +236,7 @@ def _swap_files(staged: Path, data_dir: Path) -> None:
 
 def _move_files(source: Path, target: Path) -> None:
     for path in sorted(source.iterdir()):
-        if path.is_file() and path.name != "lock":
+        if path.is_file() and path.name not in ("lock", ETCD_MEMBER):
             path.rename(target / path.name)
     sync_directory(target)
     sync_directory(source)

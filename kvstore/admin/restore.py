@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.acceptor_log.directory import (
+    ETCD_MEMBER,
     INIT_MARKER,
     RESTORE_MARKER,
     RESTORE_SCRATCH_PREFIX,
@@ -196,7 +197,9 @@ def _noting_what_is_left(data_dir: Path) -> Iterator[None]:
 
 
 def _require_empty(data_dir: Path) -> None:
-    harmless = ("lost+found", "lock", INIT_MARKER, RESTORE_MARKER)
+    harmless = ["lost+found", "lock", INIT_MARKER, RESTORE_MARKER]
+    if os.path.isfile(data_dir / ETCD_MEMBER):
+        harmless.append(ETCD_MEMBER)
     for name in os.listdir(data_dir) if data_dir.exists() else ():
         if name not in harmless and not name.startswith(RESTORE_SCRATCH_PREFIX):
             raise AdminError(f"{data_dir} is not empty; a restored node needs a new directory")

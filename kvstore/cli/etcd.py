@@ -23,7 +23,7 @@ from urllib.parse import urlsplit
 import click
 from click.core import ParameterSource
 
-from kvstore.acceptor_log.directory import INNER_DIRECTORY, DataDirectory, holds_store
+from kvstore.acceptor_log.directory import ETCD_MEMBER, INNER_DIRECTORY, DataDirectory, holds_store, is_newly_restored
 from kvstore.acceptor_log.opening import is_log_unused, read_node_id, try_read_meta
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file
@@ -56,7 +56,12 @@ from kvstore.server.config.server_config import (
 from kvstore.server.config.settings import options
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
-from kvstore.server.startup.bootstrap_or_join import ClusterMismatch, ReplacementNeeded, find_own_node_id
+from kvstore.server.startup.bootstrap_or_join import (
+    ClusterMismatch,
+    ReplacementNeeded,
+    find_own_node_id,
+    refusal_to_join_restored,
+)
 from kvstore.state.limits.state_limits import TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.options import ListOption, SingleOption
 
@@ -114,7 +119,7 @@ def build_config(
         ConfigError: If a flag is invalid.
         ClusterMismatch: If the member is to join a cluster that cannot be reached or has not added it.
     """
-    cluster = _InitialCluster(name, initial_cluster, initial_advertise_peer_urls)
+    cluster = _InitialCluster(name, initial_cluster, initial_advertise_peer_urls, listen_peer_urls)
     client_tls = tls.client()
     peer_tls = _peer_tls(tls, listen_peer_urls, f"{initial_advertise_peer_urls},{initial_cluster}")
     directory = _choose_directory(Path(data_dir or f"{name}.etcd"))
@@ -155,14 +160,15 @@ def build_config(
 
 
 class _InitialCluster:
-    """The members according to `--name`, `--initial-cluster` and `--initial-advertise-peer-urls`."""
+    """The members according to `--name`, `--initial-cluster` and the member's own peer URLs."""
 
-    def __init__(self, name: str, member_urls: str | None, advertised_urls: str | None) -> None:
+    def __init__(self, name: str, member_urls: str | None, advertised_urls: str | None, listen_urls: str) -> None:
         advertised = _parse_urls(advertised_urls or _PEER_URL, "--initial-advertise-peer-urls")
         if len(advertised) > 1:
             raise ConfigError(f"--initial-advertise-peer-urls has {len(advertised)} URLs; only one is supported")
         self._name = name
         self._advertised = advertised[0]
+        self._listen_urls = listen_urls
         self._is_address_given = bool(advertised_urls)
         self._are_members_given = member_urls is not None
         if member_urls is None:
@@ -185,6 +191,8 @@ class _InitialCluster:
         if node_id is None and is_new:
             node_id = self._founder_id(directory)
         elif node_id is None:
+            if is_newly_restored(directory):
+                raise refusal_to_join_restored(directory, uses_etcd_flags=True)
             node_id = _ask_for_node_id(directory, own_address, other_addresses, peer_tls)
 
         # Give the other members the remaining ids, in the order of their names. For a new cluster, these are their real
@@ -222,12 +230,18 @@ class _InitialCluster:
     def _founder_id(self, directory: Path) -> int:
         """Return this node's id in a new cluster: the position of its name among the sorted names, from 1."""
         has_default_address = f"http://{self._advertised}" == _PEER_URL
-        if not self._are_members_given and not has_default_address:
+        is_restored = is_newly_restored(directory)
+        # A running etcd needs no --initial-* flags, so after a migration, --listen-peer-urls may be the only sign of
+        # other members. On an empty directory, that flag means nothing: tools set it to give a throwaway etcd a port.
+        has_telling_listener = is_restored and self._listen_urls != _PEER_URL
+        if not self._are_members_given and (has_telling_listener or not has_default_address):
             # The custom peer URL suggests a cluster of several members. Without --initial-cluster, each of them would
             # found a separate cluster of one, as happens in etcd. So refuse to start.
+            state = "was restored from a backup" if is_restored else "has no data"
+            flag = "--listen-peer-urls" if has_default_address else "--initial-advertise-peer-urls"
             raise ConfigError(
-                f"{directory} has no data, and a member with --initial-advertise-peer-urls may belong to a cluster of "
-                "several members; pass --initial-cluster with the NAME=URL of all members, even if there is only one"
+                f"{directory} {state}, and a member with {flag} may belong to a cluster of several members; pass "
+                "--initial-cluster with the NAME=URL of all members, even if there is only one"
             )
         return 1 + list(self._members).index(self._name)
 
@@ -253,7 +267,7 @@ def _choose_directory(given: Path) -> Path:
     has_data = holds_store(given)
     if os.path.lexists(subdirectory) and (is_shared or not has_data):
         return subdirectory
-    if has_data or os.path.isdir(given / "member"):
+    if has_data or os.path.isdir(given / ETCD_MEMBER):
         # `given` already holds a store, or etcd's data (in `member`). Using the subdirectory would hide that data, and
         # the node would start empty. So return `given`, and leave it to the start-up checks to refuse etcd's data, or a
         # store in a directory that all users can write to.

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.acceptor_log.directory import DataDirectory
+from kvstore.acceptor_log.directory import RESTORE_MARKER, DataDirectory
 from kvstore.cli.etcd import command, main
 from kvstore.net.tls.authority import Authority
 from kvstore.server.config.server_config import Address
@@ -183,6 +183,38 @@ def test_data_directory_of_etcd_does_not_start_an_empty_cluster(config_or_exit_s
     (tmp_path / "default.etcd/member").mkdir(parents=True)
     assert config_or_exit_status(main) == 2
     assert "import-etcd" in capfd.readouterr().err
+
+
+@pytest.fixture
+def restored(tmp_path) -> None:
+    """Give the default data directory the files that it has after the restore in a migration from etcd."""
+    directory = DataDirectory(tmp_path / "default.etcd")
+    directory.state.write_text("restored")
+    for name in (RESTORE_MARKER, "member"):
+        (directory.path / name).touch()
+
+
+@pytest.mark.usefixtures("restored")
+@pytest.mark.parametrize("address", ["10.0.0.1:2380", "0.0.0.0:2380", "127.0.0.2:2380", "localhost:22380"])
+def test_restored_member_with_a_peer_listener_needs_the_member_list(config_or_exit_status, capfd, address):
+    listen = f"--listen-peer-urls=http://{address}"
+    assert config_or_exit_status(main, listen) == 2
+    assert "pass --initial-cluster" in capfd.readouterr().err
+    assert len(config_or_exit_status(main, listen, "--initial-cluster=default=http://10.0.0.1:2380").peers) == 1
+    assert len(config_or_exit_status(main, listen, "--data-dir=throwaway").peers) == 1
+
+
+@pytest.mark.usefixtures("restored")
+def test_restored_single_node_starts_with_the_default_peer_urls(config_or_exit_status):
+    assert len(config_or_exit_status(main, "--listen-client-urls=http://0.0.0.0:2379").peers) == 1
+
+
+@pytest.mark.usefixtures("restored")
+@pytest.mark.parametrize("flags", [[], ["--initial-cluster=default=http://127.0.0.1:1,b=http://127.0.0.1:2"]])
+def test_restored_member_is_told_to_start_a_new_cluster(config_or_exit_status, capfd, flags):
+    assert config_or_exit_status(main, *flags, "--initial-cluster-state=existing") != 0
+    assert "--initial-cluster-state new" in capfd.readouterr().err
+    assert config_or_exit_status(main, *flags, "--initial-cluster-state=new").may_bootstrap
 
 
 @pytest.mark.parametrize("number", ["8.589934592e+09", "8.589934592e9", "8589934592e0", "8589934592.0"])

@@ -201,7 +201,9 @@ def next_epoch(changed: ClusterConfiguration, *, change_id: str = "") -> Cluster
     return replace(changed, epoch=changed.epoch + 1, change_ids=change_ids[-CHANGE_IDS_MAX:])
 
 
-def reason_node_must_exit(configuration: ClusterConfiguration, acceptor_id: AcceptorId) -> str | None:
+def reason_node_must_exit(
+    configuration: ClusterConfiguration, acceptor_id: AcceptorId, *, uses_etcd_flags: bool = False
+) -> str | None:
     """Return why a node that was once admitted can no longer take part in the cluster, or None if it can."""
     node_id = node_id_of(acceptor_id)
     if acceptor_id in configuration.members:
@@ -211,7 +213,10 @@ def reason_node_must_exit(configuration: ClusterConfiguration, acceptor_id: Acce
             f"node {node_id} was replaced by a node at {configuration.addresses.get(successor)}; "
             "the cluster no longer accepts this data directory. Keep it until all members are healthy"
         )
-    return f"node {node_id} was removed from the cluster; to add it again, use --join with an empty data directory"
+    remedy = "use --join"
+    if uses_etcd_flags:
+        remedy = "run 'etcdctl member add', and then use --initial-cluster-state existing"
+    return f"node {node_id} was removed from the cluster; to add it again, {remedy} with an empty data directory"
 
 
 def check_version(configuration: ClusterConfiguration, node_id: NodeId, version: int) -> str | None:

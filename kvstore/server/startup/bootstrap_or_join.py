@@ -20,6 +20,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
+from pathlib import Path
 from random import Random
 from typing import Any, Final, TypeVar
 
@@ -104,9 +105,11 @@ class NodeRemoved(ClusterMismatch):
     """This node has just learned that it was removed from the cluster, or replaced."""
 
 
-def membership_error(configuration: ClusterConfiguration, acceptor_id: AcceptorId) -> ClusterMismatch | None:
+def membership_error(
+    config: ServerConfig, configuration: ClusterConfiguration, acceptor_id: AcceptorId
+) -> ClusterMismatch | None:
     """Return why a node must exit now that it knows `configuration`, or None if it may run."""
-    reason = reason_node_must_exit(configuration, acceptor_id)
+    reason = reason_node_must_exit(configuration, acceptor_id, uses_etcd_flags=config.uses_etcd_flags)
     if reason is None:
         return None
     # A node that is still a member must exit only if its version is incompatible with the cluster.
@@ -120,6 +123,18 @@ def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
         "it does not start empty. If it has lost its data, add --replace, and --join with a client endpoint of that "
         "cluster. To create a new cluster, give each node its own --id, and the same --peers with the ID=HOST:PORT "
         "of all nodes, even if there is only one"
+    )
+
+
+def refusal_to_join_restored(data_dir: Path, *, uses_etcd_flags: bool) -> ClusterMismatch:
+    """Return the error for a node that was restored from a backup, and is told to join a running cluster."""
+    remedy = "the same --peers, and neither --join nor --replace"
+    if uses_etcd_flags:
+        remedy = "the same --initial-cluster, and --initial-cluster-state new"
+    return ClusterMismatch(
+        f"{data_dir} was restored from a backup, so it cannot join a cluster. To start the restored cluster, give all "
+        f"restored nodes {remedy}. To add this node to a cluster that is already running, move this directory away, "
+        "and join with an empty one"
     )
 
 
@@ -271,7 +286,7 @@ class Startup:
         async def refresh_peers() -> None:
             addresses = [*map(transport.address_of, transport.peers), *transport.early_callers]
             configuration = await self._contact.refresh_membership(addresses)
-            if (failure := membership_error(configuration, self._log.acceptor_id)) is not None:
+            if (failure := membership_error(self._config, configuration, self._log.acceptor_id)) is not None:
                 raise failure
             transport.set_members(configuration)
 
@@ -297,8 +312,8 @@ class Startup:
 
     async def check_cluster(self, cluster: ClusterInfo) -> None:
         """Check that a restarting node is still a member, and that its flags do not point to another cluster."""
-        if (reason := reason_node_must_exit(cluster.configuration, self._log.acceptor_id)) is not None:
-            raise ClusterMismatch(reason)
+        if (error := membership_error(self._config, cluster.configuration, self._log.acceptor_id)) is not None:
+            raise ClusterMismatch(str(error))  # not `NodeRemoved`, with which the process would exit successfully
 
         # The nodes listed in the flags need not answer, because they may have been removed long ago.
         responses = await _list_members(self._client_connector, self._config.join)
@@ -384,14 +399,7 @@ class Startup:
         # this node has founded the new cluster with them.
         is_restored = self._store.applied_end > 0 and not self._store.configurations()
         if is_restored and not must_rejoin(self._log):
-            remedy = "the same --peers, and neither --join nor --replace"
-            if config.uses_etcd_flags:
-                remedy = "the same --initial-cluster, and --initial-cluster-state new"
-            raise ClusterMismatch(
-                f"{config.data_dir} was restored from a backup, so it cannot join a cluster. To start the restored "
-                f"cluster, give all restored nodes {remedy}. To add this node to a cluster that is already running, "
-                "move this directory away, and join with an empty one"
-            )
+            raise refusal_to_join_restored(config.data_dir, uses_etcd_flags=config.uses_etcd_flags)
 
         joiner = Joiner(
             self._log,

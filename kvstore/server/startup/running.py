@@ -119,7 +119,7 @@ async def run_node(
     node.add_leader_listener(serving.update)
     node.add_leader_listener(partial(notify_systemd_if_led, node))
     node.health_listeners.add(serving.update)
-    node.membership_listeners.add(partial(_on_membership_change, node, serving, supervisor.fail))
+    node.membership_listeners.add(partial(_on_membership_change, config, node, serving, supervisor.fail))
     _inform_write_window(frontend.scheduler.writes, node)
     port.show_node_metrics(NodeMetrics(node, log, transport, is_verified=lambda: storage.is_verified))
 
@@ -158,9 +158,11 @@ async def run_node(
             node_loop.wait_for_disk_threads()
 
 
-def _on_membership_change(node: Node, serving: Serving, fail: Callable[[BaseException], None]) -> None:
+def _on_membership_change(
+    config: ServerConfig, node: Node, serving: Serving, fail: Callable[[BaseException], None]
+) -> None:
     """Call `fail` if the new configuration requires this node to exit. Otherwise recompute whether the node serves."""
-    error = membership_error(node.configuration(), node.replica.status().acceptor_id)
+    error = membership_error(config, node.configuration(), node.replica.status().acceptor_id)
     if error is not None:
         fail(error)
     else:

@@ -612,7 +612,8 @@ def import_etcd_command(
     if summary.source_changed:
         click.echo("warning: etcd is being written to; to lose nothing, stop its clients and import again", err=True)
     keep_revision = "" if summary.source_changed else " --bump-revision 0"
-    click.echo(f"next, stop etcd and run for each node: kv-admin restore {backup} --data-dir DIR{keep_revision}")
+    click.echo("next, follow step 2 of docs/guides/migrate-from-etcd.md, which also keeps etcd from starting again")
+    click.echo(f"its restore command for each node is: kv-admin restore {backup} --data-dir DIR{keep_revision}")
 
 
 @cli.command("restore", epilog="\b\nExample:\n  kv-admin restore backup.db --data-dir restored/1")

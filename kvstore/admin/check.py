@@ -31,7 +31,7 @@ from kvstore.acceptor_log.opening import (
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, UnusableBackup, describe_kept_states, require_file
 from kvstore.admin.restore import read_cluster_id, restore
-from kvstore.api.auth.root_reset import RESET_FILE_NAME
+from kvstore.api.auth.root_reset import RESET_FILE_NAME, read_root_password_reset
 from kvstore.recovery.replica import advise_without_peers, describe_missing_data, knows_peers, try_read_log_metadata
 from kvstore.state.database.schema import check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
@@ -243,11 +243,18 @@ def check_state(
 def check_root_password_reset(data_dir: Path) -> list[CheckResult]:
     """Return a result that describes a pending reset of the root password, or no result if none is pending."""
     path = data_dir / RESET_FILE_NAME
+    try:
+        read_root_password_reset(path)
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError) as error:
+        detail = f"a reset cannot be applied: {error}; run kv-admin reset-root-password again, or delete {path}"
+        return [CheckResult(name="root password", ok=False, detail=detail)]
     detail = (
         "a reset is pending: the node's next start applies it, unless the password has changed since the reset was "
         f"requested; to cancel it, delete {path}"
     )
-    return [CheckResult(name="root password", ok=True, detail=detail)] if path.exists() else []
+    return [CheckResult(name="root password", ok=True, detail=detail)]
 
 
 def can_log_rebuild_state(data_dir: Path) -> bool:

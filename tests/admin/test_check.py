@@ -48,3 +48,6 @@ def test_pending_reset_of_the_root_password_is_shown(files: Path) -> None:
     before = rows()
     schedule_root_password_reset(files / "data", "new")
     assert rows() == before | {"root password": True}
+    reset = files / "data/reset-root-password"
+    reset.write_text(reset.read_text().partition(" ")[2])
+    assert rows() == before | {"root password": False}

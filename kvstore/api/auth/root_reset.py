@@ -54,13 +54,25 @@ def schedule_root_password_reset(data_dir: Path, password: str) -> None:
     temporary_path.replace(data_dir / RESET_FILE_NAME)
 
 
+def read_root_password_reset(path: Path) -> tuple[int, str]:
+    """Return the id of the password that a pending reset replaces, and the hash of the new password.
+
+    Raises:
+        OSError: If the file is missing or cannot be read.
+        ValueError: If the file is malformed.
+    """
+    number, _, password_hash = path.read_text().partition(" ")
+    if not number.isdecimal():
+        raise ValueError("the file does not say which password it replaces")
+    extract_parameters(password_hash)
+    return int(number), password_hash
+
+
 async def apply_root_password_reset(data_dir: Path, backend: Backend, audit: AuditLog) -> None:
     """Replicate the password hash that `schedule_root_password_reset` saved, if any. Retry until there is a quorum."""
     path = data_dir / RESET_FILE_NAME
     try:
-        number, _, password_hash = path.read_text().rpartition(" ")
-        password_id = int(number)
-        extract_parameters(password_hash)  # raises ValueError if the hash is malformed
+        password_id, password_hash = read_root_password_reset(path)
     except FileNotFoundError:
         return
     except (OSError, ValueError) as error:
@@ -91,7 +103,8 @@ async def _set_root_password(password_id: int, password_hash: str, backend: Back
         return
     if root.password_id == password_id:
         command = AuthCommand(reset_root_password=password_hash)
-        # Write as a login with the old password would. If the password changes first, the entry is then rejected.
+        # Use the old password's id as the principal, as if root had logged in with that password. If someone changes
+        # the password before this entry is applied, that principal is no longer valid, and the entry is rejected.
         await backend.write(Entry(auth=command, principal=password_id))
     elif root.password_hash != password_hash:  # if the hashes are equal, an earlier attempt has succeeded after all
         remedy = "if the password is still lost, run kv-admin reset-root-password again, and restart this node"

@@ -137,5 +137,6 @@ __all__ = [
     "UnknownOutcome",
 ]
 
-# A literal, not read from the package metadata, because two different distributions ship this package.
+# The version is written out instead of being read from the package metadata. Metadata is looked up by the name of a
+# distribution, and two different distributions ship this package.
 __version__ = "1.0.0"

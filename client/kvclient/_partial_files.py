@@ -43,8 +43,8 @@ class PartialFile:
 
     def publish(self) -> None:
         """Replace the target with the file, which the caller has flushed and synced."""
-        # Windows cannot rename an open file. On other systems the file stays open, because closing it would release its
-        # lock.
+        # Windows cannot rename an open file, so close the file there. On other systems, keep it open: closing it would
+        # release its lock, and another process could then delete it as abandoned before it is renamed.
         if sys.platform == "win32":
             self.file.close()
         self._path.replace(self._target)
@@ -60,7 +60,10 @@ def remove_abandoned(directory: Path, name_pattern: str) -> None:
 
 
 def _try_lock(descriptor: int) -> bool:
-    """Try to lock a file. Return False only if another process holds the lock, not if locking is unsupported."""
+    """Try to lock a file, and return False if another process holds the lock.
+
+    Return True in all other cases, even if the file could not be locked because locking is unsupported.
+    """
     if sys.platform != "win32":
         import fcntl  # noqa: PLC0415  # Windows lacks it
 

@@ -29,7 +29,10 @@ def cut_at_key_text(message: str) -> str:
 
 
 def is_surely_path(path: str | os.PathLike[str]) -> bool:
-    """Return whether `path` is clearly a file's path, and so safe to print, rather than a secret passed by mistake."""
+    """Return whether `path` is clearly the path of a file, and therefore safe to print.
+
+    Otherwise it may be a password or key that the user has passed in place of a path.
+    """
     text = os.fsdecode(path)
     # Strip the slash so that `/` does not count as an existing directory. Otherwise a random password that begins with
     # a slash would pass for a path.

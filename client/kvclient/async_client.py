@@ -661,7 +661,8 @@ class AsyncClient(Generic[V]):
             if expected is None or has_one_encoding(self._values):
                 return False
 
-            # The key may hold the expected value in another encoding, such as JSON with spaces.
+            # The server compared bytes, but the key may hold the expected value in another encoding, such as JSON with
+            # extra spaces. So read the key. If its decoded value matches, retry with the stored bytes.
             kv = await self._run(calls.get(key), remaining_s(deadline, monotonic()))
             if kv is None or not holds_value(self._values, kv, expected):
                 return False
@@ -820,8 +821,8 @@ class AsyncClient(Generic[V]):
 
         Raises:
             OutOfRange: If `moment` has been compacted or is in the future. The message says which revisions are
-                available. Also if a wrong clock has made the time ambiguous. The message then names the revisions to
-                choose from.
+                available. This error is also raised if the time is ambiguous because the cluster's clock was set back.
+                The message then gives the revisions to choose from.
             Unsupported: If `moment` is a time or a duration and the server is etcd, which does not record times.
         """
         history = self._history(b"", timeout, prefix=True)

@@ -81,7 +81,8 @@ def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], 
     """Return the endpoints and options in the environment. See `Client.from_env`."""
     context = choose_context(overrides.get("context"), option_name=_CONTEXT_ARGUMENT)
     overrides = overrides.copy()
-    # This function returns endpoints, and a client refuses to be given both endpoints and a context.
+    # Leave `context` out of the returned options. They are passed to a client together with the returned endpoints, and
+    # a client refuses to be given both endpoints and a context.
     overrides.pop("context", None)
     if context is not None:
         options = _parse(dict(os.environ), _TIMEOUT_VARIABLE, overrides)
@@ -134,7 +135,7 @@ def refuse_http_with(endpoints: str | Iterable[str], tls_variables: Sequence[str
 
 
 def warn_of_ignored_ca(endpoints: str | Iterable[str], options: ClientOptions) -> None:
-    """Warn if `KV_CACERT` is empty or misspelled, and the connection is less secure as a result."""
+    """Warn if `KV_CACERT` is empty or its name is misspelled, and the connection is less secure as a result."""
     variables = sorted(filter(_CA_VARIABLE.fullmatch, os.environ))
     if options.get("ca_cert") or not variables:
         return

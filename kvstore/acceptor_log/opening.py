@@ -177,8 +177,9 @@ def verify_log(rows: Iterable[LogRow], *, truncated_prefix: TruncatedPrefix, mar
         raise LogIntegrityError(
             "records were lost", in_mark=f"sequence {mark.sequence}", in_database=f"sequence {index.sequence}"
         )
-    # The record at which the mark ends has been truncated away, along with later records. In an intact log, truncation
-    # never goes beyond the mark that is on disk.
+    # If the loop above did not find the record that the mark refers to, truncation has deleted that record and at least
+    # one later record. That cannot happen in an intact log, because truncation never goes beyond the mark that is on
+    # disk.
     if hash_at_mark is None:
         raise LogIntegrityError(
             "the log begins after the mark",

@@ -49,11 +49,12 @@ _CHECKPOINT_LOCK_OFFSET = 121  # in the -shm file; see https://sqlite.org/walfor
 # How long to wait at startup for another program to release its lock on the database. While the node was down, another
 # program may have locked the database to recover or checkpoint the WAL.
 _OPEN_TIMEOUT_S = 10.0
-# The same wait once the database is open. It is not 0, because even a program that only reads can hold the write lock
-# for an instant.
+# How long to wait for another program's lock once the database is open. The wait is not 0, because even a program that
+# only reads can hold the write lock for an instant.
 _WRITE_TIMEOUT_MS = 100
 
-# The views `promises` and `accepts` are for people who inspect the database. The server does not read them.
+# The following SQL defines the views `promises` and `accepts`. They are for people who inspect the database, and the
+# server does not read them. `_BALLOT` is the column that shows a ballot in both views.
 _BALLOT: Final = f"round || '.' || (acceptor_id & {NODE_ID_MAX}) AS ballot"
 # The view `promises` has one row for each promise in the log. A promise applies to all slots, so the view has no `slot`
 # column. Instead, `next_slot` shows where the log ended when the promise was made.

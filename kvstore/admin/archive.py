@@ -57,7 +57,8 @@ MANIFEST: Final = "archive.json"
 RETENTION: Final = "retention.json"
 # An archiver that cannot read the cluster's log appends this to its id in the manifest's `owner` field.
 CUT_OFF_SUFFIX: Final = "/cut-off"
-# The times in file names come from several nodes. A difference of up to this much does not indicate a wrong clock.
+# The times in file names come from the clocks of several nodes, which never agree exactly. A time is taken as a sign of
+# a wrong clock only if it is off by this much or more.
 CLOCK_TOLERANCE_MS: Final = 60_000
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
@@ -69,7 +70,9 @@ class Manifest(NamedTuple):
 
     cluster_id: int = 0
     owner: str = ""  # the id of the archiver that writes the archive; empty after a clean exit
-    renewals: int = 0  # counts the rewrites, so that the manifest changes even while the cluster is idle
+    # The number of rewrites. It makes the manifest change even while the cluster is idle, which shows other archivers
+    # that the owner is alive.
+    renewals: int = 0
     # All slots below this one have been archived. If the segments end earlier, the newest segments have been lost.
     end: int = 0
     time_ms: int = 0  # the last time at which the archive was seen to hold the cluster's whole log
@@ -94,7 +97,10 @@ class Manifest(NamedTuple):
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether the owner has reported that it cannot read the log, so that another archiver may take over."""
+        """Whether the archiver that owns the archive has reported that it cannot read the cluster's log.
+
+        Another archiver may then take over the archive.
+        """
         return self.owner.endswith(CUT_OFF_SUFFIX)
 
     def write(self, location: Location) -> None:
@@ -185,7 +191,7 @@ def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResp
 
 
 def runs_of(page: LogReadResponse) -> tuple[Run, ...]:
-    """Return the timeline in a segment or in a node's response, as a sequence of *runs* of consecutive slots."""
+    """Return the timeline that a segment or a node's response holds. `kvstore.state.slots.timeline` explains runs."""
     return tuple(Run(run.first_slot, run.digest) for run in page.runs)
 
 
@@ -200,9 +206,9 @@ def check_base_name(location: Location, base: File, *, end: int, revision: int, 
 
 @dataclass(slots=True)
 class Span:
-    """A base and the segments that continue it without a gap.
+    """A base (a full backup) and the log segments that continue it without a gap.
 
-    The span can restore the times from `since_ms` to `until_ms`.
+    These files can restore the store to any time from `since_ms` to `until_ms`.
     """
 
     files: list[File]  # the first base, followed by the segments
@@ -217,7 +223,10 @@ class Span:
 
 
 class Planner:
-    """Works out which revisions and times an archive can restore, from its sorted file names alone."""
+    """Works out which revisions and times an archive can restore.
+
+    It reads no segments or bases. It uses only the manifest and the parsed file names in `files`, which must be sorted.
+    """
 
     def __init__(self, url: str, files: Sequence[File], manifest: Manifest) -> None:
         self._url = url
@@ -239,17 +248,21 @@ class Planner:
                 span.until_ms = max(span.until_ms, manifest.time_ms)
 
     def _follow(self, base: File, files: Sequence[File], written_end: int) -> Span:
-        """Return the span that begins at `base`. The archiver has written all slots below `written_end`."""
+        """Return the span that begins at `base`.
+
+        `written_end` is the first slot that the archiver has not written yet, according to the manifest. The span can
+        thus report a missing segment even if no later file reveals the gap.
+        """
         span = Span([base])
         end = base.end
         for file in files:
             if file.end <= end or file.kind == "base":
                 continue
             if file.first > end:
-                # The slots from `end` to `file.first` are not in the archive. A file of kind "start" marks where the
-                # archiver resumed copying after it had missed slots, so in that case no segment was ever written for
-                # them. If the archiver has also saved a base since it resumed, end the span without an error. Otherwise
-                # report a missing segment.
+                # The slots from `end` to `file.first` are not in the archive. Normally that means that a segment is
+                # missing, which is reported below. But a file of kind "start" marks where the archiver resumed copying
+                # after it had missed slots, so no segment was ever written for those slots. If the archiver has saved a
+                # base since it resumed, such a gap ends the span without an error.
                 if file.kind == "start" and file.end <= self.bases[-1].end:
                     return span
                 break
@@ -262,7 +275,11 @@ class Planner:
         return span
 
     def describe(self) -> str:
-        """Describe the spans for a message, or raise `AdminError` if the archive has no span."""
+        """Return a text for messages that lists the periods that the archive can restore, one for each `Span`.
+
+        Raises:
+            AdminError: If the archive can restore nothing, because it has no usable base.
+        """
         if not self.spans:
             raise AdminError(
                 f"{self._url} has no usable *.base file; is it an archive, and has the archiver saved a base yet?"
@@ -295,7 +312,10 @@ def _is_after(base: File, to: int | datetime | None) -> bool:
 
 
 def _files_needed(files: list[File], span: Span, to: int | datetime | None) -> list[File]:
-    """Return as many of `files` (a base and its segments) as are needed to reach `to`, or [] if they fall short."""
+    """Return the files that are needed to restore the revision or time `to`, or [] if `files` do not reach it.
+
+    `files` holds a base followed by its segments. If `to` is None, the latest state is wanted.
+    """
     if to is None:
         return [] if span.missing else files
     if isinstance(to, datetime):
@@ -319,10 +339,15 @@ def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]
 
 
 def _revision_before_clock_was_set_back(files: list[File], time_ms: int, *, now_ms: int) -> int | None:
-    """Detect from the segments' times that the clock passed `time_ms`, and was later set back to it or earlier.
+    """Detect whether the time `time_ms` occurred twice, because the cluster's clock was set back.
 
-    Return the last revision before the clock first passed `time_ms`, or None if the clock was not set back in this way.
-    Times after `now_ms` are ignored, because they come from a clock that was ahead.
+    That is the case if a segment with a time after `time_ms` is followed by a segment with a time at or before it. A
+    step back of less than `CLOCK_TOLERANCE_MS` does not count. Times after `now_ms` are ignored, because they come from
+    a clock that was ahead.
+
+    Returns:
+        The revision of the last segment before the clock first passed `time_ms`, or None if the time did not occur
+        twice.
     """
     segments = [file for file in files if file.kind != "base"]
     revision = None
@@ -390,7 +415,11 @@ class Archive:
         self._ignore_misleading_files(manifest)
 
     def _ignore_misleading_files(self, manifest: Manifest) -> None:
-        """Ignore the files that could mislead the planner: empty, from another history, or wrongly named."""
+        """Ignore the files that could mislead the planner.
+
+        These are empty files, files that the manifest lists as not being from the archived cluster's history, and
+        segments that have a suspicious name and fail verification.
+        """
         location = self._location
         segments = [file for file in self._files if file.kind != "base"]
         # The planner sees only file names, so a segment with a wrong name could mislead it. A segment's checksum covers
@@ -484,17 +513,20 @@ class Archive:
                 self._warn(str(error))
 
     def _plans_between_bases(self) -> Iterator[tuple[File, ...]]:
-        """Yield each base with its segments up to the next base, or to the end of its span."""
+        """Yield one restore plan for each base: the base, followed by the segments up to the next base.
+
+        The plan for the last base of a `Span` has all the remaining segments of that span.
+        """
         for span in self.planner().spans:
             for base, later in pairwise(span.bases):
                 yield tuple(file for file in span.files_from(base) if file.first <= later.end)
             yield tuple(span.files_from(span.bases[-1]))
 
     def _check_history(self, base: File, store: Store) -> None:
-        """Raise `UnusableBackup` if `base`, which is loaded in `store`, is from another history than the segments.
+        """Raise `UnusableBackup` if `base` and the archive's segments come from different histories.
 
-        The base's timeline is compared with the timeline of the nearest intact segment. Segments before the base are
-        tried first.
+        `store` holds the state of `base`. Its timeline is compared with the timeline of the last intact segment that
+        ends no later than `base`. If there is no such segment, the first intact segment that ends after `base` is used.
         """
         segments = (file for file in self._files if file.kind != "base")
         for file in sorted(segments, key=lambda file: (file.end > base.end, abs(file.end - base.end))):
@@ -546,11 +578,16 @@ class Archive:
             raise OutdatedData(location.describe(base.name)) from None
 
     def _refuse_ambiguous_time(self, time_ms: int, store: Store) -> None:
-        """Raise `AmbiguousTime` if `store`, which was restored as of `time_ms`, may hold later writes."""
+        """Raise `AmbiguousTime` if `store` may hold writes that were made after `time_ms`.
+
+        `store` has just been restored to the Unix time `time_ms`. If a clock was set back, that time can match several
+        revisions.
+        """
         now_ms = max(_unix_ms(datetime.now(UTC)), self._manifest.time_ms)
         earliest = finish(store.earliest_revision_in_steps(time_ms, now_ms=now_ms))
-        # The stamps in the store give the exact value of `earliest`, but a compaction may have discarded them. In that
-        # case, fall back on the times in the archive's file names.
+        # If the clock was set back, several revisions may have been current at `time_ms`, and `earliest` is the first
+        # of them. The store finds it exactly from the times of its changes, but a compaction may have discarded those
+        # times. In that case, fall back on the times in the archive's file names.
         if earliest is None or earliest < store.compacted_revision:
             earliest = _revision_before_clock_was_set_back(self._files, time_ms, now_ms=now_ms) or earliest
         if earliest is not None and earliest < store.revision:
@@ -610,9 +647,9 @@ class _Replay:
         self._progress = progress
         self._revision = None if isinstance(to, datetime) else to
         self._time_ms = _unix_ms(to) if isinstance(to, datetime) else inf
-        # If the time in a file's name is not after the target time, all of that file's slots were decided by the target
-        # time. `_earlier_end` is the end of the last such file. The slots below it are always replayed, even if a wrong
-        # clock gave their batches later timestamps.
+        # A file's name includes a time by which all of the file's slots had been decided. `_earlier_end` is the end of
+        # the last file whose time is not after the target time. The slots below `_earlier_end` are always replayed,
+        # even if a wrong clock gave their batches later timestamps.
         self._earlier_end = max((file.end for file in files if file.time_ms <= self._time_ms), default=0)
         self.suspect = self._base
 
@@ -623,8 +660,8 @@ class _Replay:
         for done, file in enumerate(self._segment_files, 1):
             self.suspect = file
             segment = next(segments)
-            # Until the replay has once matched a segment's state hash, blame a mismatch on the base, not on the
-            # segment.
+            # If the state hash turns out to be wrong, either the base or a segment may be the cause. Blame the base,
+            # unless an earlier segment's state hash has matched, which shows that the base is right.
             if not is_base_confirmed:
                 self.suspect = self._base
             epoch = self._apply_segment(store, file, segment, epoch)
@@ -692,7 +729,10 @@ def _find_auth_change(encoded: bytes) -> str | None:
 
 
 def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> int:
-    """Apply the next slot, stopping midway if `revision` is reached. Return the epoch of the newest configuration."""
+    """Apply the next slot, and return the epoch of the newest configuration.
+
+    If the store reaches `revision` in the middle of the slot, the rest of the slot is not applied.
+    """
     value = decode_value(encoded)
     batch = None
     # A configuration takes effect only if its epoch is higher than the current epoch. Otherwise it is applied as a
@@ -721,10 +761,12 @@ def _entries_up_to(batch: CommandBatch, store: Store, revision: int) -> Iterator
         if len(entry.put_batch.keys) > revision - store.revision:
             yield from takewhile(is_early, split_entry(entry))
         elif entry.update_leases.expire:
-            # An entry that expires several leases can create several revisions, and `revision` may be one of them. So
-            # pass the leases as an iterator that stops once the store reaches `revision`. Splitting the entry into one
-            # entry per lease would not work: applying an entry records its author, so more entries would give a
-            # different state hash.
+            # An entry that expires several leases can create several revisions, and the replay may have to stop at one
+            # of them. So replace the entry's list of leases by an iterator that stops once the store reaches
+            # `revision`.
+            #
+            # Splitting the entry into one entry per lease would change the state hash, because the store records the
+            # author of each entry that it applies.
             command = _StandIn(entry.update_leases, expire=takewhile(is_early, entry.update_leases.expire))
             yield cast("Entry", _StandIn(entry, update_leases=command))
         else:
@@ -732,7 +774,10 @@ def _entries_up_to(batch: CommandBatch, store: Store, revision: int) -> Iterator
 
 
 class _StandIn:
-    """A proxy for a protobuf message that overrides some fields. A repeated field may be overridden by an iterator."""
+    """A proxy that reads like the protobuf `message`, except for the given `fields`, which it overrides.
+
+    A repeated field may be overridden by an iterator.
+    """
 
     def __init__(self, message: object, **fields: object) -> None:
         self._message = message

@@ -74,8 +74,8 @@ from kvstore.system.threads import start_in_own_thread
 logger = logging.getLogger(__name__)
 
 _SEGMENT_BYTES: Final = 8 << 20  # pages are added to a segment until it has at least this size
-# Reading the log from this slot, which is beyond any log's end, returns no slots, but only the node's position, time
-# and timeline.
+# A slot number beyond the end of any log. A read from this slot returns no slots. It returns only the node's current
+# position in the log, its time and its timeline.
 _PRESENT: Final = 2**63
 _NEW_ARCHIVE_KEEP_S: Final = 48 * 3600.0
 _DENIALS: Final = (Unauthenticated, PermissionDenied)  # the errors that are not retried, because retrying cannot help
@@ -101,7 +101,10 @@ class _NoClaim(AdminError):
 
 
 class Report(NamedTuple):
-    """The result of a reconciliation. After a failure, the default `Report()` says that nothing can be restored."""
+    """The result of `Archiver.reconcile`: what the archive can restore, and which jobs are due.
+
+    If `reconcile` fails, it stores a `Report()` with the default values, which says that nothing can be restored.
+    """
 
     span: Span | None = None  # the newest unbroken chain of files that have been read back
     is_whole: bool = False  # whether `span` reaches the last slot that was copied
@@ -147,13 +150,14 @@ class Archiver(Collector):
     """Keeps an archive up to date, and provides its metrics.
 
     Args:
-        interval_s: Time between two segments.
-        base_interval_s: Time between two bases.
+        interval_s: Time between two segments (files with new slots of the log).
+        base_interval_s: Time between two bases (full backups).
         keep_s: The retention: how far back the archive must be able to restore. It is recorded in the archive. If None,
-            the retention that is already recorded applies, and a new archive gets 48 hours. If None and an existing
-            archive has no recorded retention, nothing is deleted.
-        drill_interval_s: Time between two drills. 0 disables drills.
-        takeover_s: How long the manifest must stay unchanged before its owner counts as dead.
+            a new archive gets 48 hours, and an existing archive keeps its recorded retention. Nothing is deleted from
+            an archive whose retention is neither given nor recorded.
+        drill_interval_s: Time between two drills (trial restores). 0 disables drills.
+        takeover_s: If another archiver owns the archive, how long the manifest must stay unchanged before that archiver
+            counts as dead.
         clock: Returns monotonic seconds, for waits and retries. Bases, pruning and drills are scheduled by the
             cluster's clock instead.
     """
@@ -241,7 +245,10 @@ class Archiver(Collector):
 
     def _run_until(self, stop: Event) -> None:
         def attempt(step: Callable[[], object]) -> object:
-            """Return the result of `step`. After a temporary failure, return True, so that the loop waits."""
+            """Run `step` and return its result, or return True after a temporary failure.
+
+            The loop below waits before its next iteration if the result for `claim_and_follow` is true.
+            """
             try:
                 result = step()
             except _DENIALS:
@@ -341,8 +348,11 @@ class Archiver(Collector):
     def _may_replace(self, stored: Manifest, *, term: int) -> bool:
         """Return whether this archiver may claim the archive without waiting.
 
-        It may if the archive has no other owner. It usually also may if the owner has reported that it is *cut off*,
-        which means that the owner cannot read the cluster's log. The exception is described below.
+        It may do so in two cases:
+
+        - No other archiver owns the archive.
+        - The owner has reported that it is *cut off*, which means that it cannot read the cluster's log. In a cluster
+          of one node, that node must also still be in the leadership term `term`.
         """
         if not stored.owner or self._is_owner(stored):
             return True
@@ -361,10 +371,11 @@ class Archiver(Collector):
     def _write_claim(self, stored: Manifest | None, *, cluster_id: int, renewals: int) -> None:
         """Record this archiver as the owner. Raise `AdminError` if another archiver wrote since `stored` was read."""
         with self._manifest_lock:
-            # An owner that cannot read the log (`is_cut_off`) is still running. It keeps rewriting the manifest until
-            # it sees this claim, and so may overwrite the claim. When replacing such an owner, advance the manifest's
-            # counter `renewals` by 1000. Any manifest that the old owner still writes has a lower count, which tells
-            # `_check_claim` to ignore it.
+            # The archiver that is being replaced may still be running, and have only lost access to the cluster's log
+            # (`is_cut_off`). It keeps rewriting the manifest until it sees this archiver's claim, and so may overwrite
+            # the claim. When replacing such an archiver, advance the manifest's counter `renewals` by 1000. Any
+            # manifest that the old archiver still writes then has a lower count, which tells `_check_claim` to ignore
+            # it.
             may_renew = stored is not None and stored.is_cut_off
             current = self._read_unchanged_manifest(stored, may_renew=may_renew)
             self._claimed_at_renewal = max(renewals, current.renewals if current else 0) + (1000 if may_renew else 1)
@@ -400,7 +411,11 @@ class Archiver(Collector):
             logger.info("the retention of %s is now %g hours", self._location.url, self._keep_s / 3600)
 
     def _upload(self, pending: Location) -> None:
-        """Upload, in order, the files that were written to `pending` while this archiver waited to take over."""
+        """Upload the files in `pending` to the archive, in order.
+
+        `pending` is a temporary directory, into which this archiver copied the log while it waited to take over the
+        archive from another archiver.
+        """
         for file in list_files(pending):
             self._renew()
             self._location.write(file.name, pending.read(file.name) or b"")
@@ -415,8 +430,8 @@ class Archiver(Collector):
     def _find_tip(self, manifest: Manifest) -> _Tip | None:
         """Return where the archived log ends, or None if no intact file shows that. Bases are not considered.
 
-        This method looks among the recent files before it lists the whole archive. Listing a large archive is slow, and
-        meanwhile the cluster could truncate the slots that must be copied next.
+        Listing a large archive is slow, and meanwhile the cluster could truncate the slots that must be copied next. So
+        this method first lists only the recent files, and lists the whole archive only if they give no answer.
         """
         recent_slots = {max(manifest.end - count, 0) for count in _RECENT_SLOTS}
         for first_slot in sorted(recent_slots | {0}, reverse=True):
@@ -455,10 +470,12 @@ class Archiver(Collector):
                 return
 
     def _read_unchanged_manifest(self, stored: Manifest | None, *, may_renew: bool = False) -> Manifest | None:
-        """Read the manifest again and return it. Raise `AdminError` if it has changed since `stored` was read.
+        """Read the manifest again and return it.
 
-        Two changes are allowed. The owner may have given up its claim. With `may_renew`, the owner may also have
-        rewritten the manifest with no change except to `renewals`.
+        Raises:
+            AdminError: If the manifest differs from `stored`, the copy that was read earlier. It is not an error if the
+                owner has only given up its claim. With `may_renew`, it is also not an error if only the `renewals`
+                counter has changed.
         """
         current = Manifest.read(self._location)
         if current == stored:
@@ -470,10 +487,13 @@ class Archiver(Collector):
         raise self._in_use(current or stored or Manifest())
 
     def _renew(self, **changes: Any) -> None:
-        """Write the manifest with `changes`, or raise `AdminError` if another archiver or cluster has the archive.
+        """Write the manifest with `changes`.
 
         If the stored manifest is not the one that this archiver last wrote, the storage may have lost a write, and may
         have lost other files too. In that case, schedule an immediate check of the archive (`reconcile`).
+
+        Raises:
+            AdminError: If another archiver has claimed the archive, or the archive belongs to another cluster.
         """
         with self._manifest_lock:
             if not self._has_claim:
@@ -492,8 +512,8 @@ class Archiver(Collector):
         if stored is not None:
             self._check_cluster(stored.cluster_id, self._manifest.cluster_id)
             # A previous archiver's write of the manifest can time out and still take effect later, after this
-            # archiver's claim. That write has a lower `renewals` than the claim, and does not mean that the claim is
-            # lost.
+            # archiver's claim. Such a late write does not mean that the claim is lost. It is recognized by `renewals`,
+            # the manifest's count of rewrites, which is lower than the count at the time of the claim.
             is_late_write = stored.renewals < self._claimed_at_renewal
             if not self._is_owner(stored) and not is_late_write:
                 self._has_claim = False
@@ -518,10 +538,11 @@ class Archiver(Collector):
             raise AdminError("the archiver is stopping")
 
     def _read_log(self, first_slot: int) -> LogReadResponse:
-        """Return a page of the log. Raise `AdminError` if the cluster's history lacks anything already archived."""
-        # Save `_tip` and `_manifest`, which say how far the log has been archived, before calling the cluster. The call
-        # is linearizable, so its response covers everything that was archived before the call. But another thread may
-        # archive more during the call, and the newer values could wrongly seem to be ahead of the cluster.
+        """Read a page of the cluster's log. Raise `AdminError` if the archive has slots that the cluster has lost."""
+        # The checks below compare the cluster's response with `_tip` and `_manifest`, which say how far the log has
+        # been archived. Read both fields before calling the cluster. The call is linearizable, so the response is at
+        # least as new as everything that was archived before the call. If the fields were read afterwards, another
+        # thread could have archived more meanwhile, and the archive would wrongly seem to be ahead of the cluster.
         tip = self._tip
         manifest = self._manifest
         page = self._client.maintenance.read_log(first_slot)
@@ -558,7 +579,11 @@ class Archiver(Collector):
         return is_current
 
     def _copy_log(self, write: Callable[[str, bytes], None]) -> _Tip:
-        """Write the slots after the tip as one segment, and return the new tip."""
+        """Copy the next slots of the cluster's log into one new segment, and return the new end of the archived log.
+
+        Write nothing if there are no new slots. If copying has not begun yet, or the next slots have been truncated on
+        all nodes, write a start file instead. It records that copying begins at the log's current end.
+        """
         if self._tip is None:
             return _write_start(self._read_log(_PRESENT), write)
 
@@ -646,7 +671,8 @@ class Archiver(Collector):
         foreign = " ".join(file.name for file in versions if file in verdicts and verdicts[file].is_foreign)
         if foreign != manifest.foreign:
             self._renew(foreign=foreign)
-        # A failure here is harmless. If the retention is not recorded, the next archiver merely deletes nothing.
+        # Record the retention (how far back the archive must be able to restore). A failure is harmless: an archiver
+        # that is given no retention, and finds none recorded, deletes no old files.
         with suppress(StorageRefused, _NoClaim):
             self._record_retention()  # records it again if someone has emptied the archive
 
@@ -760,10 +786,11 @@ class Archiver(Collector):
         """Return the newest base that is at least `keep_s` old, or None if there is none.
 
         A base's age is `now_ms` minus the base's time. But a forward jump of the cluster's clock would inflate that
-        age, and make bases expire early. So the base must also be old enough by a second, cautious estimate: the sum of
-        the intervals between consecutive bases, from this base to the newest. A clock jump inflates one of those
-        intervals. To cancel its effect, each interval is capped at `base_interval_s`, and the longest interval is left
-        out of the sum.
+        age, and make bases expire early.
+
+        So the base must also be old enough by a second, cautious estimate, which adds up the intervals between
+        consecutive bases, from this base to the newest. A clock jump inflates only one of those intervals. To cancel
+        the jump's effect, the estimate caps each interval at `base_interval_s`, and leaves out the longest interval.
         """
         if self._keep_s is None:
             return None
@@ -782,9 +809,10 @@ class Archiver(Collector):
     # Running the jobs
 
     def maintain(self) -> set[str]:
-        """Run the jobs that are due, reconcile after each job, and return the names of the jobs that failed.
+        """Run the jobs that are due, and return the names of the jobs that failed.
 
-        If a job stays due, it is repeated with exponential backoff, even if it seemed to succeed.
+        After each job, `reconcile` checks the archive again to find out which jobs are still due. A job that stays due
+        is repeated in later calls, with exponential backoff, even if it seemed to succeed.
         """
         failed = set()
         for name, job in self._jobs.items():
@@ -820,8 +848,8 @@ class Archiver(Collector):
         base = report.oldest_kept
         if base is None:
             return
-        # Before deleting anything, verify `base` again. It is the oldest base that will remain, so no other base will
-        # be able to restore the period between it and the next base.
+        # Before deleting anything, verify `base` again. It is the oldest base that will remain. Once the older bases
+        # are deleted, the period from `base` to the next base can be restored only from `base`.
         verdict = self._judge(self._read_log(_PRESENT), base, None)
         if verdict.problem:
             self._read_again([base])
@@ -883,7 +911,8 @@ def _encode(file: File, segment: LogReadResponse) -> bytes:
 
     As a side effect, shorten the timeline in `segment` to a single entry (a *run*).
     """
-    # A run is an entry of the timeline. The last run is enough to identify the history.
+    # The timeline consists of *runs*, which are series of consecutive slots with the same proposer. Each run's digest
+    # also covers all earlier runs, so the last run is enough to identify the history.
     run = last_run_below(runs_of(segment), file.end)
     segment.ClearField("runs")
     if run is not None:

@@ -60,7 +60,10 @@ class CheckResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BackupStatus(CheckResult):
-    """A summary of an intact backup. `hash` is the prefix of the state hash that `check_state` also reports."""
+    """A summary of an intact backup.
+
+    `hash` is the first 16 hexadecimal digits of the state hash. `check_state` reports a node's hash in the same form.
+    """
 
     revision: int
     keys: int
@@ -223,13 +226,15 @@ def check_state(
             counters = read_progress(connection)  # `applied_end` is the first log slot that has not been applied
     except (sqlite3.Error, UnicodeDecodeError, StateUnusable) as error:
         cause = error if isinstance(error, StateUnusable) else translate_open_error(error)
-        # A database that merely cannot be opened, for example on a read-only disk, may be intact.
+        # Advise a rebuild only if the state is corrupt or has the wrong format. A database that cannot be opened for
+        # another reason, such as a read-only disk, may be intact.
         needs_rebuild = isinstance(cause, StateCorrupt | StateFormatError)
         remedy = f"; {_advise_on_damage(data_dir)}" if needs_rebuild else ""
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
 
-    # An empty state is normal until a new node first commits its state, and is harmless as long as the log has every
-    # slot. It is an error only if the log has lost slots, or if the directory shows traces of earlier data.
+    # An empty state is not always an error. A new node's state is empty until its first commit, and a node can rebuild
+    # an empty state from a log that has every slot. So report an error only if the log has lost slots, or if the
+    # directory shows traces of earlier data.
     if counters.applied_end == 0 and (_has_log_lost_slots(data_dir) or _describe_refusal_to_found(data_dir)):
         detail = f"the state is empty; {_advise_on_loss(data_dir)}"
         return [integrity, CheckResult(name="state", ok=False, detail=detail)]

@@ -41,8 +41,8 @@ _QUOTA_FRACTION_MAX: Final = 0.8
 _VOLUME_FRACTION_MIN: Final = 0.9
 _EXPIRY_MIN_S: Final = 30 * 86400  # the remaining life of a certificate
 _CLOCK_OFFSET_MAX_S: Final = 1.0
-# How long a link between nodes may stay down before it is reported. A node can take up to half this time to abandon a
-# failed attempt to connect and begin the next attempt.
+# How long a link between nodes may stay down before it is reported. This leaves time to reconnect: a node can need up
+# to 4 s to abandon a failed connection attempt and begin the next attempt.
 _LINK_DOWN_MAX_S: Final = 8
 
 
@@ -208,9 +208,9 @@ def check_links(nodes: Sequence[NodeReport], *, examine_again: Callable[[], Sequ
 
 def _find_down_links(nodes: Sequence[NodeReport]) -> set[tuple[int, int]]:
     """Return (dialing node id, dialed node id) for each link that is down although both nodes are running."""
-    # Count a node as running only if it exports metrics about its peers. A starting node exports them from the time
-    # that it first dials its peers. Before that, it accepts no connections from peers, so it is normal for links to
-    # that node to be down.
+    # A node that is still starting accepts no connections from peers, so it is normal for links to that node to be
+    # down. It starts to export metrics about its peers when it first dials them. So count a node as running only if it
+    # exports those metrics.
     running = set()
     down = set()
     for node in nodes:

@@ -125,7 +125,10 @@ class LocalDirectory(FsspecDirectory):
         return path
 
     def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:  # noqa: ARG002
-        """Write a private `.part` file, sync it and rename it. fsspec's own writes are neither atomic nor durable."""
+        """Write the content to a private `.part` file, then sync that file and rename it to `name`.
+
+        This replaces fsspec's way of writing, which is neither atomic nor durable.
+        """
         path = Path(self._root, name)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with PartialFile(path) as part:

@@ -68,7 +68,11 @@ _PUT: Final = "INSERT OR REPLACE INTO pairs VALUES (?, ?, ?, ?, ?, ?)"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ImportSummary:
-    """The contents of a backup of etcd. `source_changed` is whether etcd's keys changed while the import ran."""
+    """A summary of the backup that an import from etcd has written.
+
+    Attributes:
+        source_changed: Whether etcd's keys changed while the import ran.
+    """
 
     revision: int
     keys: int
@@ -238,7 +242,10 @@ def _read_leases(source: Client, copy: sqlite3.Connection, progress: Progress) -
 def _build_state(
     state_db: Path, copy: sqlite3.Connection, leases: list[Lease], revision: int, progress: Progress
 ) -> int:
-    """Write `copy` and `leases` to the state database, verify it by reading it back, and return the key count."""
+    """Write the keys in `copy` and the `leases` to the state database, and return the number of keys.
+
+    The state is then verified by reading it back.
+    """
     key_count: int = copy.execute("SELECT count(*) FROM pairs").fetchone()[0]
 
     def pairs(stage: str) -> Iterator[rpc.KeyValue]:

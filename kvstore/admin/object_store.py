@@ -72,11 +72,12 @@ class Version(NamedTuple):
 class Location:
     """A directory, given as a path or as an fsspec URL such as `s3://bucket/prefix`.
 
-    A file appears only when it is complete and durable. A request to object storage that fails is repeated for
-    `PATIENCE_S`, and then methods raise `StorageUnavailable`.
+    A file that is being written appears in the directory only when it is complete and durable. If a request to object
+    storage fails with an error that may be temporary, the request is retried for `PATIENCE_S`. After that, the method
+    raises `StorageUnavailable`.
 
     Args:
-        warn: Called every few seconds while requests are being repeated.
+        warn: Called every few seconds while requests are being retried.
         progress: Called during listings and transfers of large files.
         is_private: If true and `url` is a local directory, create the directory if it is missing, and refuse it if
             another user created it or can change it. Both steps are repeated at each access, since the directory may
@@ -209,7 +210,10 @@ class Location:
 
     @contextmanager
     def _errors(self, name: str, *, copy: Path | None = None) -> Iterator[None]:
-        """Translate a storage library's errors about the file `name`. `copy` is the target of a download."""
+        """Convert a storage library's errors about the file `name` to `StorageRefused` or `StorageUnavailable`.
+
+        For a download, `copy` is the local file that is written. A full disk then raises `OSError` instead.
+        """
         try:
             self._check_directory()
             yield

@@ -92,7 +92,7 @@ class BackupIdentity(NamedTuple):
     cluster_id: int  # 0 if the backup does not record it
 
     def continues(self, older: "BackupIdentity") -> bool:
-        """Return whether `older` is known to hold the same state as this backup, or an earlier state of its history."""
+        """Return whether this backup is known to come from the same history as `older`, at the same or a later slot."""
         if self.cluster_id and older.cluster_id and self.cluster_id != older.cluster_id:
             return False
         end = older.progress.applied_end
@@ -263,8 +263,9 @@ def restore(
             )
 
             options = _bump_revision(store, bump_revision)
-            # Remove the data that belongs to the old cluster, such as its members.
-            # Nodes compare `origin` at bootstrap, to check that they restored the same backup with the same options.
+            # Remove the data that belongs to the old cluster, such as its members, and record `origin` in the state.
+            # When the restored nodes form a new cluster, they compare their `origin` values, to check that they all
+            # restored the same backup with the same options.
             prepare_for_restore(
                 connection, origin=f"{sha256_prefix} {options}", bump_revision_at_start=bump_revision is None
             )
@@ -363,7 +364,10 @@ def _bump_revision(store: Store, bump_revision: int | None) -> str:
 
 
 def write_backup(state_db: Path, backup: Path, *, cluster_id: int = 0) -> None:
-    """Verify a closed, temporary database and save it as the new file `backup` on the same file system, atomically.
+    """Verify the database `state_db`, and atomically save it as the new file `backup`.
+
+    `state_db` must be a temporary database that is not open. It must be on the same file system as `backup`, because
+    the backup is first written next to `state_db`, and then moved into place.
 
     Raises:
         AdminError: If `backup` exists.

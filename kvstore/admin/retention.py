@@ -35,10 +35,12 @@ def list_backups(directory: Path) -> list[Path]:
 def refuse_folder_of_backups(directory: Path) -> None:
     """Raise `AdminError` if `directory` holds backups and is not a node's data directory.
 
-    This catches a user who passes a folder of backups instead of one backup. The message lists the newest backup of
-    each history, for the user to choose from. Backups are ordered by their position in the log, since a clock can be
-    wrong. `kv-admin restore` does not choose the newest backup by itself, because all nodes must be restored from the
-    same file, and a newer backup could appear between the restores of two nodes.
+    This catches a user who passes a folder of backups instead of one backup. The message tells the user which backup is
+    the newest. That is decided by the backups' positions in the log, since a clock can be wrong. If the backups are
+    from different histories, such as different clusters, the message lists the newest backup of each history.
+
+    `kv-admin restore` does not choose the newest backup by itself. All nodes must be restored from the same file, and a
+    newer backup could appear between the restores of two nodes.
     """
     if holds_store(directory):
         return
@@ -85,7 +87,10 @@ def prepare_backup_path(directory: Path) -> Path:
 
 
 def add_cluster_to_name(saved: Path) -> Path:
-    """Add the cluster id to the name of a backup that was saved at `prepare_backup_path`, and return the new path."""
+    """Rename the backup `saved` so that its name includes the cluster id, and return the new path.
+
+    `saved` is a path that `prepare_backup_path` returned. A backup that records no cluster id keeps its name.
+    """
     cluster_id = read_cluster_id(saved)
     if not cluster_id:
         return saved

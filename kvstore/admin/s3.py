@@ -29,8 +29,9 @@ from kvstore.admin.file_systems import Retry, Transferred
 T = TypeVar("T")
 
 TIMEOUT_MIN_S = 5.0
-# After a request times out, the next request of similar size gets a longer timeout (see `_call`). This limit on the
-# recorded duration keeps the timeout from growing forever. It applies to size class 0, and doubles with each class.
+# A request's timeout is based on the recorded duration of the last request of similar size (see `_call`). Each request
+# that times out raises that duration, up to this limit. The limit is for requests below 200 kB. It doubles at 200 kB,
+# again at 400 kB, and so on.
 _TOOK_MAX_S: Final = 10.0
 # The timeout is `TIMEOUT_MIN_S` plus this many times the duration of the last request of similar size.
 _TIMEOUT_FACTOR: Final = 4

@@ -250,7 +250,11 @@ class ClientRequests:
         return await self._member_changes.wait(request_id, cancel=self.replica.membership.cancel)
 
     def _start_request(self, start: Callable[[], int]) -> int:
-        """Return the request id from `start`, or raise `TooManyRequests` if the replica is overloaded."""
+        """Call `start` to queue a request in the replica, wake the loop, and return the request's id.
+
+        Raises:
+            TooManyRequests: If the replica is overloaded.
+        """
         try:
             request_id = start()
         except Overloaded:

@@ -88,8 +88,9 @@ class ClusterService(Service):
         if request.linearizable:
             await self._waits.wait_for_read_index(context)
         elif self._may_lack_names():
-            # Even a serializable listing must show the name of every member that has reported that it is ready. A name
-            # is missing here, perhaps only because this node is lagging. So try briefly to catch up.
+            # A member's name is missing from the local state, perhaps only because this node is lagging. Even a
+            # serializable listing must show the name of every member that has reported that it is ready, so try briefly
+            # to catch up.
             with suppress(ApiError):
                 timeout_s = min(context.timeout_s / 2, _CATCH_UP_TIMEOUT_S)
                 await self._waits.wait_for_read_index(replace(context, timeout_s=timeout_s))

@@ -156,9 +156,10 @@ class WaitQueues(Service):
         self._kv_without_timeout = KvService.create(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
-        """The (key, create revision, version) of each key that is now being deleted because its call has failed.
+        """The (key, create revision, version) of each waiter's key that is being deleted because its call has failed.
 
-        A key is listed only if no earlier call can be holding the lock through it (see `_is_sole_user`).
+        Calls for the same lock with the same lease share one key. A key is listed here only if all earlier calls that
+        wrote it are known to have failed too, so that none of them can be holding the lock (see `_is_sole_user`).
         """
         self._blocked: dict[asyncio.Timeout, tuple[int, bytes]] = {}
         """The principal and key of each waiting call, by the call's `asyncio.Timeout`.

@@ -58,7 +58,8 @@ class HistoryService(Service):
         """Return the revision that was current at a time, and the period that the retained history covers.
 
         `request.time_ms` is a Unix time or, with `is_relative`, an offset from now. For a time in the future, the
-        response has no revision. A time that a wrong clock has made ambiguous is refused.
+        response has no revision. If the cluster's clock was once set back, the same time can match several revisions. A
+        request for such a time is refused.
         """
         await self._waits.wait_for_read_index(context)
         return await self._pacer.run(lambda: self._find_revision(request), context.account)

@@ -234,8 +234,8 @@ def _encode_empty_range(fields: HeaderFields, revision: int) -> bytes:
 class _MergedGets(Gets):
     """The plain range requests of a group, which go through the pipeline as one `Gets`.
 
-    Concatenating protobuf encodings merges their fields. So each response is joined from three parts that are already
-    encoded: the header, the key-value record and the count.
+    Each response is built by concatenating three parts that are already encoded: the header, the key-value record and
+    the count. This works because protobuf reads concatenated encodings as one message with the fields of all parts.
     """
 
     as_records = True

@@ -291,7 +291,11 @@ class _RenewalStream:
         self._changed.clear()
 
     def take_answers(self) -> list[tuple[int, int]]:
-        """Remove and return the id and TTL of each lease whose response is due."""
+        """Remove the finished renewals that can be answered now, and return the lease id and TTL of each.
+
+        Renewals are normally answered in order of arrival. From the time `_overtake_at` on, a finished renewal no
+        longer waits for earlier renewals that are unfinished.
+        """
         now = self._loop.time()
         if now >= self._overtake_at:
             numbers = sorted(self._ttls_s)
@@ -329,9 +333,9 @@ class _RenewalStream:
         lease_ids = [self._pending[number] for number in numbers]
         self._detector.on_started(self._loop.time())
         # An urgent renewal does not wait to share a slot with other renewals. That matters to a client that renews its
-        # leases one after another, because the waits would add up. `_detector` recognizes such a client only within one
-        # connection. It misses a client that sends each renewal on a new stream to a different node. To cover that
-        # case, the first renewal of a stream is always urgent.
+        # leases one after another, because the waits would add up. `_detector` recognizes such a client, but only if it
+        # keeps using one connection. A client may instead send each renewal on a new stream to a different node. To
+        # cover that case, the first renewal of a stream is always urgent.
         is_urgent = numbers[0] == 0 or self._detector.is_loop
         try:
             renewing = asyncio.ensure_future(self._backend.keep_alive(lease_ids, is_urgent=is_urgent))

@@ -204,7 +204,11 @@ class MaintenanceService(Service):
     async def snapshot(
         self, _requests: AsyncIterator[SnapshotRequest], context: Context
     ) -> AsyncIterator[SnapshotResponse]:
-        """Stream a backup whose revision is at least the revision in the header. `remaining_bytes` is an estimate."""
+        """Stream a backup in chunks.
+
+        The backup contains at least the revision that the responses' headers report, and may contain later revisions.
+        The `remaining_bytes` field of the responses is only an estimate.
+        """
         await self._catch_up_for_backup(context)
         await context.account.wait_until(context.account.can_build_large_response)
 

@@ -19,7 +19,8 @@ from kvstore.state.errors import RequestRejected
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, WORK_PER_ITERATION, Resumable
 
 _SMALL_READ_UNITS: Final = (64 << 10) // BYTES_PER_WORK_UNIT  # a read up to this size is never restarted
-# The *allowance*: the memory that one caller's unfinished reads may use together, in work units.
+# The *allowance*: the memory that one caller's unfinished reads may use together. It is 64 MiB, converted to work units
+# because this module estimates a read's memory from the work that the read has done.
 _READ_MEMORY_UNITS_MAX: Final = (64 << 20) // BYTES_PER_WORK_UNIT
 _ALLOWANCE_DIVISOR: Final = 8  # the allowance is also limited to 1/8 of the node's memory limit
 

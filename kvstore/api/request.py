@@ -1,7 +1,7 @@
 """The types of a read or a write on its way through `kvstore.api.pipeline`.
 
-A transport decodes a `Request`. Validating or measuring the request wraps it in a new type, which the later steps
-require. So neither step can be skipped:
+A transport decodes a `Request`. Validation wraps the request in a new type, and so does the measuring of a write. The
+later steps accept only the new type, so neither validation nor measuring can be skipped:
 
     Request -> ValidWrite -> MeasuredWrite
     Request -> ValidRead
@@ -76,7 +76,10 @@ class Request(ABC, Generic[MessageT_co]):
         return entry
 
     def split(self) -> Sequence[Self]:
-        """Replace a put batch with its puts, so that each can have its own outcome. Other requests stay whole."""
+        """Split a put batch into one request per put, so that each put can have its own outcome.
+
+        The returned requests replace the batch. For any other request, the result contains only the request itself.
+        """
         return (self,)
 
     def withhold_command(self) -> None:

@@ -137,8 +137,8 @@ class Deadlines:
     then need about 10 % more CPU time. With the shared timer, a call may time out up to `DEADLINE_CHECK_S` late.
 
     While a call is near its deadline, the timer fires every `DEADLINE_CHECK_S`. At other times, it sleeps until some
-    call gets near its deadline. It must not fire at that short interval whenever a call is waiting, because on a node
-    with many idle clients, some lease renewal is always waiting.
+    call gets near its deadline. It would be simpler to fire at the short interval while any call is waiting. But on a
+    node with many idle clients, some lease renewal is always waiting, so the timer would never sleep for longer.
 
     Args:
         timeout_s: The server's own timeout. It is suspended while the node is busy, and for `_BUSY_GRACE_S` afterwards.

@@ -243,7 +243,8 @@ class Account(_Branch):
             self._memory.awaited_since.pop(self, None)
             self.is_closed = True
             self.held_bytes = 0
-            # The old callback refers to the connection, and that reference cycle would keep the connection alive.
+            # Drop the callback. It refers to the connection, which refers to this account, and that reference cycle
+            # would keep the connection alive.
             self.on_cut_off = lambda _reason: None
 
     def move_to(self, group: Group) -> None:
@@ -738,7 +739,8 @@ class Scheduler:
     def shared_account(self, group: Group) -> Account:
         """Return the group's account for work that serves several connections at once.
 
-        Its slices wait for their turns like any others, but no memory is counted against it.
+        The account's slices wait for their turns, just as a connection's slices do. But no memory is counted against
+        the account.
         """
         if group.shared is None:
             group.shared = Account(self, "", lambda _reason: None)

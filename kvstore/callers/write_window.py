@@ -183,7 +183,11 @@ class WriteWindow:
             self._reserved.pop(caller, None)
 
     def charge(self, apply_s: float) -> None:
-        """Divide `apply_s`, time that the node spent applying commands, among the writes in flight."""
+        """Record that the node has spent `apply_s` seconds applying commands.
+
+        The time is divided among the writes in flight, in proportion to their write units. Each write's account is
+        charged when the write leaves the window.
+        """
         self._apply_s += apply_s
         if self._units:
             self._unit_s += apply_s / self._units

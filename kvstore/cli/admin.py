@@ -330,7 +330,8 @@ def dump_log(*, directory: Path, from_slot: int | None, to_slot: int | None, out
     """
     if from_slot is not None and to_slot is not None and to_slot <= from_slot:
         raise click.UsageError(f"--to is exclusive, so this range is empty; for one slot, pass --to {from_slot + 1}")
-    # Verification yields the log's metadata or an error. An error is raised only after the records are printed.
+    # If the log fails verification, `copy_and_verify_log` yields the error instead of raising it. The error is raised
+    # below, so that the records of a damaged log are still printed.
     with copy_and_verify_log(directory) as (log, metadata_or_error):
         for record in dump_records(log, from_slot=from_slot, to_slot=to_slot):
             if output == "json":

@@ -231,8 +231,10 @@ class _InitialCluster:
         """Return this node's id in a new cluster. Members are numbered from 1 in the order of their names."""
         has_default_address = f"http://{self._advertised}" == _PEER_URL
         is_restored = is_newly_restored(directory)
-        # A running etcd needs no --initial-* flags, so after a migration, --listen-peer-urls may be the only sign of
-        # other members. On an empty directory, that flag means nothing: tools set it to give a throwaway etcd a port.
+        # An etcd member that already has data needs no --initial-* flags. So when such a member is migrated by
+        # restoring a backup, a custom --listen-peer-urls may be the only sign that its cluster has other members. If
+        # the directory is empty instead, that flag is no such sign, because tools also set it just to choose a port for
+        # a temporary single etcd.
         has_telling_listener = is_restored and self._listen_urls != _PEER_URL
         if not self._are_members_given and (has_telling_listener or not has_default_address):
             # The custom peer URL suggests a cluster of several members. Without --initial-cluster, each of them would
@@ -513,8 +515,8 @@ def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str,
     """Read the settings from `--config-file`, which replaces all flags and environment variables.
 
     Returns:
-        The command's parameters, the reason for ignoring each setting that is ignored, and the names of the settings
-        that are blank in the file.
+        Three values: the command's parameters, a mapping from each ignored setting to the reason why it is ignored, and
+        the names of the settings that are blank in the file.
     """
     path = Path(context.params["config_file"])
     ignored = {

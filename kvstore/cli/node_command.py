@@ -168,8 +168,8 @@ def _describe_source(error: click.ClickException) -> str:
 
 
 def _exit_with_error(name: str, problem: str, source: str = "") -> NoReturn:
-    # Leave `source`, the variable or file that supplied the bad setting, out of a JSON error. JSON is requested by a
-    # parent program that has generated the settings, so its user has never seen that variable or file.
+    # `source` says which variable or file supplied the bad setting. A JSON error omits it. Such an error goes to
+    # `kvstore.open`, which has generated the node's settings, so the user has never seen that variable or file.
     is_json = JSON_START_ERROR_VARIABLE in os.environ
     click.echo(encode_start_error(problem) if is_json else f"{name}: {problem}{source}", err=True)
     sys.exit(_EXIT_CANNOT_START)

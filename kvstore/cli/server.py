@@ -58,7 +58,8 @@ _OTHER_VARIABLES: Final = {
     *("KV_EVENT", "KV_EVENT_KEY", "KV_EVENT_REVISION", "KV_FENCING_TOKEN", "KV_LOCK_KEY", "KV_MEMBER_ID"),
     *("KV_CONTEXT", "KV_CLUSTER_DATA_DIR", failpoints.FAILPOINTS_ENV_VAR, JSON_START_ERROR_VARIABLE),
 }
-# Matches the variables, as NAME=VALUE, that Kubernetes sets for a Service named kv or kv-something.
+# Kubernetes sets environment variables for each Service, and they start with KV_ if the Service is named kv or
+# kv-something. This pattern recognizes such a variable in the form NAME=VALUE.
 _SERVICE_VARIABLE: Final = re.compile(
     r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_\d+_(TCP|UDP|SCTP)|PORT=(tcp|udp|sctp)://)"
 )
@@ -285,7 +286,7 @@ def _run(config: ServerConfig) -> None:
     try:
         run_node(serve(config))
     except ReplacementNeeded as error:
-        # Suggest --replace, unless the flags already allow this node to replace the member with its id.
+        # Suggest --replace, unless the flags already allow a replacement.
         if config.replace or config.auto_join:
             raise
         data_dir_flag = {} if config.data_dir.is_absolute() else {"data_dir": str(config.data_dir.absolute())}

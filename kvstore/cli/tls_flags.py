@@ -123,9 +123,9 @@ class TlsFlags:
         client = replace(
             client,
             require_certificate=self.client_cert_auth is not False or bool(client.allowed_hostnames),
-            # Check that the trusted CA signed this node's own certificate, but only if both files come from
-            # --certs-dir. If another flag gives either file, different CAs may sign the node's and the clients'
-            # certificates.
+            # If this node's certificate and the CA file both come from --certs-dir, check that this CA signed the
+            # certificate. Skip the check if --cert-file or --trusted-ca-file is given. The trusted CA may then be meant
+            # only for the clients' certificates, while another CA has signed the node's certificate.
             verify_own_certificate=not (self.cert_file or self.trusted_ca_file),
         )
         return client, peer

@@ -4,10 +4,10 @@ The node publishes a table in shared memory (`kvstore.server.embedding.row_table
 long as clients may use it. Each key has a *cell* in the table, which holds the id of the key's newest row in
 `state.db`.
 
-A client caches *entries*. An entry is a key-value *pair*, read from `state.db` or from the node, together with the
-value that the key's cell had before the pair was read. A local read collects the entries of its keys, tests whether the
-node still holds the table's lock, and then reads the cells again. If the lock is held and no cell has changed, the read
-returns the pairs. Otherwise it asks the node.
+A client caches *entries*. An entry holds a key-value *pair*, which was read from `state.db` or from the node. It also
+holds the *saved row id*, which is the value that the key's cell had before the pair was read. A local read collects the
+entries of its keys, tests whether the node still holds the table's lock, and then reads the cells again. If the lock is
+held and every cell still holds the saved row id, the read returns the pairs. Otherwise it asks the node.
 
 Why this is linearizable
 ------------------------
@@ -21,26 +21,31 @@ a local read to take effect when it tests the lock.
    once its lock was released. The node also releases the lock when it stops serving, and before it acknowledges that
    authentication is on.
 2. *The node changes a key's cell before a write of the key takes effect,* and a cell never returns to an earlier value.
-3. *An entry's pair has taken effect, and is at least as new as the row in its cell.* A pair that was read from
-   `state.db` has taken effect because the file holds only whole transactions. For a pair that came from the node, the
-   client read the cell first. So the slot that wrote the cell's row was decided before the node was asked, and the
-   node's linearizable answer includes that write. An empty cell means that the key has no row.
+3. *A cached pair comes from a write that has taken effect, and is at least as new as the row with the saved row id.* If
+   the pair was read from `state.db`, its write has taken effect because the file holds only whole transactions. If the
+   pair came from the node, the client saved the row id before it asked the node. So the write of that row was already
+   decided, and the node's linearizable answer includes that write. An empty cell means that the key has no row.
 
-By (3), the pairs had taken effect before the lock was tested. The cells were unchanged after the test, so by (1) and
-(2), no later write of these keys had taken effect. All the pairs were therefore current at the time of the test, which
-also rules out seeing half a transaction. A write that has not returned yet is concurrent with the read, even if the
-same client made it, so the read need not see it. That is equally true of a read through the node.
+By (3), the writes that produced the pairs had taken effect before the lock was tested. The cells were unchanged after
+the test, so by (1) and (2), no later write of these keys had taken effect. All the pairs were therefore current at the
+time of the test, which also rules out seeing half a transaction. A write that has not returned yet is concurrent with
+the read, even if the same client made it, so the read need not see it. That is equally true of a read through the node.
 
 The argument does not rely on clocks. The table does have a deadline, which a working node keeps extending. But when the
 deadline passes, the only effect is that reads go to the node. The deadline exists because a frozen node expires no
 leases, and clients must not go on seeing the keys of leases that should have expired. If the node dies, its lock is
 released, so local reads stop until `EmbeddedNode` has restarted the node.
 
-Memory order: cells are aligned words, which a 64-bit process loads and stores atomically. CPython releases and retakes
-the GIL around a system call, which orders the memory accesses before and after the call, on ARM too. The node stores
-the cells before the system call that reveals a new table or a write (in a response, an event or the file). The reader's
-test of the lock is also a system call. It comes after the reader has learned of the write, and before the reader
-compares the cells.
+Memory order
+------------
+A reader that has learned of a write must also see the cells that the write changed. Cells are aligned words, which a
+64-bit process loads and stores atomically. CPython releases and retakes the GIL around a system call, which orders the
+memory accesses before and after the call, on ARM too. Both sides make a system call at the right point:
+
+- The node first stores the cells. Only then does it make the system call that reveals a new table or a write (in a
+  response, an event or the file).
+- The reader tests the lock, which is a system call, and only then compares the cells. So it sees the cells of every
+  write that it had learned of before the test.
 
 Why reading `state.db` is safe
 ------------------------------
@@ -124,9 +129,10 @@ class _Rows:
         self._end = 0
 
     def read(self, row: int, *, checkpointed_end: int) -> KeyValue | None:
-        """Return the row with id `row` as a key-value pair, or None if the row is missing or damaged.
+        """Return the row with id `row` as a key-value pair.
 
-        A tombstone, which records a deletion, is returned with version 0.
+        Return None if the row is missing or damaged, or is not yet checkpointed into the main file
+        (`row >= checkpointed_end`). A tombstone, which records a deletion, is returned with version 0.
         """
         if row >= checkpointed_end:
             return None
@@ -307,7 +313,7 @@ class EmbeddedReads:
     def _search(self) -> _Cache | None:
         """Look for the node's shared table. Return an empty cache for it, or None if it is not found.
 
-        After a failed search, return None without searching for the next `_SEARCH_INTERVAL_S`.
+        If the previous search failed less than `_SEARCH_INTERVAL_S` ago, return None without searching.
         """
         if monotonic_clock() < self._search_at:
             return None

@@ -69,10 +69,11 @@ _POLL_INTERVAL_S: Final = 0.1
 _RESTART_DELAY_MAX_S: Final = 5.0
 _LOG_BYTES_MAX: Final = 10 << 20  # a larger log is renamed at the next start
 _SOCKET_PATH_BYTES_MAX: Final = 100  # the limit is 108 on Linux and 104 on macOS
-# A socket goes here if its path in the data directory would be too long. $TMPDIR is not used, as it may be long too.
+# The start of the path of a fallback directory for the node's Unix socket. That directory is used if the socket's path
+# in the data directory would be too long. $TMPDIR is not used, because it may be long too.
 _SOCKETS_PREFIX: Final = "/tmp/kvstore-"  # noqa: S108  # checked by `_try_to_make_private`
 _KEPT_SETTINGS: Final = "settings.toml"
-# This name is repeated here because importing it from `acceptor_log` would slow down every `open`.
+# A copy of `RESTORE_MARKER` in `kvstore.acceptor_log.directory`. Importing that module would slow down every `open`.
 _RESTORE_MARKER: Final = "state-from-backup"
 _RELEASE_PREFIX: Final = "# release "
 # The store counts as deleted once none of these files exists.
@@ -87,17 +88,17 @@ _EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|init|reserve|audit\.log")
 
 # The `EmbeddedNode` objects in this process that have been opened and not yet released.
 _nodes: set["EmbeddedNode"] = set()
-# This thread lock is held during any code that keeps a lock file open only briefly. A fork hook acquires the thread
-# lock too, so the process cannot fork while such a file is open. Otherwise the child could inherit the file descriptor,
-# and keep the file locked.
+# Prevents a fork while a lock file is briefly open. The child would inherit the file descriptor, and keep the file
+# locked. Code that opens a lock file only briefly holds this thread lock until it has closed the file. A fork hook
+# acquires the thread lock too, so a fork waits until then.
 _fork_lock = threading.RLock()
 
 
 class EmbeddedNode:
     """A handle on the node of a directory. Each call of `kvstore.open` creates one handle, a *user* of the node.
 
-    Entering the context starts or replaces the node if necessary. Then call `wait_started`, and finally `close`. Call
-    `__exit__` only if opening fails, because `__exit__` undoes the start.
+    `__enter__` starts or replaces the node if necessary. After that, call `wait_started`, and finally `close`. Do not
+    use the handle in a plain `with` block: `__exit__` undoes the start, so it must be called only if opening fails.
     """
 
     def __init__(self, path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
@@ -214,7 +215,11 @@ class EmbeddedNode:
         self._start_supervising()
 
     def check_connection(self, sock: socket.socket) -> None:
-        """Raise `OSError` unless the node behind `sock` runs under this Unix account and the store is still open."""
+        """Check a client's new connection to the node.
+
+        Raise `OSError` if the node behind `sock` runs under another Unix account, or if the store has been closed,
+        deleted or moved.
+        """
         _check_peer(sock)
         if self._is_released or self._is_deleted():
             raise OSError(f"the store in {self._directory} was deleted or moved while it was open")
@@ -359,7 +364,10 @@ class EmbeddedNode:
         return self._try_to_lock()
 
     def _try_to_lock(self) -> bool:
-        """Lock the current `owners.lock`, replacing this object's earlier lock. Return whether that succeeded."""
+        """Lock the file that is now at the path `owners.lock`, and return whether that succeeded.
+
+        On success, any lock that this object took earlier is released.
+        """
         with ExitStack() as on_failure:
             try:
                 fd = hold_directory(self._directory, blocking=False)

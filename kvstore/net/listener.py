@@ -51,8 +51,9 @@ _TLS_FIRST_BYTE: Final = b"\x16"  # the type of a handshake record
 CONNECTION_BYTES: Final = 24 << 10
 """Approximate memory of an idle connection."""
 _TLS_BYTES: Final = 40 << 10  # the additional memory of a connection with TLS
-# At the connection limit, connections that have not logged in are evicted first if they take more than 1/8 of the
-# limit. With a limit of 800, that is more than 100 such connections.
+# At the connection limit, a new connection evicts an existing one. Connections that have not logged in are evicted
+# first if their number exceeds the limit divided by this constant. With a limit of 800, that is more than 100 such
+# connections.
 _ANONYMOUS_DIVISOR: Final = 8
 _ACCEPT_RETRY_S: Final = 0.1
 _ACCEPT_BATCH: Final = 8
@@ -357,9 +358,9 @@ class Listener:
                 anonymous_connection = self._by_account[self._pool.pick_victim()]
                 # An anonymous connection counts as idle since it was accepted, even if it has a call open.
                 candidates = {anonymous_connection: anonymous_connection.accepted_at}
-                # The candidate can be evicted as soon as it is `_EVICTABLE_AFTER_IDLE_S` old. So the new connection
-                # should wait for that, and never be refused. An infinite arrival time disables the limit on its wait
-                # below.
+                # This candidate is certain to become evictable, once it is `_EVICTABLE_AFTER_IDLE_S` old. So the new
+                # connection should keep waiting instead of being refused. The loop refuses a connection that has waited
+                # too long since `arrived_at`, and infinity turns that check off.
                 arrived_at = math.inf
             else:
                 candidates = _sample_idle(self._connections) or self._connection_of_hoarder(for_host=host)

@@ -15,13 +15,14 @@ _PATIENCE_S: Final = 0.25
 
 
 def look_up(host: str) -> list[str]:
-    """Return a host's IP addresses. IPv4 comes first, because a node binds IPv4 if its name has both kinds.
+    """Return a host's IP addresses, with the IPv4 addresses first.
 
-    This blocks for as long as the name server takes.
+    They come first because a node whose name has both IPv4 and IPv6 addresses listens on IPv4. This function blocks for
+    as long as the name server takes.
 
     Raises:
         OSError: If the name does not resolve.
-        UnicodeError: If it has an empty or overlong label.
+        UnicodeError: If the name has an empty or overlong label.
     """
     records = socket.getaddrinfo(host.strip("[]"), 0, type=socket.SOCK_STREAM)
     ipv4 = [address for family, *_, address in records if family == socket.AF_INET]

@@ -184,7 +184,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._protocol.connection_made(self)
 
     def get_buffer(self, _size_hint: int) -> memoryview:
-        """Return the buffer for one read. When memory is short, limit it to a connection's share of the free memory."""
+        """Return the buffer for one read. It is smaller if the caller has not logged in, or if memory is short."""
         account = self.account
         # Keep the reads small if the caller has not logged in. TLS decrypts all data of one read without pausing, and
         # that takes long if the data consists of many tiny TLS records.
@@ -199,7 +199,7 @@ class ScheduledTransport(asyncio.Transport, asyncio.BufferedProtocol):
         return _read_buffer.view
 
     def buffer_updated(self, size: int) -> None:
-        """Hand the input on now if it is the caller's turn, and otherwise later."""
+        """Pass the received bytes to the protocol above, now if it is the caller's turn, and otherwise later."""
         account = self.account
         scheduler = account.scheduler
         data = bytes(_read_buffer.view[:size])

@@ -58,10 +58,9 @@ class Acceptor:
             Whether the ballot was promised.
         """
         if message.ballot < self.promised:
-            # Safety would allow sending this Nack at once, but it waits for the disk so that it cannot overtake a
-            # Prepare. This node may be a candidate itself, with a Prepare that is still waiting for the disk. If the
-            # Nack arrived before that Prepare, the rejected node would campaign again, and the two candidates would
-            # keep preempting each other.
+            # It would be safe to send this Nack at once. But this node may be a candidate itself, with a Prepare that
+            # is still waiting for the disk. If the Nack overtook that Prepare, the rejected node would campaign again,
+            # and the two candidates would keep preempting each other. So the Nack waits for the disk too.
             self._outbox.send_when_durable(sender, Nack(self.promised))
             return False
         self._promise(message.ballot)

@@ -109,7 +109,6 @@ class CatchUpScheduler:
 
         This is used when no slots are known to be missing.
         """
-        # A non-voter that hears from no leader polls its peers to find out whether it has been promoted.
         self._rotate_source(peers)
         return self._source
 

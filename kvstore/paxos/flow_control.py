@@ -69,8 +69,9 @@ class AcceptFlow:
 
     def __init__(self, config: PaxosConfig) -> None:
         self._window = Window(config, bytes_max=_ACCEPT_WINDOW_BYTES_MAX)
-        # Running totals of the bytes in Accepts: all that were sent, those that were sent before the latest heartbeat,
-        # and those that are known to have left the link.
+        # Three running totals of the bytes in Accepts. `_sent_bytes` counts all Accepts that were sent. `_marked_bytes`
+        # counts the Accepts that were sent before the latest heartbeat. `_delivered_bytes` counts the Accepts that are
+        # known to be no longer in flight.
         self._sent_bytes = 0
         self._marked_bytes = 0
         self._delivered_bytes = 0

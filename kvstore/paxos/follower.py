@@ -144,7 +144,8 @@ class Follower:
     def on_pre_vote_reply(self, sender: AcceptorId, message: PreVoteReply, now: float) -> None:
         """Count a reply to this node's pre-vote, and campaign once a quorum has granted the pre-vote."""
         self._election.observe_ballot(message.promised)
-        # The time until a quorum has replied is a round-trip sample for the adaptive timeouts.
+        # Measure how long a quorum takes to reply to the pre-vote. The adaptive timeouts use that time as a sample of
+        # the round-trip time.
         responders = self._timeouts.on_pre_vote_reply(message.pre_vote_id, sender)
         if self._learner.configurations.is_joint_quorum(self._learner.decided_end, responders):
             self._timeouts.on_pre_vote_quorum(now)

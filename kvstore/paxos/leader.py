@@ -221,9 +221,11 @@ class LeaderState:
         These are the Accepts that `try_send` withheld earlier, and the Accepts that were lost.
 
         A timer alone cannot tell that an Accept was lost, because the Accept may still be queued on a slow link. An
-        Accept without a vote therefore counts as lost only if two conditions hold. First, the member has answered a
-        heartbeat that was sent after the Accept. Second, the missing vote cannot be explained by an unfinished sync of
-        the member's log.
+        Accept without a vote therefore counts as lost only if three conditions hold:
+
+        - The member has answered a heartbeat that was sent after the Accept.
+        - The missing vote cannot be explained by an unfinished sync of the member's log.
+        - The leader has then waited another `_VOTE_WAIT_HEARTBEATS` heartbeat intervals for the vote.
         """
         due = []
         for slot, proposal in self.in_flight.items():

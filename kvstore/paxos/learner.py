@@ -64,7 +64,10 @@ class Learner:
     # Deciding
 
     def decide(self, value: Value) -> None:
-        """Decide the chosen `value` in slot `decided_end`. All ways of learning end here."""
+        """Decide the next slot, `decided_end`, whose chosen value is `value`.
+
+        However the node has learned a slot's chosen value, it decides the slot through this method.
+        """
         slot = self.decided_end
         stored = self._acceptor.accepted.get(slot)
         assert stored is not None, f"slot {slot} is decided without a record of it"
@@ -94,7 +97,11 @@ class Learner:
         return winner
 
     def decide_chosen(self, value: Value, *, ballot: Ballot) -> bool:
-        """Decide the next slot, in which a quorum accepted `value`. Return False if a log write must finish first."""
+        """Decide the next slot, in which a quorum accepted `value`, and return whether the slot was decided.
+
+        The result is False while the log on disk may still hold a different value for the slot (see
+        `Acceptor.is_safe_to_decide`).
+        """
         stored = self._acceptor.accepted.get(self.decided_end)
         # The local acceptor may not have the value, for example if the leader is not a member of this slot's
         # configuration and so did not send the Accept to itself.
@@ -146,9 +153,9 @@ class Learner:
     def count_missing(self, end: Slot, *, ballot: Ballot | None) -> int:
         """Return how many consecutive slots to fetch from a peer, starting at `learned_end`.
 
-        The count stops at `end`, and never exceeds `page_entries_max`. It also stops at a slot whose value this node
-        already has. This node has a value if it has learned the value, or has accepted it in `ballot`, the current
-        leader's ballot.
+        The run of slots stops before `end`, and is at most `page_entries_max` long. It also stops before the next slot
+        whose value this node already has. The node has a slot's value if it has learned that value, or has accepted the
+        value in `ballot`, which is the current leader's ballot.
         """
         start = self.learned_end
         end = Slot(min(end, start + self._config.page_entries_max))

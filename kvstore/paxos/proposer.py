@@ -167,7 +167,12 @@ class Proposer:
 
     @property
     def proposal_capacity(self) -> int:
-        """Number of new values that can be proposed now; 0 until all recovered values are proposed."""
+        """The number of new values that this node can propose now.
+
+        This is 0 unless the node is the leader, and also while it hands over. A new leader must first propose the
+        values that it has recovered in phase 1, and needs a quorum of promises for the next slot. Until then, this is 0
+        too.
+        """
         leader_state = self.leader_state
         if leader_state is None or leader_state.transfer is not None:
             return 0
@@ -407,11 +412,13 @@ class Proposer:
     def confirm_ballot(self, now: float) -> ReadId:
         """Queue a check of the ballot. See `Paxos.confirm_ballot` for the result and errors."""
         leader_state = self.leader_state
-        # During a change of configuration, heartbeat replies from the old voters are not enough. A follower that has
-        # received this leader's votes (see `shared_votes`) may have decided the new configuration before this leader
-        # has. The new voters may even have elected another leader, unknown to the old voters. So use
-        # `confirm_leadership`, which first waits until this leader has decided the slots whose votes it has shared. If
-        # one of those slots holds the new configuration, a quorum of the new voters must reply too.
+        # A check of the ballot normally needs only heartbeat replies from the current voters. During a change of
+        # configuration, that is not enough. A follower that has received this leader's votes (see `shared_votes`) may
+        # have decided the new configuration before this leader has. The new voters may even have elected another
+        # leader, unknown to the old voters.
+        #
+        # So use `confirm_leadership`, which first waits until this leader has decided the slots whose votes it has
+        # shared. If one of those slots holds the new configuration, a quorum of the new voters must reply too.
         #
         # `confirm_leadership` also raises `NotLeader` if this node is not the leader.
         if leader_state is None or self.pending_configuration is not None:

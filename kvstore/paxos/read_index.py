@@ -66,13 +66,13 @@ class PendingReads:
         """
         if not self._has_finished_recovery(decided_end):
             return []
-        # The index must cover the slots that were recovered in phase 1. It must also cover all slots that belong to
-        # earlier configurations. The voters of those configurations may not be among the nodes that confirm the read.
-        # So even after a confirmation, those voters may have chosen values under another leader before the read
-        # arrived.
+        # The read index must cover the slots that were recovered in phase 1. It must also cover all slots of earlier
+        # configurations, because the confirmation says nothing about their voters. Those voters may be outside the
+        # quorum that confirms the read, and may have chosen values under another leader before the read arrived.
         index_min = max(self._phase_one.recovered_end, self._configurations.effective_from(decided_end))
-        # Each read has a `voucher`, a node that counts towards the read's quorum without answering a heartbeat. For
-        # each voucher, this caches the number of the latest heartbeat that a quorum has answered.
+        # Each read has a `voucher`, a node that counts towards the read's quorum without answering a heartbeat. The
+        # number of the latest heartbeat that a quorum has answered therefore depends on the voucher. This dict caches
+        # that number for each voucher.
         confirmed: dict[AcceptorId, float] = {}
         ready = []
         still_waiting = []

@@ -51,10 +51,13 @@ def share_votes(leader: LeaderState, own: Accepted, outbox: Outbox) -> None:
 
 
 def _awaited_ends(leader: LeaderState, own: Accepted) -> dict[AcceptorId, Slot]:
-    """Return the followers that can use a vote in `own`, each with the end of the slot range to send to it.
+    """Find the followers that can use one of the leader's votes in `own`.
 
     A follower can use a vote if two conditions hold: the follower's clients are waiting for that slot, and the follower
-    and the leader together form a quorum. The range ends one past the last slot whose vote the follower can use.
+    and the leader together form a quorum.
+
+    Returns:
+        For each such follower, one past the last slot whose vote the follower can use.
     """
     ends = {}
     for slot, proposal in leader.in_flight.items():

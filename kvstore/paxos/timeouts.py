@@ -73,7 +73,7 @@ class AdaptiveTimeouts:
             self.round_trip_timeout_s = min(round_trip_timeout_s, self._rto_max_s)
 
     def on_pre_vote_sent(self, pre_vote_id: int, acceptor_id: AcceptorId, now: float) -> None:
-        """Start timing a pre-vote of this node, whose id is `acceptor_id`.
+        """Start timing the pre-vote that this node has sent. `acceptor_id` is this node's id.
 
         If an earlier pre-vote is being timed and its replies may still arrive, keep timing that pre-vote instead.
         """

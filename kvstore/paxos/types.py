@@ -194,8 +194,8 @@ class PaxosConfig:
         """How many slots beyond its `decided_end` an acceptor is willing to vote in.
 
         This must be at least twice `inflight_slots_max`, because even a follower that keeps up can receive an Accept
-        that far ahead. With a limit of 16, the leader proposes up to 16 slots beyond its own `decided_end`. The
-        follower's `decided_end` can be another 16 slots lower than the leader's, because the follower learns of
-        decisions only from later Accepts.
+        that far ahead. For example, if `inflight_slots_max` is 16, the leader proposes up to 16 slots beyond its own
+        `decided_end`. The follower's `decided_end` can be another 16 slots lower than the leader's, because the
+        follower learns of decisions only from later Accepts.
         """
         return max(self.cached_slots_max, 2 * self.inflight_slots_max)

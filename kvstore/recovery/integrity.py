@@ -62,7 +62,11 @@ def mark_clean_shutdown(state_db: Path) -> None:
 
 
 def consume_shutdown_marker(state_db: Path) -> bool:
-    """Delete the shutdown marker, and return whether verification can be skipped. Call before opening `state_db`."""
+    """Delete the clean-shutdown marker, and return whether the verification of `state_db` can be skipped.
+
+    It can be skipped if the marker matched the database's size and modification time, or if there is no database. Call
+    this before opening the database.
+    """
     marker = state_db.with_name(_SHUTDOWN_MARKER)
     fingerprint = marker.read_bytes() if marker.exists() else None
     marker.unlink(missing_ok=True)

@@ -31,9 +31,9 @@ class ForwardRejected:
 class ReadIndex:
     """A follower's request for a read index, on behalf of its pending linearizable reads.
 
-    `promised` is the ballot that the follower had promised when it sent this request, which was after those reads
-    arrived. The leader can therefore count the request like a heartbeat reply when it confirms that a quorum still
-    follows it.
+    To answer it, the leader must confirm that a quorum still follows it. `promised` is the ballot that the follower had
+    promised when it sent this request, and so after the reads had arrived. If that ballot is no higher than the
+    leader's, the request itself counts as this follower's confirmation, as a heartbeat reply would.
     """
 
     message_id: int
@@ -89,8 +89,8 @@ class LeaseAge:
 class LeaseAgeReply:
     """A reply to a `LeaseAge`: the time since the lease was last renewed.
 
-    `age_ms` is None if the lease is no longer delegated, because the leader has recalled or inherited it and so given
-    it a deadline in the log.
+    `age_ms` is None if the leader no longer renews the lease in memory. The lease has then been revoked, or has a
+    deadline in the log again.
     """
 
     message_id: int

@@ -428,7 +428,8 @@ class Replica:
     def commit_state(self) -> None:
         """Commit the applied slots to SQLite. Call this only between slots.
 
-        If the log has not yet synced the records of some of those slots, the records are saved in the same commit.
+        The acceptor log may not have synced the records of some of those slots yet. Copies of such records are saved in
+        the state database, in the same commit, so that recovery can append them to the log after a crash.
         """
         new_slots = range(self.store.sqlite_committed_end, self.store.applied_end)
         self.store.commit_to_sqlite(self.log_queue.find_unlogged(new_slots))

@@ -99,8 +99,8 @@ class Server:
         storage = await hold(open_storage(config, self.disk_space, tls, supervisor))
         self.directory = storage.log.directory
 
-        # From here on, health probes are answered, and client calls are refused with an error that gives the current
-        # step.
+        # From here on, health probes are answered. Client calls are refused until the start is complete, with an error
+        # that says which step is in progress.
         port = await hold(open_client_port(config, storage, tls, supervisor, owns_process=self._owns_process))
 
         # 2. The cluster is joined. A new node founds the cluster with its peers, or asks to be added. A restarted node

@@ -76,7 +76,10 @@ class Supervisor:
         return task
 
     def supervise(self, task: asyncio.Task[None]) -> None:
-        """Watch an existing task that nobody awaits, and quarantine or fail the node if the task raises."""
+        """Watch an existing task that nobody awaits, and fail the node if the task raises.
+
+        If a task that is not critical raises `StateCorrupt`, the node is quarantined instead.
+        """
         task.add_done_callback(self._on_task_done)
 
     @asynccontextmanager

@@ -137,9 +137,9 @@ class Administrator:
         needing_quorum = consensus.configurations[-1:] if is_settled else consensus.configurations[-2:]
         for entry in needing_quorum:
             staying = {voter for voter in entry.configuration.voters if node_id_of(voter) not in self._removing}
-            # A quorum remains if there are more surviving voters than members with lost logs. A voter survives if it
-            # keeps its log and is not being removed. A learner's lost log counts too, because the learner may still be
-            # promoted to a voter.
+            # Assume the worst case: all requested removals succeed, and every learner that has lost its log is promoted
+            # to a voter. The voters that stay and keep their logs are then a majority only if they outnumber the
+            # members with lost logs.
             if len(staying - lost) <= len(lost.intersection(entry.configuration.members)):
                 return False
         return True

@@ -135,8 +135,9 @@ class Simulation:
         """Run until `condition` holds, yielding after each step. Fail if a deadline passes first."""
         while not condition():
             with self.world.errors_as_invariant_violations():
-                # A node that is removed while it starts may need to be told where the current members are. Check for
-                # such nodes at every step, because a removal that is in progress may complete at any time.
+                # If a node is removed while it is starting, it can learn of its removal only by asking a current
+                # member. It may know no member's address, and then needs a new `--join` flag. Check for such nodes at
+                # every step, because a removal that is in progress may complete at any time.
                 self.nemesis.administrator.update_join_flags()
                 self._check_deadlines()
             self.world.step()
@@ -286,7 +287,11 @@ class Simulation:
         return tuple(sorted(self._rng.sample(candidates, size)))
 
     def _isolate_minority(self, minority: tuple[MachineId, ...]) -> None:
-        """Cut the unhealed nodes off from the healed nodes, in one or both directions, and crash or pause some."""
+        """Keep the nodes of `minority` faulty, while the other nodes are healed.
+
+        Each node of `minority` is cut off from the healed nodes, in one direction or in both. It may also be crashed or
+        paused.
+        """
         for machine_id in minority:
             machine = self.world.machines[machine_id]
             mode = self._rng.choice(("down", "paused", "send only", "receive only", "isolated"))

@@ -261,8 +261,8 @@ class Leases:
         batch. `since_batch_ms` is the time since this node saw that batch, or infinite if the node does not know.
 
         A delegated lease is renewed in the leader's memory, so only the leader knows the time of its last renewal. For
-        such a lease, the result is only a lower bound, which is about a third of the TTL. A lease has that much time
-        left when the leader stops waiting for a renewal (see `recall_age_ms`).
+        such a lease, the result is only a lower bound: about a third of the TTL. When only that much time is left, the
+        leader recalls the lease, which gives it a deadline in the log again (see `recall_age_ms`).
         """
         with self._database.translated_errors():
             row = self._find(lease_id)
@@ -294,7 +294,10 @@ class Leases:
             self._pending.clear()
 
     def _read(self, clause: str, *parameters: int) -> Iterator[tuple[int, int, int]]:
-        """Flush the buffered changes, and yield (id, signed TTL, deadline) of the leases that `clause` selects."""
+        """Flush the buffered changes, and yield the leases that the SQL `clause` selects.
+
+        Each lease is a tuple with the fields of `_LeaseRow`.
+        """
         with self._database.translated_errors():
             self.flush()
             yield from LEASES.read(self._connection, clause, *parameters)

@@ -44,8 +44,9 @@ from kvstore.state.slots.unlogged import load_unlogged
 from kvstore.state.transactions.txn import execute_txn, plan_txn, read_bytes_bound, scanned_keys_bound
 from kvstore.state.transactions.validation import ParsedTxn, check_range
 
-# If a range's key-value pairs take at most this many bytes, they are decoded into the response message. For such a
-# small result, that is cheaper than sending the stored bytes separately.
+# `encoded_range_in_steps` normally returns the key-value pairs as they are stored, separately from the response
+# message. If the pairs take at most this many bytes, it decodes them into the message instead, which is cheaper for a
+# small result.
 _PARSED_BYTES_MAX = 2048
 
 T = TypeVar("T")
@@ -197,11 +198,12 @@ class StoreReader:
 
     def index_size_in_use_bytes(self) -> int:
         """Return how many bytes of the key index's memory count toward the index's quota."""
-        # Do not count the keys that were deleted at exactly the compacted revision. They stay in the index until a
-        # later revision is compacted. But a later revision may not exist yet, and a NOSPACE alarm blocks the puts that
-        # would create one. If these keys counted toward the quota, the alarm could therefore become permanent. After
-        # the next compaction, the keys remain exempt until garbage collection has finished, which is why `gc_revision`
-        # is included.
+        # Do not count the keys that were deleted at exactly the compacted revision. Such keys stay in the index until a
+        # later revision is compacted. But there may be no later revision, and a NOSPACE alarm blocks the puts that
+        # would create one. If these keys counted toward the quota, the alarm could therefore become permanent.
+        #
+        # The keys that were deleted at `gc_revision` are not counted either. That keeps the same keys exempt after the
+        # next compaction, until garbage collection has finished.
         exempt_bytes = sum(map(self.key_index.deleted_bytes, {self.compacted_revision, self._gc.gc_revision}))
         return self.key_index.memory_bytes - exempt_bytes
 
@@ -402,7 +404,9 @@ class StoreReader:
         with self._database.translated_errors():
             self._rows.flush()
             rebuilt_index = load_key_index(self._rows.all_keys_and_headers())
-            # Garbage collection removes a tombstone from the index when it finds it, and deletes the row later.
+            # Garbage collection removes a tombstone from the key index first, and deletes the tombstone's row only
+            # later. The rebuilt index comes from the rows, so it still has such tombstones. Remove them before
+            # comparing the two indexes.
             end = self._gc.unindexed_tombstones_end
             for key, header in self._rows.page(0, end, rows_max=end, bytes_max=sys.maxsize):
                 if not header.version:

@@ -68,9 +68,9 @@ def logical_size(result: CommandResult) -> int:
     if type(result) is IncrementResponse:
         return 8 * len(result.values)
     if type(result) is Rejection and result.outcome_unknown:
-        # A cached rejection with `outcome_unknown` stands in for the response to a write that was applied, but whose
-        # response was too large to keep. Count the maximum size of a response, so that the cache evicts the same
-        # entries as if it held the real response.
+        # If a write was applied but its response was too large to keep, the cache holds a rejection with
+        # `outcome_unknown` in place of the response. Count that rejection as a response of the maximum size, so that
+        # the cache evicts the same entries as if it held the real response.
         return RESPONSE_BYTES_MAX
     return 0
 

@@ -42,8 +42,8 @@ is higher than the backup's revision.
 _FALLBACK_BUMP = 1_000_000_000
 """The least amount by which a restore raises the revision if the revision cannot be derived from the time.
 
-That is the case if the backup's revision is already higher than the revision that the time would give. The value is
-from etcd's documentation.
+The time cannot be used if the backup's revision is already higher than the revision that the time would give. The
+amount of one billion is from etcd's documentation.
 """
 _CLUSTER_TABLES = ("members", "configurations", "retry_sessions", RESPONSES.name, "alarms")
 

@@ -229,9 +229,10 @@ class RetrySessions:
 
         index = bisect_left(session.sizes, (sequence,))
         if index < len(session.sizes) and session.sizes[index][0] == sequence:
-            # The budget limits the total size of one slot's responses. New commands are measured before they run, but
-            # retries are not, so count the cached response here. The call raises `ResponseDropped` if the retries in
-            # this slot have together returned too many bytes.
+            # The budget limits the total size of one slot's responses. A new command's response is counted when the
+            # command is measured, before it runs. A retry is not measured, so count its cached response here.
+            # `count_cached_response` raises `ResponseDropped` if the retries in this slot have together returned too
+            # many bytes.
             self._budget.count_cached_response(session.sizes[index][1])
 
         columns = self._unflushed.get((session.id, sequence))

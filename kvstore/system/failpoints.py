@@ -48,7 +48,10 @@ def arm(text: str) -> None:
 
 
 def failpoint(name: str) -> None:
-    """Count a hit of the failpoint `name`, and kill the process if its armed count is reached."""
+    """Note that the process has reached the failpoint `name`.
+
+    If that failpoint was armed with `NAME=COUNT`, kill the process when it gets here for the COUNTth time.
+    """
     if name in _remaining_hits:
         _remaining_hits[name] -= 1
         if _remaining_hits[name] == 0:
@@ -56,7 +59,10 @@ def failpoint(name: str) -> None:
 
 
 def with_failpoints(action: Callable[_P, None], before: str, after: str = "") -> Callable[_P, None]:
-    """Wrap `action` in the failpoints `before` and `after`. If no failpoint is armed, return `action` itself."""
+    """Return a function that calls `action` between the failpoints `before` and `after`.
+
+    If this process has no armed failpoints (see `arm`), return `action` itself.
+    """
 
     def guarded(*args: _P.args, **kwargs: _P.kwargs) -> None:
         failpoint(before)

@@ -63,7 +63,10 @@ class ListOption(_RepeatableOption):
 
 
 class SingleOption(_RepeatableOption):
-    """An option with one value, which users may mistake for a list. Two different values are a usage error."""
+    """An option that takes only one value, although users may expect that they can repeat it to give a list.
+
+    Repeating the option with a different value is a usage error.
+    """
 
     def _combine(self, values: list[str], ctx: click.Context) -> str:
         if len(set(values)) > 1:

@@ -1,4 +1,6 @@
-"""Recognizes data from before `FIRST_CLUSTER_VERSION`, which must be refused rather than modified or called corrupt.
+"""Recognizes data whose cluster version is older than `FIRST_CLUSTER_VERSION`.
+
+Such data must be refused. It must not be modified, or reported as corrupt.
 
 The cluster version is stored in database rows. The version in a row is trusted only if the row's checksum matches, so
 that a damaged file is reported as damaged rather than as outdated.
@@ -38,9 +40,9 @@ def is_outdated_directory(directory: Path) -> bool:
         return True
     if _inspect(log, partial(_is_outdated_log, at_founding=True)) is False:
         return False
-    # The cluster was founded with an outdated version, or the acceptor log does not show its version. An upgrade may
-    # have raised the version since. Ask the state database first, because only the state shows whether such an upgrade
-    # has taken effect.
+    # Either the cluster was founded with an outdated version, or the acceptor log does not show the founding version.
+    # An upgrade may have raised the version since the founding. Only the state database shows whether an upgrade has
+    # taken effect, so check it first. If the state gives no answer, use the latest version in the acceptor log.
     verdict = _inspect(state, is_outdated_state)
     if verdict is None:
         verdict = _inspect(log, partial(_is_outdated_log, at_founding=False))
@@ -48,7 +50,10 @@ def is_outdated_directory(directory: Path) -> bool:
 
 
 def lacks_application_id(database: Path) -> bool:
-    """Return whether a file has kvstore's table `meta`, but not the application id that every supported file has."""
+    """Return whether a file is a kvstore database that is too old to have SQLite's application id.
+
+    Such a file has kvstore's table `meta`, but its application id is 0. Every supported file has the id set.
+    """
     with suppress(*_UNREADABLE), _connect(database, "immutable=1") as connection:
         return _has_table(connection, "meta") and connection.execute("PRAGMA application_id").fetchone() == (0,)
     return False

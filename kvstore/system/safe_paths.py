@@ -198,10 +198,13 @@ def _check_link(link: Path, status: os.stat_result, parent: _Directory, *, exclu
 def _enter(path: Path, status: os.stat_result, parent: _Directory, *, is_shared: bool, exclusive: bool) -> _Directory:
     """Check a subdirectory of `parent` and return it, with its owner added to the trusted users.
 
-    `is_shared` says whether untrusted users can write to `parent`. If they cannot, a trusted user must have created the
-    subdirectory. If it now has an untrusted owner, a trusted user must have *assigned* it to that owner, as root does
-    for a service account. Without `exclusive`, an assigned subdirectory is accepted. With `exclusive`, it is accepted
-    only if it is the top directory of a mounted file system (a volume).
+    A subdirectory whose owner is not trusted yet is accepted only if a trusted user has *assigned* it to that owner, as
+    root does for a service account. This is assumed if untrusted users cannot write to `parent`, because then a trusted
+    user must have created the subdirectory.
+
+    Args:
+        is_shared: Whether untrusted users can write to `parent`.
+        exclusive: Accept an assigned subdirectory only if it is the top directory of a mounted file system (a volume).
     """
     if not stat.S_ISDIR(status.st_mode):
         raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(path))
@@ -219,7 +222,10 @@ def _enter(path: Path, status: os.stat_result, parent: _Directory, *, is_shared:
 
 
 def _is_writable_by_strangers(directory: _Directory, *, exclusive: bool) -> bool:
-    """Return whether strangers can write to the directory. Group permissions count only with `exclusive`."""
+    """Return whether untrusted users can write to the directory.
+
+    The write permission of the directory's group is ignored unless `exclusive` is true.
+    """
     mode = directory.status.st_mode
     group = directory.status.st_gid
     if directory.is_on_open_volume and not directory.is_sticky:

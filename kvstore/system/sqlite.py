@@ -155,5 +155,5 @@ def database_path(connection: sqlite3.Connection) -> str:
 
 
 def vacuum_into(connection: sqlite3.Connection, copy: Path) -> None:
-    """Copy a database to the new file `copy`. SQLite gets the path as bytes, because it need not be UTF-8."""
+    """Copy a database to the new file `copy`. The path is passed as bytes, in case it is not valid UTF-8."""
     connection.execute("VACUUM INTO CAST(? AS TEXT)", (os.fsencode(copy),))

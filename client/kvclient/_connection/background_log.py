@@ -73,10 +73,10 @@ class BackgroundLog:
         self._wakeup.release()
 
     def flush(self) -> None:
-        """Wait until the handlers have processed all queued warnings, or until `_EXIT_WAIT_S` has passed.
+        """Wait until the log handlers have processed all queued warnings, or until `_EXIT_WAIT_S` has passed.
 
-        A blocked handler can delay the program's exit for longer than that, because `logging.shutdown` runs afterwards
-        and waits for the handler's lock.
+        This runs when the program exits. A blocked handler can still delay the exit beyond `_EXIT_WAIT_S`, because
+        `logging.shutdown` runs afterwards and waits for the handler's lock.
         """
         process.reset_clients_if_forked()
         deadline = time.monotonic() + _EXIT_WAIT_S

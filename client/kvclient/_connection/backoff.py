@@ -61,12 +61,12 @@ class DialBackoff:
         self._started_at = -math.inf
 
     def is_over(self, now: float, *, patience_s: float, endpoint_count: int, is_connected: bool) -> bool:
-        """Return whether the current interval is over, so that a request may dial.
+        """Return whether the current interval between dials is over, so that a request may dial.
 
-        The interval is capped so that all requests together dial this endpoint about as often as a single request
-        would. At its maximum backoff, a single request pauses for at least `patience_s / 2` at each endpoint, where
-        `patience_s` is the longest pause that the request can afford. It therefore comes back to this endpoint after
-        about `endpoint_count * patience_s / 2`, and that time is the cap.
+        The interval is capped, so that a request does not wait much longer for a dial than it would if it were the only
+        request. `patience_s` is the longest pause that the request can afford. At its maximum backoff, a lone request
+        tries the endpoints in turn, and pauses for at least `patience_s / 2` after each. It therefore comes back to
+        this endpoint after about `endpoint_count * patience_s / 2`, and that time is the cap.
         """
         # A sole endpoint may be a load balancer that still routes some connections to a dead node. Only another dial
         # can reach a healthy node, so the first interval is short.

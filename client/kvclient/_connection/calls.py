@@ -231,7 +231,10 @@ def revoke_call(lease_id: int) -> Call[int]:
 
 
 def transaction(builder: TransactionBuilder[Any]) -> Call[TxnResult]:
-    """Build a Txn call, which counts as a read if it contains only `Get`. Puts with equal TTLs share a lease."""
+    """Build a Txn call. The call counts as a read if all operations in both branches are `Get`.
+
+    For a `Put` with a TTL, the transaction also grants a lease. Puts with equal TTLs share a lease.
+    """
     namespace = builder.namespace
     ttl_leases: dict[int, int] = {}  # the lease id for each TTL in seconds
 

@@ -14,9 +14,10 @@ class Contention:
 
     The client's own updates take turns in arrival order, so that they do not conflict with each other.
 
-    To avoid conflicts with other clients, an update waits a random time of up to `window_s` before each read, and each
-    conflict increases `window_s`. The update waits even if this client's previous update succeeded. Otherwise a client
-    that had won once would keep winning, because only the losers would be waiting.
+    To avoid conflicts with other clients, an update waits a random time of up to `window_s` before each read. Conflicts
+    increase `window_s`, and the wait is skipped while `window_s` is at its minimum. A success does not exempt the
+    client's next update from the wait. If only the losers of a conflict waited, a client that had won once would keep
+    winning.
     """
 
     def __init__(self) -> None:

@@ -32,9 +32,10 @@ DEFAULT_TIMEOUT_S = 5.0
 CONNECT_TIMEOUT_MAX_S = 0.5
 CONNECT_TIMEOUT_MIN_S = 0.05
 
-# The client fails over when a server with requests in flight sends nothing for a certain time. That time is derived
-# from the client's timeout, and starts between the minimum and the maximum below. A client with a single endpoint has
-# no other server to try, so it waits for `STALL_TIMEOUT_SINGLE_S` before it reconnects.
+# The client fails over when a server with requests in flight sends nothing for the *stall timeout*. The stall timeout
+# is derived from the client's timeout, within the minimum and the maximum below, and grows if the servers keep
+# stalling. A client with a single endpoint has no other server to try, so it waits for `STALL_TIMEOUT_SINGLE_S` before
+# it reconnects.
 STALL_TIMEOUT_MIN_S = 0.25
 STALL_TIMEOUT_MAX_S = 2.0
 STALL_TIMEOUT_SINGLE_S = 10.0
@@ -175,7 +176,10 @@ class ClientContext:
             self.preferred_endpoint = ""
 
     def set_endpoints(self, endpoints: Iterable[str]) -> None:
-        """Replace the endpoints, also for running requests. New endpoints go to the end of the failover order."""
+        """Replace the list of endpoints. Requests that are already running use the new list too.
+
+        Endpoints that were not in the list before go to the end of the failover order.
+        """
         self.endpoints[:] = dict.fromkeys(endpoints)
         remaining = [endpoint for endpoint in self._failover_order if endpoint in self.endpoints]
         added = [endpoint for endpoint in self.endpoints if endpoint not in remaining]
@@ -186,9 +190,10 @@ class ClientContext:
         return self.rng.sample(choices, len(choices)) if self.shuffles_endpoints else choices
 
     def update_endpoints(self, members: Iterable[Member]) -> None:
-        """Add the voters' advertised addresses to the endpoints, and drop those that are no longer advertised.
+        """Add the voters' advertised addresses to the endpoints, and drop the addresses that are no longer advertised.
 
-        A configured endpoint that was never advertised stays: it may be a proxy, and the only route to the cluster.
+        If the user has configured an endpoint that no member has ever advertised, that endpoint is kept. It may be a
+        proxy, and the only route to the cluster.
         """
         urls: list[str] = []
         for member in members:

@@ -143,7 +143,10 @@ class Credentials:
             return []
 
     def read_password_again(self) -> str | None:
-        """Return the password in `password_file`, or None if there is none. This call blocks like `read_files`."""
+        """Return the password in `password_file`, or None if no file is set or the file is unusable.
+
+        This call blocks for as long as the file system hangs.
+        """
         try:
             return read_password(self.password_file) if self.password_file else None
         except ValueError:

@@ -11,7 +11,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
-# Compared by identity (`is`) to detect that the user has not specified any endpoint.
+# The endpoints to use if the user specifies none. `ClientContext` detects that case by comparing its endpoints with
+# this tuple by identity (`is`).
 DEFAULT_ENDPOINTS: Final = (DEFAULT_ENDPOINT,)
 DEFAULT_PORT = 2379
 UNIX_SCHEME: Final = "unix://"
@@ -128,7 +129,11 @@ class LeaderHints:
         self._bad_hints: dict[str, float] = {}  # for each address, the time until which it is ignored
 
     def choose_leader_address(self, addresses: Sequence[str], *, connected: str, now: float) -> str | None:
-        """Return a usable leader address other than the `connected` one, or None. Prefer configured endpoints."""
+        """Choose one of the leader's `addresses` to connect to, or return None if none is usable.
+
+        If some of the addresses are among the client's configured endpoints, only those addresses are considered. An
+        address is skipped if it is the `connected` address, or is being ignored after a failure.
+        """
         configured_addresses = [address for address in addresses if address in self._endpoints]
         for address in configured_addresses or addresses:
             ignored_until = self._bad_hints.get(address, now)

@@ -108,7 +108,9 @@ class Failover:
     def on_failure(
         self, failure: Failure, request: Request, *, left_s: float = math.inf, patience_s: float | None = None
     ) -> float:
-        """Record a failed attempt, and return the seconds to wait before the next attempt, at `self.endpoint`.
+        """Record a failed attempt, and return the seconds to wait before the next attempt.
+
+        After this call, `self.endpoint` is the endpoint to try next.
 
         Args:
             left_s: The time that is left for retries.
@@ -133,8 +135,8 @@ class Failover:
                 raise failure.as_error(ClusterChangedUnknownOutcome)
             raise to_error(failure)
 
-        # Move on to the next endpoint, unless the failure came from a leader's advertised address that is not in the
-        # list.
+        # Move on to the next endpoint in the list. The failed attempt may instead have gone to an address outside the
+        # list, which the leader advertises. In that case, keep the position in the list.
         if failure.endpoint in self._endpoints:
             self._index = (self._index + 1) % len(self._endpoints)
         if step is Step.RETRY:

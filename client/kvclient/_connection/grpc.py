@@ -53,8 +53,9 @@ Metadata: TypeAlias = Sequence[tuple[str, str]]
 
 STREAM_WINDOW_BYTES: Final = 2 << 20  # how far a server can get ahead of a slow reader
 CONNECTION_WINDOW_BYTES: Final = 1 << 30
-# A mark (an empty SETTINGS frame, whose acknowledgement shows progress) is inserted into an upload after this many
-# bytes. This is also the limit on the unsent data that the kernel holds.
+# During an upload, the client sends a *mark* each time it has sent this many bytes. A mark is an empty SETTINGS frame.
+# The server must acknowledge it, which shows that the upload is making progress. The same number limits how much unsent
+# data the kernel holds for a TCP socket (`TCP_NOTSENT_LOWAT`).
 UPLOAD_PIECE_BYTES: Final = 128 << 10
 # A message up to this size is written even while the socket is full, so it overtakes the large uploads that are
 # waiting.
@@ -82,7 +83,8 @@ SLOW_LINK_BYTES_PER_S: Final = 100_000
 _TCP_NOTSENT_LOWAT: Final = {"linux": 25, "darwin": 0x201}.get(sys.platform)
 _MESSAGE_HEADER_BYTES: Final = 5  # compression flag, length (4 bytes)
 _GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last stream id and the error code
-# The connection preface has two SETTINGS frames. The server acknowledges them just like marks, so they count as marks.
+# A new connection starts by sending two SETTINGS frames. The server acknowledges them in the same way as the *marks*
+# (empty SETTINGS frames) that track an upload's progress. So the count of marks sent starts at 2.
 _PREFACE_MARKS: Final = 2
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
@@ -107,15 +109,15 @@ class Stream:
     Attributes:
         metadata: The request's headers.
         is_safe_to_retry: Whether the caller can safely start the RPC again.
-        on_message: If set, it receives each message on arrival, and `read` does not return the messages.
+        on_message: If set, this callback receives each message on arrival, and `read` does not return the messages.
         awaits_data: Whether a caller is waiting for data. If so, a silent server is probed after `PROBE_AFTER_S`, even
             if nothing has been sent to it.
         unsent: Request bytes that wait for flow control.
         is_request_complete: Whether the request ends after `unsent`.
-        marks_ahead: How many marks (see the module's docstring) the connection had sent when this stream last sent
-            request bytes.
-        advanced_at: The loop time at which the transfer of a message last made progress, in either direction. Minus
-            infinity after a complete response.
+        marks_ahead: How many marks the connection had sent when this stream last sent request bytes. A mark is an empty
+            SETTINGS frame, whose acknowledgement shows how much of an upload has arrived.
+        advanced_at: The event loop's time at which the transfer of a message last made progress, in either direction.
+            It is minus infinity after a complete response.
     """
 
     def __init__(
@@ -503,7 +505,10 @@ class Connection(asyncio.BufferedProtocol):
             self.close("timed out connecting", Cause.CONNECT_TIMEOUT)
 
     def _check_liveness(self) -> None:
-        """Probe a silent server, and fail the calls if the probe goes unanswered.
+        """Probe the server if it has been silent for too long. This method runs at every timer tick.
+
+        If the probe goes unanswered, the connection is drained, and the calls that are safe to retry fail. The other
+        calls fail only after `DEAD_AFTER_S` more of silence.
 
         Silence is counted in timer ticks instead of clock time, so that a pause of this process does not count as
         silence.
@@ -539,9 +544,9 @@ class Connection(asyncio.BufferedProtocol):
         extra_ticks = (latency_s + upload_s) // LIVENESS_TICK_S
         self._probe_timeout_at_s = self._silent_s + PROBE_TIMEOUT_S + extra_ticks * LIVENESS_TICK_S
         self._send_mark()
-        # During an upload, a mark is sent after every `UPLOAD_PIECE_BYTES`, and its acknowledgement shows that the
-        # upload is making progress. Sending the probe has reset `_bytes_since_mark`, which postpones the upload's next
-        # mark. So if an upload is under way, count the probe as one of the upload's marks.
+        # An upload shows its progress by sending a mark after every `UPLOAD_PIECE_BYTES`, which the server
+        # acknowledges. The probe is a mark too, so it has restarted that count of bytes and postponed the upload's next
+        # mark. If an upload is under way, the probe's acknowledgement must therefore count as progress of the upload.
         if self._marks_acknowledged < self._last_upload_mark or any(stream.unsent for stream in self._streams.values()):
             self._last_upload_mark = self._marks_sent
 
@@ -563,7 +568,11 @@ class Connection(asyncio.BufferedProtocol):
             self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Fail all RPCs. A server that rejects a handshake often just disconnects, so report the likely cause."""
+        """Fail all RPCs.
+
+        A server that rejects a handshake often disconnects without giving a reason. So if the handshake had not
+        finished, the failure's message suggests the likely cause.
+        """
         if self.handshake.done():
             self.close(f"connection lost: {_describe(exc)}" if exc else "the server closed the connection")
         elif self._tls is None:
@@ -600,9 +609,9 @@ class Connection(asyncio.BufferedProtocol):
             if self._is_socket_full and len(unsent[0]) > SMALL_MESSAGE_BYTES:
                 break
             if self._bytes_since_mark >= UPLOAD_PIECE_BYTES:
-                # Insert a mark, a frame whose acknowledgement will show that the upload has progressed this far. If all
-                # earlier marks have been acknowledged, treat this as the start of an upload. No acknowledgement can
-                # show its progress yet, so count the start itself as progress.
+                # Insert a mark, a frame whose acknowledgement will show that the upload has progressed this far. If no
+                # earlier mark is still awaiting its acknowledgement, an upload is just starting, and the first sign of
+                # progress can only come with this new mark. So count the start of the upload as progress.
                 if self._marks_acknowledged == self._marks_sent:
                     stream.advanced_at = self.loop.time()
                 self._send_mark()
@@ -688,7 +697,10 @@ class Connection(asyncio.BufferedProtocol):
             self.close(reason, cause)
 
     def _receive_frames(self, new_bytes: int) -> None:
-        """Handle the complete frames. If a DATA frame has arrived only in part, record that its stream is advancing."""
+        """Handle the frames that have arrived completely.
+
+        If only a part of a DATA frame has arrived, that already counts as progress for the frame's stream.
+        """
         for kind, flags, stream_id, frame in self._frame_reader.read(new_bytes):
             payload = frame[frames.HEADER_BYTES :]
             if kind == frames.DATA:
@@ -764,13 +776,13 @@ class Connection(asyncio.BufferedProtocol):
     def _on_mark_acknowledged(self) -> None:
         """Handle the acknowledgement of a mark, an empty SETTINGS frame that the client has sent.
 
-        All data before the mark has now arrived. That counts as progress for each request that still has data after the
-        mark.
+        The acknowledgement shows that all data before the mark has arrived. If an upload is in progress, the requests
+        that are queued behind the mark have therefore moved forward, so record that they have made progress.
         """
         self._marks_acknowledged += 1
-        # Liveness probes are marks too, but only the marks within an upload count as progress. A proxy acknowledges
-        # probes even if the node behind it has vanished. If probes counted, a busy stream would seem to make progress,
-        # and would wait for that node forever.
+        # The client also sends marks as liveness probes, outside any upload. A proxy acknowledges those probes even if
+        # the node behind it has vanished. If that counted as progress, a busy stream would wait for the vanished node
+        # forever. So `is_uploading` is true only for the marks within an upload.
         is_uploading = self._marks_acknowledged <= self._last_upload_mark
         for stream in self._streams.values():
             is_behind_mark = stream.marks_ahead >= self._marks_acknowledged
@@ -781,8 +793,8 @@ class Connection(asyncio.BufferedProtocol):
     def _on_peer_port(self, setting: int) -> None:
         """Close a connection that has reached a node's peer port instead of its client port.
 
-        The node announces its client port in `setting`. Record that port as a redirect, but only if the connection is
-        over loopback and without TLS.
+        `setting` is the value of the HTTP/2 setting in which the node announces its client port. If the connection is
+        over loopback and without TLS, record that port in `redirect`, so that the pool connects there next.
         """
         assert self._transport is not None
         host, _, *scope = self.address
@@ -842,7 +854,7 @@ def _new_http2() -> H2Connection:
 
 def _parse_failure(trailers: dict[bytes, bytes], endpoint: str) -> Failure:
     status = trailers[b"grpc-status"]
-    # The status is cut short because `int` raises an error for a very long string of digits.
+    # Parse only the first 9 digits of the status, because `int` raises an error for a very long string of digits.
     code = to_error_code(int(status[:9])) if status.isdigit() else Code.UNKNOWN
     message = _to_one_line(unquote(trailers.get(b"grpc-message", b"")))
     details = ErrorDetails.from_trailer(trailers.get(b"grpc-status-details-bin", b""))

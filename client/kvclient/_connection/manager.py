@@ -3,8 +3,9 @@
 Each client has one `ConnectionManager`, which chooses how a call is sent. The *session stream* is kvstore's RPC for
 batched, exactly-once calls. A `SessionDriver` sends calls on that stream and receives their responses.
 
-Key-value calls and locks use the session stream if the server supports it; otherwise the client permanently falls back
-to standard etcd unary RPCs. All other calls, and requests too large for a batch, are always unary.
+Key-value calls and locks normally use the session stream. `can_use_stream` has the exceptions, such as a request that
+is too large for a batch. If the server does not support the stream, the client permanently falls back to etcd's
+standard unary RPCs. All other calls always use the standard RPCs.
 """
 
 import asyncio
@@ -191,10 +192,10 @@ class ConnectionManager:
         return await coroutine
 
     def current_caller(self) -> object:
-        """Return the current task.
+        """Return the current task, and bind the client to that task's event loop.
 
-        This also binds the client to the task's loop. `Client.update` goes on to use the asyncio locks in
-        `contended_keys`, and binding discards any locks that belong to an earlier loop.
+        `Client.update` calls this before it uses the asyncio locks in `contended_keys`. If those locks were created on
+        an earlier event loop, binding the client discards them.
         """
         self.pool()
         return asyncio.current_task()

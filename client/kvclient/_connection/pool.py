@@ -52,9 +52,10 @@ REDIAL_AFTER_S: Final = 1.0
 CONNECTIONS_MAX: Final = 256  # per endpoint
 LOGIN_TIMEOUT_S: Final = 30.0
 WRONG_PASSWORD_PAUSE_S: Final = 1.0  # checking a password is expensive for the server
-# How long the client treats an outdated password as an outage, while it waits for the password file to be updated.
-# After that, calls fail with the authentication error. The wait is limited because the update may never come. For
-# example, systemd's `LoadCredential=` gives the program a copy of the file, which changes only on a restart.
+# When a password is changed, the servers may refuse the old password before the client's password file has the new one.
+# For this long, the client treats the refusal as an outage, and keeps retrying its calls. After that, calls fail with
+# the authentication error. The wait is limited because the file may never be updated. For example, systemd's
+# `LoadCredential=` gives the program a copy of the file, which changes only on a restart.
 PASSWORD_ROTATION_S: Final = 60.0
 _DEFAULT_ENDPOINT_ADVICE: Final = (
     "this is the default address: start kv-server, or name your nodes with the endpoints argument or KV_ENDPOINTS"
@@ -137,13 +138,17 @@ class Channel:
         if connection.is_draining:
             return
         self._suspect = connection
-        # If there are other endpoints to try, start the backoff now, so that this connection is not replaced at once.
-        # The failure may be due to a short election, which will be over before the backoff allows a new connection.
+        # `leave_suspect` replaces this connection once the backoff allows a new connection. If there are other
+        # endpoints to try, delay that by starting the backoff now. The failure may be due to a short election, and the
+        # connection will then work again without being replaced.
         if len(self._context.endpoints) > 1 and not self._backoff.is_active:
             self._backoff.start_interval(monotonic())
 
     def on_served(self) -> bool:
-        """Forget all failures, and return whether this is the first success since a dial or a failure."""
+        """Note that the endpoint has served a call, and forget its failures and its backoff.
+
+        Return whether this is the first success since the last connection attempt or failure.
+        """
         if self._last_failure is None and not self._backoff.is_active:
             return False
         self._backoff.reset()
@@ -455,8 +460,10 @@ class ConnectionPool:
         channel = self._channel(endpoint)
         channel.leave_suspect(BACKGROUND_PATIENCE_S if patience_s is None else patience_s)
         if patience_s is None:
-            # If a connected node has reported that it has no leader, that node will serve again once a leader is
-            # elected. Connecting to the other endpoints is therefore not urgent, so allow a longer backoff.
+            # An application is waiting, so an endpoint that has failed is normally dialed again after only a short
+            # backoff. The exception is if the client is connected to a node that has reported that it has no leader.
+            # That node will serve again once a leader is elected. Dialing the other endpoints is then not urgent, so
+            # allow a longer backoff.
             awaits_leader = any(other.awaits_leader for other in self.channels.values())
             patience_s = BACKGROUND_PATIENCE_S if awaits_leader else CALLER_PATIENCE_S
         return await channel.connect(timeout_s, deadline=deadline, patience_s=patience_s)
@@ -525,9 +532,9 @@ class ConnectionPool:
 
         # The password may become valid again, for example if a script deletes the user and adds it again. So the client
         # keeps sending the password. But all of the user's clients do the same, and each attempt is expensive for the
-        # server. Each pause is therefore as long as the time since the first refused login was sent, which gives
-        # attempts after about 1, 2, 4 and 8 s. That time includes the wait for the server's answers, so the clients of
-        # an overloaded server pause for longer.
+        # server. So back off: pause for as long as has passed since the first refused login was sent, up to
+        # `PASSWORD_ROTATION_S`. That gives attempts after about 1, 2, 4 and 8 s. The elapsed time includes the waits
+        # for the server's answers, so the clients of an overloaded server pause for longer.
         now = monotonic()
         since = self._outdated_password.since if self._outdated_password else sent_at
         send_again_at = now + min(now - since, PASSWORD_ROTATION_S)

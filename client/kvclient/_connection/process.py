@@ -142,7 +142,10 @@ class ResetAfterFork(Protocol):
     """An object with state that a forked child must not use."""
 
     def reset_after_fork(self) -> object:
-        """Start afresh without I/O. Return the old state, which the caller keeps alive so that no finalizers run."""
+        """Replace the state that was inherited from the parent with a fresh state, without any I/O.
+
+        Return the old state. The caller keeps a reference to it, so that its finalizers do not run in the child.
+        """
 
 
 objects_to_reset_after_fork: "weakref.WeakSet[ResetAfterFork]" = weakref.WeakSet()
@@ -162,7 +165,10 @@ _inherited: list[object] = []  # keeps the results of `reset_after_fork` alive
 
 @contextmanager
 def closed_in_forked_children(sock: socket.socket) -> Iterator[None]:
-    """Keep child processes forked during the `with` block from using `sock` or holding its connection open."""
+    """Make any child process that is forked during the `with` block give up its copy of `sock`.
+
+    The child can then neither use the socket nor hold its connection open.
+    """
     if hasattr(os, "fork"):
         _sockets[sock] = (sock.fileno(), os.fstat(sock.fileno()))
     try:
@@ -200,11 +206,12 @@ def reset_clients_if_forked() -> None:
 def is_another_greenlet_forking() -> bool:
     """Return whether a fork is under way in a greenlet other than the caller's.
 
-    During a fork, the forking thread holds `fork_locks`, which stops the clients' event loops. A client call from the
-    forking greenlet would therefore deadlock. Other greenlets of that thread can run during the fork too, if a later
-    fork hook yields, as the hook of the loguru library does. They appear to hold the locks as well, because the locks
-    belong to the thread. But they can safely wait for a client call, because the forking greenlet will go on and
-    release the locks.
+    During a fork, the forking thread holds `fork_locks`, which stops the clients' event loops. If the forking greenlet
+    waited for a client call, it would therefore deadlock.
+
+    Other greenlets of the same thread can run during the fork if a later fork hook yields, as the hook of the loguru
+    library does. The locks belong to the thread, so these greenlets also appear to hold them. But these greenlets can
+    safely wait for a client call, because the forking greenlet will continue and release the locks.
     """
     return bool(_forking_greenlets) and _current_greenlet() not in _forking_greenlets
 
@@ -226,8 +233,8 @@ def _resume_threads() -> None:
         with suppress(RuntimeError):  # `_pause_threads` did not get this lock
             lock.release()
     if _forking_greenlets:
-        # The entry may be missing. If another greenlet has forked meanwhile, this code may be running in the child of
-        # that fork, where the list has been cleared.
+        # The current greenlet may no longer be in the list. If another greenlet has also forked since `_pause_threads`,
+        # this code may be running in the child of that second fork, where the list has been cleared.
         with suppress(ValueError):
             _forking_greenlets.remove(_current_greenlet())
 

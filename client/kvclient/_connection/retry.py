@@ -135,7 +135,11 @@ def _error_type_by_code(failure: Failure) -> type[KvError]:
 
 
 def cluster_change_failure(*, old: int, new: int, endpoint: str) -> Failure:
-    """Build the failure with which a server rejects a request addressed to the old cluster id."""
+    """Build the failure that reports that the cluster id has changed from `old` to `new`.
+
+    The client uses this when it notices the change itself. A server reports the same failure when it gets a request for
+    the old cluster id.
+    """
     message = (
         f"kvstore: cluster id changed from {old:x} to {new:x}: the cluster was restored from a backup or replaced; "
         "read the current state before continuing"

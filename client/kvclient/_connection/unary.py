@@ -116,7 +116,11 @@ class UnaryCall(Generic[T]):
     # Hedging: a slow attempt keeps running while the next endpoint is tried
 
     async def _next_outcome(self) -> Answer[T] | Failure:
-        """Start an attempt at the next endpoint. Return the outcome of whichever running attempt ends first."""
+        """Start an attempt at the next endpoint, and return the outcome of whichever running attempt ends first.
+
+        If no attempt ends within the new attempt's share of the remaining time, return a timeout failure and leave the
+        attempts running.
+        """
         endpoint = self._failover.endpoint
         attempts_left = self._count_attempts_left()
         if attempts_left == 1 and not self._hedged_attempts:
@@ -134,7 +138,10 @@ class UnaryCall(Generic[T]):
         return attempt.result()
 
     def _count_attempts_left(self) -> int:
-        """Return the number of attempts that share the remaining time, including the one that is about to start."""
+        """Return the number of attempts among which the remaining time is divided.
+
+        The count includes the attempt that is about to start.
+        """
         return 1 if self._request is Request.WRITE else self._failover.untried_count
 
     async def _wait_for_attempts(self, timeout_s: float) -> "set[asyncio.Task[Answer[T] | Failure]]":
@@ -200,7 +207,7 @@ class UnaryCall(Generic[T]):
 
 
 def _parse_cluster_id(call: Call[T], response: bytes) -> int:
-    """Return the cluster id in a response, or 0 if the call is one that a node can answer without a leader."""
+    """Return the cluster id in a response. For a call that needs no leader, return 0 without parsing it."""
     # Every response has its header in field 1. `LeaseRevokeResponse` has no other field, so that class can parse the
     # header of any response.
     return LeaseRevokeResponse.FromString(response).header.cluster_id if call.needs_leader else 0

@@ -5,8 +5,8 @@ A *guard* is a condition that rejects the transaction if data has changed since 
 
 A comparison over a range detects new keys but not deleted keys, so each permanent key also has a guard of its own.
 
-Leased keys, such as locks, are created and deleted all the time, and these changes must not make a plan fail. So if a
-range holds only leased keys, its guard requires only that no permanent key has appeared in the range.
+Leased keys, such as locks, are created and deleted all the time, and these changes must not make a plan fail. So a part
+of the range that holds only leased keys gets a weaker guard, which fails only if a permanent key has appeared there.
 """
 
 from collections.abc import Iterator, Sequence
@@ -42,7 +42,7 @@ class Guards:
         self._leased_ranges: list[KeyRange] = []
 
     def require_revision(self, key: bytes, mod_revision: int) -> None:
-        """Require that `key` was last written in `mod_revision`. A `mod_revision` of 0 requires that it is absent."""
+        """Require that `key` was last written in `mod_revision`, or that `key` is absent if `mod_revision` is 0."""
         self._add(rpc.Compare(key=key, target="MOD", result="EQUAL", mod_revision=mod_revision))
 
     def require_lease(self, key: bytes) -> None:
@@ -159,7 +159,10 @@ def never_run(txn: rpc.TxnRequest, key: bytes) -> None:
 
 
 def overwritten_keys(response: rpc.TxnResponse) -> Iterator[KeyValue]:
-    """Yield the previous version of each key that a tree of transactions overwrote, if its put asked for `prev_kv`."""
+    """Yield the previous version of each key that was overwritten by a put that asked for `prev_kv`.
+
+    The puts of nested transactions are included.
+    """
     for result in response.responses:
         yield from overwritten_keys(result.response_txn)
         if result.response_put.HasField("prev_kv"):
@@ -167,7 +170,10 @@ def overwritten_keys(response: rpc.TxnResponse) -> Iterator[KeyValue]:
 
 
 def _leaf(compares: Sequence[rpc.Compare], operations: Sequence[rpc.RequestOp]) -> rpc.TxnRequest:
-    """Build a transaction that runs `operations` if `compares` hold, and otherwise rejects the whole request."""
+    """Build a transaction that runs `operations` if `compares` hold, and otherwise rejects the whole request.
+
+    To cause the rejection, the failure branch reads at a revision far in the future, which the server refuses.
+    """
     reject = rpc.RequestOp(request_range=rpc.RangeRequest(key=compares[0].key, revision=_REVISION_MAX))
     return rpc.TxnRequest(compare=compares, success=operations, failure=[reject])
 

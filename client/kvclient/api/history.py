@@ -110,9 +110,14 @@ def _parse_duration_or_time(text: str) -> timedelta | datetime:
 
 
 def _to_utc(time: datetime) -> datetime:
-    """Convert a time to UTC. Raise `ValueError` for a time without a zone that daylight saving repeats or skips."""
-    # When the local clocks change, `fold` selects the UTC offset from before the change (0) or after it (1). A `fold`
-    # of 1 shows that the caller has chosen an offset. A `fold` of 0 does not, because it is the default.
+    """Convert a time to UTC. A time without a zone is taken as local time.
+
+    Raise `ValueError` if such a local time occurs twice or not at all, as happens when daylight saving time ends or
+    begins.
+    """
+    # If a local time is ambiguous, `fold` selects the UTC offset from before the change of the clocks (0) or after it
+    # (1). Accept a `fold` of 1, because the caller must have set it on purpose. A `fold` of 0 is the default, so it
+    # does not show that the caller has made a choice.
     if time.tzinfo is None and not time.fold:
         before, after = (time.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
         if before != after:
@@ -176,10 +181,10 @@ class Diff(Generic[V]):
 
 @dataclass(frozen=True, slots=True)
 class _State:
-    """Says where to read the keys as they were at `revision`.
+    """Identifies the keys as they were at `revision`.
 
-    They are read at `read_revision`. That is normally `revision` itself, but is a later revision if `revision` has been
-    compacted.
+    To get them, read the store at `read_revision`. That is normally `revision` itself. If `revision` has been
+    compacted, `read_revision` is a later revision at which the keys were still unchanged.
     """
 
     revision: int
@@ -194,7 +199,10 @@ class _Stamp(NamedTuple):
 
 
 class History(Generic[V]):
-    """One call of `Client.history`, `Client.diff` or `Client.rollback`. `timeout` applies to each of its requests."""
+    """Carries out one call of `Client.history`, `Client.diff` or `Client.rollback`.
+
+    Such a call can send several requests, and `timeout` applies to each request separately.
+    """
 
     def __init__(
         self,
@@ -377,9 +385,9 @@ class History(Generic[V]):
                     if is_full and watch.revision >= event.revision:
                         return events, watch.revision + 1
                 elif watch.revision < last_revision:
-                    # When the watch reconnects, the server goes back to the last revision that it reported, and
-                    # searches the history from there again. If the connection broke during every search, the replay
-                    # would never end. So once the watch has had to reconnect, treat a long silence as a timeout.
+                    # When the watch reconnects, the server searches the history again, starting from the last revision
+                    # that it reported. If the connection broke during every such search, the replay would never end. So
+                    # once the watch has had to reconnect, treat a long silence as a timeout.
                     if watch._is_reconnecting:  # noqa: SLF001
                         may_be_silent = False
                     if monotonic() > deadline:
@@ -464,7 +472,8 @@ class History(Generic[V]):
     async def _net_effects(self, revisions: set[int]) -> list[Difference[bytes]]:
         """Return the combined effect of `revisions` on each key, in key order.
 
-        `old` is the key before the first of these changes, and `new` is the key after the last.
+        In each `Difference`, `old` is the key as it was before the first of these revisions that changed it. `new` is
+        the key as it was after the last such revision.
         """
         effects: dict[bytes, Difference[bytes]] = {}
         async for revision, events in self._replay_only(revisions):
@@ -505,9 +514,9 @@ class History(Generic[V]):
                     yield revision, list(events)
 
     def _require_still_has(self, effect: Difference[bytes], stored_kv: KeyValue | None) -> None:
-        """Raise `PlanConflict` unless `stored_kv` still has the value that `effect` gave the key.
+        """Raise `PlanConflict` if a key no longer has the value that `effect`, the change to be undone, gave it.
 
-        `stored_kv` is None if the key does not exist.
+        `stored_kv` is the key as of a later revision, or None if the key does not exist at that revision.
         """
         if differs(Difference(effect.key, effect.new, stored_kv)):
             change = f"was changed again in revision {stored_kv.mod_revision}" if stored_kv else "was deleted later"
@@ -533,12 +542,12 @@ class History(Generic[V]):
         last_put = max((kv.mod_revision for kv in current.values() if not kv.lease), default=0)
 
         # The last change is usually the newest put (`last_put`) or a later delete, so first search only the history
-        # from that put on. This search can find nothing, for example if the put wrote the value that the key already
+        # from that put on. This search may find no change, for example if the put wrote the value that the key already
         # had. In that case, search the older history too.
         #
-        # For a single key that exists, nothing has changed after the newest put, so the search can stop there. For a
-        # prefix, the search must go on up to `base`, because the read above does not show keys that were deleted after
-        # the newest put.
+        # `end` is where the search stops. If a single key exists and has no lease, nothing can have changed after its
+        # newest put. Under a prefix, keys may have been deleted after the newest put, and `current` does not show that.
+        # So for a prefix, the search goes on up to `base`.
         end = last_put if last_put and not self._keys.range_end else base
         before_last_put = max(last_put - 1, oldest)
         for start in sorted({before_last_put, oldest}, reverse=True):
@@ -557,13 +566,15 @@ class History(Generic[V]):
     async def _find_last_change(self, current: dict[bytes, KeyValue], *, start: int, end: int, base: int) -> int:
         """Return the newest revision in (start, end] that a rollback can undo, or 0 if there is none.
 
+        A change can be undone if a rollback from revision `base` to just before the change would write the changed key.
+
         Args:
-            current: The keys at `base`.
+            current: The keys at revision `base`.
         """
         pairs = self._compare(base, _State(start, start))
-        # The keys that a rollback from `base` to revision `start` would write. After each event, the loop below updates
-        # the set, as if the rollback's target were that event's revision. An event is a change that can be undone if
-        # its key was in the set just before the event.
+        # `to_restore` holds the keys that a rollback from `base` would write. At first, the target of that rollback is
+        # `start`. The loop then moves the target forward, one event at a time. So if an event's key is in the set when
+        # the loop reaches the event, a rollback to just before the event would write that key.
         to_restore = {item.key async for item in pairs if _is_restored(item)}
 
         last_change = 0
@@ -579,13 +590,19 @@ class History(Generic[V]):
         return last_change
 
     async def _state_at(self, moment: Moment) -> _State:
-        """Return where to read the keys as they were at `moment`. Raise `Compacted` if they cannot be known exactly."""
+        """Return the revision at which to read the keys, to see them as they were at `moment`.
+
+        Raises:
+            Compacted: If the history has been compacted, and what remains does not prove what the keys held at
+                `moment`.
+        """
         moment = _parse_if_text(moment)
         try:
             revision = await self.revision_at(moment)
         except Compacted as error:
-            # Compaction keeps the last put of each key, which can prove what value a single key had at `moment`. It
-            # proves nothing for a range, because the keys that were deleted have left no trace.
+            # `moment` lies in the compacted history. For a single key, the value may still be known: compaction keeps
+            # the key's last put, and that put may have been made at or before `moment`. For a range, the keys at
+            # `moment` cannot be known, because compaction leaves no trace of deleted keys.
             if self._keys.range_end:
                 raise
             earlier_puts, _ = await self._split_kept_puts(moment, error.compact_revision)
@@ -623,7 +640,11 @@ class History(Generic[V]):
             return RevisionAtResponse(header={"revision": current}, oldest_revision=oldest)
 
     async def _oldest_revision(self, current: int) -> int:
-        """Find the oldest readable revision by bisection, because etcd's error for a compacted read omits it."""
+        """Return the oldest readable revision, by a binary search.
+
+        The search is needed because etcd's error for reading a compacted revision does not say which revision is the
+        oldest.
+        """
         low = 1
         high = current
         guess = 1
@@ -646,7 +667,10 @@ class History(Generic[V]):
 
 
 def _is_restored(item: Difference[bytes]) -> bool:
-    """Return whether a rollback writes this key. A rollback skips keys that are unchanged or have a lease."""
+    """Return whether a rollback writes this key.
+
+    A rollback skips a key that is unchanged, and a key that has a lease either now or in the state to restore.
+    """
     return differs(item) and not is_leased(item)
 
 

@@ -95,7 +95,11 @@ class CancelScope:
             self._task.cancel()
 
     async def exit(self, exc_type: type[BaseException] | None) -> bool:
-        """Leave the scope, and return whether `exc_type` is a cancellation that only this scope requested."""
+        """Leave the scope, and return whether the block was interrupted by `cancel` alone.
+
+        `exc_type` is the type of the exception that ended the block, if any. The result is false if other code has also
+        cancelled the task since the scope began.
+        """
         self._has_exited = True
         if not self._was_cancelled:
             return False
@@ -395,9 +399,9 @@ class KeepAlive:
     def _patience_s(self) -> float:
         """The longest pause between attempts to renew, chosen so that trying every endpoint takes at most half the TTL.
 
-        When an outage ends, the client thus finds a working endpoint before the lease expires, because the lease still
-        has about two thirds of its TTL left. It had that much left when the outage began, since it is renewed after
-        each third of its TTL, and the cluster does not count the time during which it has no leader.
+        This lets the lease survive an outage in which the cluster has no leader. The lease is renewed after each third
+        of its TTL, so about two thirds or more are left when the outage begins. The cluster does not count the time
+        without a leader, so as much is left when the outage ends. That is enough time to find a working endpoint.
         """
         pauses = max(len(self._connections.context.endpoints), RENEWALS_PER_TTL)
         return min(BACKGROUND_PATIENCE_S, self.ttl_s / 2 / pauses)
@@ -410,8 +414,9 @@ class KeepAlive:
                 if wait_s > 0:
                     await asyncio.sleep(min(CLOCK_CHECK_S, wait_s))
                     continue
-                # The key is read in a separate task, so that the renewal does not wait for it. A long command or a slow
-                # disk on the node can delay a read beyond the TTL.
+                # Check that the lease's key has not been deleted or replaced. The check runs in a separate task, so
+                # that the renewal does not wait for it. A long command or a slow disk on the node can delay a read
+                # beyond the TTL.
                 if self.key is not None and not self._connections.is_running(self._key_check):
                     self._key_check = self._connections.spawn(self._check_key(self.key))
                 await self._renew()

@@ -172,7 +172,11 @@ class AsyncLeaseHolder:
         self._blocks.append(block)
 
     def _leave_block(self, caller: object) -> Use:
-        """Remove and return the block that `caller` is leaving. Set its `loss` if the lease was lost. Thread-safe."""
+        """Remove and return the record of the `with` block that `caller` is leaving.
+
+        If the lease was lost while the block relied on it, store the error in the record's `loss`. This method is
+        thread-safe.
+        """
         block = self._find_block(caller)
         was_acquired_by_others = block.is_released and self._is_in_use()
         if block.loss is None and self._is_acquired and not was_acquired_by_others:
@@ -198,7 +202,10 @@ class AsyncLeaseHolder:
         return any(not block.is_released for block in self._blocks.copy())
 
     async def _release_after_block(self, exc_type: type[BaseException] | None) -> None:
-        """Release the resource if no open block relies on it. `exc_type` is the exception that ended the block."""
+        """Release the resource when a `with` block exits, unless another open `with` block still relies on it.
+
+        `exc_type` is the type of the exception that the exiting block raised, or None.
+        """
         if self._is_acquired and not self._is_in_use():
             self._require_keep_alive().limit_revocation_wait(exc_type)
             await self._release()
@@ -277,8 +284,9 @@ class AsyncLeaseHolder:
         """Revoke the lease of an acquisition that failed with `error`.
 
         How long this method waits for the revocation depends on `error`. After an interrupt, such as
-        `KeyboardInterrupt`, it waits only briefly. If the acquisition ran out of time, it waits only until `deadline`.
-        The default `deadline` of 0 is in the past, which means no wait at all.
+        `KeyboardInterrupt`, it waits at most `INTERRUPTED_WAIT_S`. If the acquisition timed out or the cluster was
+        unavailable, it waits only until `deadline`. The default `deadline` of 0 is in the past, so in that case it does
+        not wait at all.
         """
         has_timed_out = isinstance(error, Unavailable | DeadlineExceeded | UnknownOutcome | NotAcquired)
         wait_until = deadline if has_timed_out else math.inf

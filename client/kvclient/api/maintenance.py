@@ -324,7 +324,8 @@ class AsyncMaintenance:
         """
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = monotonic() + timeout_s
-        # One unresponsive node makes `fetch_statuses` use its whole timeout, so keep half of the time for the transfer.
+        # If any node is unresponsive, `fetch_statuses` uses up its whole timeout. Give it only half of the time, so
+        # that the other half is left for the transfer.
         statuses = await self._connections.fetch_statuses(timeout_s / 2)
         leaders = [status for status in statuses if status.leader != 0 and status.leader == status.member_id]
         if not leaders:

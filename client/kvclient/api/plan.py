@@ -166,7 +166,11 @@ class KeyReader:
                 yield calls.strip_namespace(kv, self.namespace)
 
     async def get_each(self, keys: list[bytes], revision: int) -> AsyncIterator[KeyValue]:
-        """Yield each of `keys` that exists. `keys` must be sorted. A request that is too large is split in half."""
+        """Yield the key-value pair of each of `keys` that exists at `revision`. `keys` must be sorted.
+
+        The keys are read either by one scan or in batches. If the server rejects a batch as too large, the batch size
+        is halved.
+        """
         span = KeyRange(keys[0], keys[-1] + b"\0")
         if await self._is_scan_cheaper(span, len(keys)):
             wanted = set(keys)
@@ -210,10 +214,10 @@ class _Attempt:
     """A plan, and the parts of the transaction that commits it.
 
     Attributes:
-        writes: The keys to write. With `is_blind`, this may include keys that are not in `plan.differences`, because
-            they already had the wanted value when they were read.
-        is_blind: Whether keys are overwritten whatever their values. If so, the values that were really replaced are
-            taken from the transaction's response.
+        writes: The keys to write. With `is_blind`, this may include a key that already had the wanted value when it was
+            read, although such a key is not in `plan.differences`.
+        is_blind: Whether keys are overwritten regardless of their current values. A key may then have changed since it
+            was read, so the values that were really replaced are taken from the transaction's response.
     """
 
     plan: Plan
@@ -225,9 +229,10 @@ class _Attempt:
 class Planner:
     """Plans and commits one change of many keys, with the same result as if no other client were writing.
 
-    The transaction has guards, which are comparisons that reject it if any data that the planner has read has changed.
-    If a guard fails, the planner reads the keys again. It retries only if the new plan has the same writes as the first
-    plan. If another client has made the same change meanwhile, the planner succeeds without writing.
+    The transaction has *guards*: comparisons that reject it if the data has changed since the planner read it. If a
+    guard fails, the planner reads the keys again and makes a new plan. Unless `overwrites` is set, it retries only if
+    the new plan has the same writes as the first plan. If another client has made the same change meanwhile, the
+    planner succeeds without writing.
 
     Args:
         compare: Given a revision, yields each key with its stored entry as `old` and its wanted entry as `new`.
@@ -247,7 +252,10 @@ class Planner:
         self._leased_gaps: set[bytes] = set()  # shared by all attempts; see `NewKeyGuard`
 
     async def run(self, base_revision: int | None, *, dry_run: bool, atomic: bool) -> Plan:
-        """Plan at `base_revision`, or at the current revision if it is None, and commit. See `Client.rollback`."""
+        """Compute the plan and, unless `dry_run` is true, commit it. See `Client.rollback`.
+
+        The plan is based on the keys at `base_revision`, or at the current revision if `base_revision` is None.
+        """
         current = await self._reader.probe(self._scope.key)
         attempt = await self._plan(base_revision or current)
         if dry_run:
@@ -262,10 +270,12 @@ class Planner:
     async def _plan(self, revision: int, *, overwrite_since: int | None = None) -> _Attempt:
         """Read the keys at `revision`, and return the writes with their guards.
 
-        If `overwrite_since` is given, the writes are *blind*: they overwrite their keys whatever the values. A key that
-        was modified after `overwrite_since` is then written even if it already has the wanted value. The reason is that
-        a key that is not written gets a guard that requires it to stay unchanged. If the key kept changing, that guard
-        could make every attempt fail.
+        If `overwrite_since` is given, the writes are *blind*: they succeed even if their keys' values have changed
+        since `revision`.
+
+        A key that already has the wanted value is normally not written, and gets a guard that requires it to stay
+        unchanged. If another client kept writing that key, the guard could fail in every attempt. So a key that was
+        modified after the revision `overwrite_since` gets a blind write too, even if it has the wanted value.
         """
         is_blind = overwrite_since is not None
         writes = []
@@ -303,9 +313,9 @@ class Planner:
         elif item.new or not self._scope.range_end:
             # The plan skips this key because it has a lease, so require that the key still has a lease at the commit.
             #
-            # A leased key does not get here if it lies in the `scope` range and has no wanted value. Such a key needs
-            # no guard of its own: it may expire without affecting the plan, and if it becomes permanent, the conditions
-            # of `NewKeyGuard` fail.
+            # The condition above leaves out a leased key that has no wanted value, if the plan covers a range. Such a
+            # key needs no guard of its own. It may expire without affecting the plan. If it becomes permanent instead,
+            # the conditions of `NewKeyGuard` fail.
             guards.require_lease(key)
 
     async def _plan_again(self, plan: Plan, *, atomic: bool) -> _Attempt:
@@ -325,8 +335,9 @@ class Planner:
         remaining = set(attempt.plan.differences)
         changed = set(plan.differences) ^ remaining
         if not remaining or not atomic:
-            # A write drops out of the plan if its key now has the wanted value, or if its key now has a lease. Count
-            # only the second case as a conflict.
+            # Here, a planned write may have become unnecessary because its key already has the wanted value. That is
+            # not a conflict, so remove such writes from `changed`. A write that is skipped because its key now has a
+            # lease is still a conflict.
             leased_keys = set(attempt.plan.leased_keys)
             changed = {item for item in changed if item in remaining or item.key in leased_keys}
         if changed:
@@ -341,9 +352,11 @@ class Planner:
         keys that it writes. It switches in two cases:
 
         - The transaction is too large.
-        - Writes to other keys of the range made a guard fail. Retrying the single transaction might never succeed,
-          because a guard fails whenever a key with a lease appears in a part of the range that had no such keys before
-          (see `NewKeyGuard`).
+        - The plan covers a range, and writes to other keys of that range made a guard fail.
+
+        In the second case, retrying the single transaction might never succeed. Keys with a lease, such as locks, are
+        created all the time. A guard fails whenever such a key appears in a part of the range that had none before (see
+        `NewKeyGuard`).
         """
         first_plan = attempt.plan
         deadline = monotonic() + self._reader.timeout_s
@@ -357,8 +370,8 @@ class Planner:
             if response is not None:
                 return self._committed_plan(attempt, response)
 
-            # Check the deadline before planning again, not afterwards. Reading a large plan can take longer than the
-            # whole timeout, so a later check would leave such a plan without any retry.
+            # Check the deadline before planning again, because planning a large change can take longer than the whole
+            # timeout. If the check came afterwards, the new plan would already be late, and would never be sent.
             is_late = monotonic() > deadline
             attempt = await self._plan_again(first_plan, atomic=atomic)
             if self._scope.range_end and not atomic:
@@ -426,7 +439,10 @@ class Planner:
         return replace(plan, differences=())
 
     def _attempt_for_step(self, plan: Plan, writes: list[Difference[bytes]]) -> _Attempt:
-        """Return an attempt that makes some of the writes of `plan`, and guards only their keys."""
+        """Return the attempt for one step: a transaction that makes only `writes`, a part of `plan`.
+
+        The transaction's guards check only the keys in `writes`.
+        """
         guards = Guards()
         for item in writes:
             self._add_guard(guards, item, is_blind=self._overwrites)

@@ -23,13 +23,16 @@ from kvclient._connection.unary import Answer, UnaryCall
 # A renewal divides its time among at least this many attempts, each on its own stream, even if the client has only one
 # endpoint.
 _STREAMS_TO_TRY: Final = 3
-# Only this many connections to an endpoint, the oldest ones, keep their leases' streams open between renewals. That is
-# enough for about 4,000 leases. Keeping more streams open could use up the client's connections.
+# A lease's stream stays open between renewals only if it is on one of the 32 oldest connections to its endpoint. That
+# is enough for about 4,000 leases. Keeping more streams open could use up the client's connections.
 _KEPT_CONNECTIONS_MAX: Final = 32
 
 
 async def renew_once(connections: ConnectionManager, lease_id: int, timeout_s: float, *, cluster_id: int) -> int:
-    """Renew a lease for a caller that is waiting. Return its TTL in seconds, or 0 if it does not exist."""
+    """Renew a lease once, and return its TTL in seconds, or 0 if the lease does not exist.
+
+    This is for a caller that waits for the result, as opposed to the renewals that run in the background.
+    """
     # Use a stream even for one renewal. A unary call would half-close its stream, and etcd's gRPC proxy would then drop
     # the renewal.
     with closing(Renewer(connections, lease_id)) as renewer:

@@ -170,7 +170,7 @@ class EventBuffer:
         self._complete_revision = revision
 
     def add(self, events: Iterable[Event], *, complete_revision: int) -> None:
-        """Append `events`. `complete_revision` says that no more events will arrive up to that revision."""
+        """Append `events`. With these, all events up to and including `complete_revision` have been received."""
         self._events.extend(events)
         self._complete_revision = complete_revision
         if not self._events:
@@ -235,7 +235,11 @@ class _EventBatch(NamedTuple):
 
 
 class _WatchTask:
-    """The task that reads a watch's stream. It has `timeout_s` to create the watch, but reconnects indefinitely."""
+    """The task that reads a watch's stream.
+
+    The watch must first be created within `timeout_s`. If the stream is lost after that, the task tries to reconnect
+    without a time limit.
+    """
 
     def __init__(
         self, connections: ConnectionManager, cursor: WatchCursor, *, timeout_s: float, silence_s: float
@@ -247,7 +251,9 @@ class _WatchTask:
         # How long to wait for a server's first response before trying another server.
         self._stall_timeout_s = min(context.stall_timeout_s, timeout_s)
         self._create_deadline = asyncio.get_running_loop().time() + timeout_s
-        self._silence_s = silence_s  # how long to wait before sending a probe, and then how long for its answer
+        # How long the stream may be silent before a probe is sent, and also how long to wait for the probe's answer.
+        # `_choose_silence_s` may lengthen this time.
+        self._silence_s = silence_s
 
         # The state that the task shares with the watch's consumer.
         self._batch: _EventBatch | None = None  # the response that has been read ahead
@@ -383,7 +389,11 @@ class _WatchTask:
         pool.on_retries_ended(self._failover)
 
     async def _find_start(self) -> None:
-        """Find the first revision of a watch that was given no start revision, or was given a start time."""
+        """Find where the watch starts, if the user gave no start revision.
+
+        If the user gave a start time, the watch starts after the revision that was current at that time. Otherwise it
+        starts after the cluster's current revision.
+        """
         cursor = self._cursor
         if cursor.look_up_start is None:
             await self._read_past_revision()
@@ -392,8 +402,13 @@ class _WatchTask:
         cursor.cluster_id = self._connections.context.cluster.id
 
     async def _read_past_revision(self) -> None:
-        """Record the cluster's current revision, so that a lagging server cannot deliver older writes as events."""
-        # Any linearizable read will do. This one needs no more permission than the watch.
+        """Record the cluster's current revision, after which the watch's events are to start.
+
+        The server that accepts the watch may lag behind the cluster. Without this revision, that server could deliver
+        writes from before the watch began as if they were new.
+        """
+        # Any linearizable read returns the current revision. Count the first key of the watched range, because a user
+        # who may watch that key may also read it.
         call = range_(single_key(self._cursor.key_range.key), count_only=True)
         timeout_s = remaining_s(self._create_deadline, asyncio.get_running_loop().time())
         result = await self._connections.run_unary(call, timeout_s)
@@ -405,7 +420,10 @@ class _WatchTask:
         self._state_changed.set()
 
     def _cap_to_create_deadline(self, duration_s: float) -> float:
-        """Shorten a wait so that it ends by the deadline for creating the watch, if the watch is not yet created."""
+        """Return `duration_s`, limited to the time that is left for creating the watch.
+
+        Once the watch has been created, the limit no longer applies.
+        """
         left_s = self._create_deadline - asyncio.get_running_loop().time()
         return duration_s if self._cursor.is_created else min(duration_s, left_s)
 
@@ -460,7 +478,10 @@ class _WatchTask:
         return self._silence_s * self._connections.context.rng.uniform(1, stretch_max)
 
     async def _handle_response(self, response: rpc.WatchResponse, stream: Stream, endpoint: str) -> Failure | None:
-        """Record that the watch was created, or deliver its events. Return a failure if the server canceled it."""
+        """Handle a response, which confirms that the watch was created or carries its events.
+
+        Return a failure if the server has canceled the watch.
+        """
         if response.created:
             self._check_cluster(response.header.cluster_id, endpoint)
         events = self._cursor.advance(response, endpoint=endpoint)
@@ -529,8 +550,8 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         self._buffer = EventBuffer(max(0, cursor.next_revision - 1))
         self._task: _WatchTask | None = None
         self._is_closed = False
-        # Whether the event loop has run since `watch()` was called. If so, `next` refuses to start the watch (see
-        # `_require_prompt_start`).
+        # Whether it is too late for `next` to start the watch, because the event loop has run since `watch()` was
+        # called. This is set only for a watch without a start revision (see `_require_prompt_start`).
         self._is_start_overdue = False
 
     @property
@@ -633,7 +654,10 @@ class AsyncWatch(AsyncIterator[Event[V]], Generic[V]):
         return self._task is not None and self._task.is_reconnecting
 
     async def _request_progress(self) -> None:
-        """Ask the server to advance `revision` even without events. A later `next` receives the answer, if any."""
+        """Ask the server for a progress notification, which advances `revision` even if there are no events.
+
+        This method does not wait for the notification. If the server sends it, a later call of `next` processes it.
+        """
         if self._task is not None:
             await self._task.request_progress()
 

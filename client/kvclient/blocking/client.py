@@ -621,8 +621,8 @@ class Client(Blocking[AsyncClient[V]]):
 
         Raises:
             OutOfRange: If `moment` has been compacted or is in the future. The message says which revisions are
-                available. Also if a wrong clock has made the time ambiguous. The message then names the revisions to
-                choose from.
+                available. This error is also raised if the time is ambiguous because the cluster's clock was set back.
+                The message then gives the revisions to choose from.
             Unsupported: If `moment` is a time or a duration and the server is etcd, which does not record times.
         """
         return run_inline(partial(self._inner.revision_at, moment, timeout=timeout))

@@ -201,7 +201,10 @@ class Semaphore:
         return is_acquired
 
     def release(self) -> None:
-        """Release the caller's newest permit. If the caller has none, release a permit of another thread or task.
+        """Release the newest permit that the caller took with `acquire`.
+
+        If the caller has no such permit, release the oldest permit that another thread or task took with `acquire` on
+        this object.
 
         Raises:
             RuntimeError: If this object holds no permit from `acquire`.
@@ -302,7 +305,10 @@ class Group(Blocking[AsyncGroup[V]]):
         return self._run(self._inner.members())
 
     def watch(self) -> Observer[dict[str, V]]:
-        """Return an iterator that yields the same dict as `members`: first at once, and then after each change."""
+        """Return an iterator of dicts like the one that `members` returns.
+
+        It yields the current members at once, and then yields the members again after each change.
+        """
         return Observer(self._inner.watch(), self._run)
 
     def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:

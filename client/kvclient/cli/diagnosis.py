@@ -31,7 +31,11 @@ def advise_on_default_endpoint() -> str | None:
 
 
 def describe_missing_quorum(members: Sequence[Member]) -> str | None:
-    """Return a message that lists the voters that the responding node cannot reach, or None if it reaches a quorum."""
+    """Explain why the node that reported `members` has no quorum, by listing the voters that it cannot reach.
+
+    Return None if the node reaches a quorum, or if the server is etcd, whose member list does not show which members
+    are connected.
+    """
     voters = [member for member in members if member.role in ("leader", "voter")]
     missing_voters = [member for member in voters if not member.release]  # only a connected member's release is known
     reachable_count = len(voters) - len(missing_voters)

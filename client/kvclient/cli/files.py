@@ -75,9 +75,9 @@ def open_output(path: str) -> Iterator[IO[bytes]]:
         is_descriptor = path.startswith("/dev/fd/")
         target, status = (Path(path), None) if is_descriptor else _resolve_unplanted(path)
         is_descriptor = is_descriptor or target.is_relative_to("/proc")
-        # Write directly only to a file descriptor, or to a stream (such as a named pipe) that `_resolve_unplanted` has
-        # checked. If `status` is None, the path did not exist at the time of that check. Another user could have
-        # created a pipe there since, in order to read the export.
+        # A stream, such as a named pipe, is written directly only if it is a file descriptor or `_resolve_unplanted`
+        # has checked it. If `status` is None for an ordinary path, nothing existed there at the time of that check. A
+        # pipe that is there now is therefore unchecked, and another user may have created it to read the export.
         if _is_stream(path) and (status is not None or is_descriptor):
             with open(path, "wb") as stream:
                 yield stream
@@ -102,7 +102,8 @@ def _replacing(path: Path) -> Iterator[IO[bytes]]:
         with open(descriptor, "wb") as output:
             yield output
             output.flush()
-            # Check again, because another user may have created a file with this name during the export.
+            # Check again that no other user has planted a file at `path`. Someone may have created one while the export
+            # was being written.
             _, status = _resolve_unplanted(path)
             if uses_rename and status is not None:
                 uses_rename = _copy_permissions(path, status, descriptor)
@@ -126,10 +127,9 @@ if sys.platform == "linux":
     def _copy_permissions(path: Path, status: os.stat_result, descriptor: int) -> bool:
         """Try to give the open file `descriptor` the owner, group, ACL and mode of `path`. Return whether it worked.
 
-        A failure to copy the owner and group makes the result False, unless both of these conditions hold:
-
-        - The current user can read `path`, but cannot write to it.
-        - A change of the owner and group would not affect anyone else's access.
+        A failure to copy the owner and group is tolerated in one case: the current user can read `path` but cannot
+        write to it, and the change of owner and group would not affect anyone else's access. The caller could not
+        overwrite such a file in place, so its only option is to replace the file.
         """
         try:
             os.fchown(descriptor, status.st_uid, status.st_gid)
@@ -186,13 +186,15 @@ def _resolve_unplanted(path: str | Path) -> tuple[Path, os.stat_result | None]:
     can plant a file or a link there, that is, create it in advance in order to read the export or to redirect it. Only
     root, the current user and the owner of the shared directory are trusted.
 
+    The file, and each symbolic link on the way to it, is checked if it is in a shared directory. It is also checked if
+    it is anywhere below a subdirectory that an untrusted user owns in a shared directory.
+
     Returns:
         The resolved path and the file's status. The status is None if the file does not exist.
 
     Raises:
-        PermissionError: If the file, or a link on the way to it, is in a shared directory and belongs to an untrusted
-            user. A hard link in a shared directory is refused too if other users can read it. If an untrusted user owns
-            a subdirectory of a shared directory, the same checks apply to everything below that subdirectory.
+        PermissionError: If a checked file or link belongs to an untrusted user, or is a hard link that other users can
+            read.
     """
     if sys.platform == "win32":
         return Path(os.path.realpath(path)), os.stat(path) if os.path.exists(path) else None

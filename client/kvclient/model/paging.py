@@ -17,20 +17,22 @@ from kvclient.model.keys import NO_END, KeyRange
 from kvclient.model.results import RangeResult
 
 _GROWTH: Final = 8
-"""If the requested range holds more than this many pages of keys, the pager next requests a narrower range.
+"""Decides both when the pager narrows its requests, and how wide the narrower range is.
 
-The narrower range is this many times as wide as the part of the key space that has already been read.
+If a response counts more than `_GROWTH` pages of keys in the requested range, the pager tries to open a narrower
+window. That window is `_GROWTH` times as wide as the distance from `_Window.first_key` to the last key that was read.
 """
 _POSITION_BYTES: Final = 1024  # how many leading bytes of a key count when distances are measured
 
 
 @dataclass(slots=True)
 class _Window:
-    """A part of the scanned range, which runs from the pager's current position to `end`.
+    """A part of the scanned range. The window starts at the pager's current position, and ends before `end`.
 
     Attributes:
-        first_key: The key from which the pager measures how far it has read. It multiplies that distance by `_GROWTH`
-            to get the width of a narrower window. None until the pager first tries to narrow this window.
+        first_key: Used when many pages remain in this window, and the pager opens a narrower window inside it. The
+            narrower window is `_GROWTH` times as wide as the distance from `first_key` to the last key read. None until
+            the pager first tries to open a narrower window.
     """
 
     end: bytes
@@ -73,7 +75,7 @@ class Pager:
 
 
 def _extrapolate(first_key: bytes, last_key: bytes) -> bytes:
-    """Go beyond `last_key` by `_GROWTH` times the distance between the two keys, and return the key at that position.
+    """Return the key that lies beyond `last_key` by `_GROWTH` times the distance from `first_key` to `last_key`.
 
     Return `last_key` if that position is past the end of the key space.
     """

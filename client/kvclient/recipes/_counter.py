@@ -18,7 +18,11 @@ _DECIMAL: Final = re.compile(rb"-?[0-9]{1,19}")
 
 
 def increment_call(key: bytes, by: int, ttl_s: int) -> Call[tuple[int, bool]]:
-    """Build a call that returns the counter's value, and whether it was left unchanged to avoid an overflow."""
+    """Build a call that adds `by` to the counter `key`.
+
+    The call returns the counter's value and an overflow flag. If the flag is true, the sum did not fit in 64 bits, and
+    the counter was left unchanged.
+    """
     if not isinstance(by, int) or isinstance(by, bool):
         raise TypeError(f"by must be an integer, not {by!r}")
     if by not in _INT64_RANGE:

@@ -2,8 +2,8 @@
 
 `AsyncClient._update` runs the retry loop, and keeps its state in an `UpdateState`. An attempt *conflicts* if someone
 else has written the key since it was read. After repeated conflicts, the key is *contended*. The client's updates of
-that key then take *turns*, so that only one runs at a time. Before an update reads a contended key, it also sleeps for
-a random time, whose upper limit is the backoff *window*.
+that key then take *turns*, so that only one runs at a time. If the conflicts continue, each update also sleeps for a
+random time before it reads the key. The upper limit of that time is the backoff *window*.
 """
 
 import asyncio
@@ -37,13 +37,16 @@ AsyncUpdater = Callable[[V | None], V | str | Deletion | Awaitable[V | str | Del
 T = TypeVar("T")
 _Transaction = TypeVar("_Transaction", bound=TransactionBuilder)
 
-# How many times an update tries to write after each read of the key. A transaction that fails because of a conflict
-# returns the current value, so the client that lost the race can retry in one round trip. The winner's next update
-# takes two round trips (a read and a write), so a client that updates in a loop cannot starve other clients. If the
-# retry fails too, the update backs off (see `wait_for_turn`) and reads the key again.
+# How many times an update tries to write after each read of the key.
+#
+# A transaction that fails because of a conflict returns the key's current value. The client that lost the race can
+# therefore retry in one round trip, whereas the winner's next update needs two (a read and a write). This head start
+# keeps a client that updates in a loop from starving other clients. If the retry fails too, the update backs off (see
+# `wait_for_turn`) and reads the key again.
 ATTEMPTS_PER_READ: Final = 2
 
-# The backoff window is the longest random sleep before an update reads a key that has had conflicts.
+# If a key has had conflicts, an update sleeps for a random time before it reads the key. The *backoff window* is the
+# upper limit of that time. These constants control the window's size.
 _WINDOW_MAX_S: Final = 1.0
 _WINDOW_GROWTH: Final = 1.5  # the factor applied after each conflict
 _WINDOW_DECAY: Final = 0.9  # the factor applied after each success
@@ -136,7 +139,10 @@ class UpdateState(Generic[V]):
         return Put(self._key, raw, lease)
 
     def record_result(self, result: TxnResult) -> bool:
-        """Return whether the write succeeded. After a conflict, keep the current value for the next attempt."""
+        """Return whether the write succeeded.
+
+        After a conflict, `result` contains the key's current value. Store it in `current` for the next attempt.
+        """
         if not result.succeeded:
             (read,) = result.results
             assert isinstance(read, RangeResult)
@@ -152,8 +158,9 @@ class UpdateState(Generic[V]):
         if succeeded:
             window_s = contention.window_s * _WINDOW_DECAY
         else:
-            # The window, which is the longest random sleep before a read, must grow. Attempts take longer when
-            # contention is high, so the duration of this attempt is a good first guess at the window that is needed.
+            # After a conflict, increase the window, which is the longest random sleep before a read. Attempts take
+            # longer when contention is high, so start from the duration of this attempt if that exceeds the current
+            # window.
             window_s = max(contention.window_s, attempt_s) * _WINDOW_GROWTH
         contention.window_s = min(max(window_s, WINDOW_MIN_S), _WINDOW_MAX_S)
 
@@ -166,7 +173,10 @@ class UpdateState(Generic[V]):
         return self._conflicts > 0 or self._stored_key in self._contended
 
     async def wait_for_turn(self) -> None:
-        """Wait until the client's earlier updates of this key have finished, and then for a random backoff."""
+        """Wait until the client's earlier updates of this key have finished.
+
+        Then, if the backoff window has grown beyond `WINDOW_MIN_S`, sleep for a random time within the window.
+        """
         if self._contention is None:
             earlier_contention = self._contended.get(self._stored_key)
             if earlier_contention is None or earlier_contention.is_over:

@@ -116,7 +116,10 @@ class AsyncGroup(Generic[V]):
         return members
 
     def watch(self) -> AsyncObserver[dict[str, V]]:
-        """Return an iterator that yields the same dict as `members`: first at once, and then after each change."""
+        """Return an iterator of dicts like the one that `members` returns.
+
+        It yields the current members at once, and then yields the members again after each change.
+        """
         informer = Informer(self._connections, Entries(self._range.key, self._parse))
         return AsyncObserver(informer, _data_by_id)
 
@@ -179,8 +182,8 @@ async def _follow_until(informer: Informer[Any], count: int, *, since: int, time
             while len(informer.entries.by_arrival()) < count:
                 await informer.advance(coalesce=False)
     except TimeoutError:
-        # The watch started at an old revision, and may not have caught up before the timeout. List the current members,
-        # so that the caller does not judge by an old state.
+        # If the watch started at the old revision `since`, it may not have caught up before the timeout. So list the
+        # current members, or the caller would see an outdated member list.
         if since:
             await informer.watch.close()
             await informer.load()
@@ -233,8 +236,8 @@ class AsyncGroupMember(AsyncLeaseHolder):
         return super().loss_error()
 
     def _held_until(self) -> float:
-        # Report no time limit unless the membership is lost for good. Unlike a lock, a membership is not exclusive, so
-        # the member's work may continue while the member rejoins.
+        # Return infinity, which sets no deadline for the member's work, or 0 once the membership is lost for good.
+        # Unlike a lock, a membership is not exclusive, so the work may continue while the member rejoins.
         return math.inf if self.loss_error() is None else 0.0
 
     async def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
@@ -353,8 +356,9 @@ class AsyncGroupMember(AsyncLeaseHolder):
             if kv is None:
                 return None
             was_edited_by_hand = not kv.lease
-            # If the stored key is no newer than this member's last put, no newer member has taken the id. The key can
-            # be older than that put after a restore from a backup, for example.
+            # Another member that has taken the id must have written the key after this member's last put. So a key with
+            # the same or a lower revision does not count as taken. The revision can be lower after a restore from a
+            # backup, for example.
             is_older = kv.mod_revision <= self._written_revision
             if kv.lease in own_leases or was_edited_by_hand or is_older:
                 return kv

@@ -124,8 +124,8 @@ class Informer(Generic[V]):
     async def load(self, revision: int = 0, *, page_timeout_s: float = math.inf, serializable: bool = False) -> None:
         """List the keys at `revision`, or at the latest revision if it is 0, and replace `entries` with them.
 
-        For the informer's first listing, `timeout_s` limits all pages together. For later listings, it applies to each
-        page separately.
+        For the informer's first listing, `self.timeout_s` limits all pages together. For later listings, it applies to
+        each page separately. In both cases, `page_timeout_s` is a further limit for each page.
 
         A `serializable` listing needs no leader, and may be stale. It therefore leaves `cluster_id`, `confirmed_at` and
         `error` as they are.

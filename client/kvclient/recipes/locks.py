@@ -150,10 +150,14 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
 
 
 class Contender(NamedTuple):
-    """A key in a lock's queue, its description, and whether it holds the lock.
+    """A client that holds a lock or waits for it.
 
-    Whether a contender holds a semaphore depends on the semaphore's limit. Each contender records the limit in the name
-    of a second key. If the second key is missing, `holds` is True only if the contender is first in the queue.
+    Attributes:
+        kv: The contender's key in the lock's queue.
+        description: The text with which the contender describes itself to other clients.
+        holds: Whether the contender holds the lock. For a semaphore, that depends on the semaphore's limit, which each
+            contender records in the name of a second key. If the second key is missing, `holds` is True only if the
+            contender is first in the queue.
     """
 
     kv: KeyValue
@@ -269,9 +273,9 @@ class AsyncLock(AsyncLeaseHolder):
         self._name = name
         self._value = to_bytes(value)
         self._holder = holder if isinstance(holder, EllipsisType) else to_bytes(b"" if holder is None else holder)
-        # The reader of a read-write lock and the permit of a semaphore store their description under a second key,
-        # `<key>/<role>/<lease id>`. The role is `reader` or `one-of-<limit>`. It is empty for a plain lock, which has
-        # no second key.
+        # The role is `reader` for the read side of a read-write lock, `one-of-<limit>` for a semaphore's permit, and
+        # empty for a plain lock. A contender with a role stores its holder's description under a second key,
+        # `<key>/<role>/<lease id>`. A plain lock stores the description in its own key.
         self._role = b""
         self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many preceding contenders to pass to `_blockers`; 0 for all
@@ -397,8 +401,9 @@ class AsyncLock(AsyncLeaseHolder):
         def answer_by(at_least_s: float) -> float:
             """Return the deadline for the next request.
 
-            This is normally the end of the caller's wait for the lock. But the request gets at least `at_least_s` from
-            now, and the result is never later than `deadline`.
+            If `wait_s` is positive, the request may normally take until the caller's wait for the lock ends. If that is
+            less than `at_least_s` from now, the request gets `at_least_s` instead. In both cases, the result is capped
+            at `deadline`.
 
             If `wait_s` is 0 or None, the result is simply `deadline`. A `wait_s` of 0 means only that the caller does
             not wait for other holders, so it must not shorten the requests.
@@ -585,8 +590,8 @@ class AsyncLock(AsyncLeaseHolder):
 
     async def _wait_for_change(self, blockers: Sequence[KeyValue], *, since: int, deadline: float) -> None:
         """Wait until one of `blockers` changes after revision `since`. May return early, so the caller must check."""
-        # A key that was overwritten without its lease is not deleted when that lease expires. No event then reports the
-        # expiry, so poll for it.
+        # Someone may have overwritten a blocker's key, and so detached the key from its lease. The key then stops
+        # blocking when the lease expires, but is not deleted, so the watch gets no event. Poll in that case.
         must_poll = not all(_is_intact(self._queue, kv) for kv in blockers)
         if must_poll:
             deadline = min(deadline, clock() + CLOCK_CHECK_S)
@@ -595,8 +600,8 @@ class AsyncLock(AsyncLeaseHolder):
         key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
         cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False)
         # To detect a dead server, the watch sends a probe after `silence_s` without data, and waits another `silence_s`
-        # for the answer. With `silence_s` at half the TTL, a dead server is detected after one TTL. That is about the
-        # same delay as a waiter suffers when the lock's holder dies.
+        # for the answer. Aim for half the TTL, so that detection takes about one TTL. A dead server then delays a
+        # waiter about as long as a dead lock holder would. The value has a lower bound here, and `AsyncWatch` caps it.
         silence_s = max(self._ttl_s / 2, STALL_TIMEOUT_MAX_S)
         watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s, silence_max_s=silence_s)
         wait_s = None if deadline == math.inf else deadline - clock()
@@ -744,8 +749,9 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         super().__init__(connections, name, value=encode_value(values, value), **options)
         self._values = values
         self._reminder = Reminder("campaign() was never awaited or entered, so this client did not become the leader")
-        # Whether the campaign has been won, and no `with` or `acquire` has followed yet. If so, the next `with` or
-        # `acquire` takes over this leadership instead of campaigning again.
+        # A caller may first win the campaign and then enter the result, as in
+        # `async with await election.campaign(...)`. This flag is True between these two steps. It tells the next `with`
+        # or `acquire` to keep the leadership that has been won, instead of campaigning again.
         self._is_unclaimed = False
         self._proclamations = _Proclamations()
 
@@ -758,8 +764,8 @@ class AsyncLeadership(AsyncLock, Generic[V]):
         self._is_unclaimed = True
 
     async def _take(self, use: Use) -> None:
-        # If the same caller has already called `acquire` and now enters a `with` block, the block takes over that
-        # leadership.
+        # If the same caller has already called `acquire` and now enters a `with` block, the block takes over the
+        # leadership that `acquire` has won, instead of campaigning again.
         if self._owner is not None and self._owner.caller == use.caller:
             self._is_unclaimed = True
         await super()._take(use)
@@ -823,8 +829,9 @@ class AsyncLeadership(AsyncLock, Generic[V]):
                     calls.written_revision = revision
                     return
                 calls.is_lost = True
-            # If this object was not the leader when `proclaim` was called, `keep_alive` may belong to a new campaign
-            # that is still waiting. That campaign's lease must not be given up.
+            # The put found that this leader's key is gone or has been replaced, so give up the lease. But keep the
+            # lease if this object was not the leader when `proclaim` was called. In that case, `keep_alive` may belong
+            # to a new campaign that is still waiting to be elected.
             if was_acquired:
                 keep_alive.lose_key()
         raise keep_alive.lease_lost_error()

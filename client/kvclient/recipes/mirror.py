@@ -117,7 +117,10 @@ class MirrorUpdater(Generic[V]):
 
     @property
     def needs_start(self) -> bool:
-        """Whether the mirror is open but not being updated: it is new, or was inherited through a fork."""
+        """Whether the mirror is open, but no task is updating it.
+
+        That is the case before the first `start`, after a fork, and after the mirror's event loop has closed.
+        """
         if self.informer.is_closed:
             return False
         return not self._tasks or not self._connections.is_running(self._tasks[0])
@@ -159,9 +162,9 @@ class MirrorUpdater(Generic[V]):
         except (Unavailable, DeadlineExceeded) as error:
             message = f"the mirror started without a quorum, and may be stale: {error.message}"
             informer.error = type(error)(code=error.code, message=message, endpoint=error.endpoint)
-            # A serializable listing does not record the cluster id. Once a quorum is back, `_confirm` therefore finds
-            # that the id differs from the client's, as it would after a restore, and makes the informer list the keys
-            # again.
+            # This listing may be stale, so it must be repeated once a quorum is back. A serializable listing leaves
+            # `informer.cluster_id` at 0. `_confirm` will therefore find that this id differs from the client's cluster
+            # id, as it would after a restore, and will make the informer list the keys again.
             await informer.load(serializable=True)
 
     def resume(self) -> None:
@@ -221,8 +224,9 @@ class MirrorUpdater(Generic[V]):
             await asyncio.wait([self._catching_up])
 
     async def _repeat(self, step: Callable[[], Awaitable[object]]) -> None:
-        """Run `step` and publish a new snapshot, again and again, until the mirror or the client is closed."""
-        # A task that ends with an exception stores its traceback, which would keep the connections alive.
+        """Call `step` in a loop until the mirror or the client is closed. Publish a snapshot after each success."""
+        # Do not let a cancellation escape. The task would store the exception, and its traceback would keep the
+        # connections from being garbage-collected.
         with suppress(asyncio.CancelledError):
             await self._wait_until_caught_up()
             while not self.informer.is_closed:
@@ -262,8 +266,8 @@ class MirrorUpdater(Generic[V]):
             if watch_revision >= revision:
                 informer.confirm(self._checked_at)
                 return
-            # Ask again in each iteration, because the watch's server may be a follower that has not reached `revision`
-            # yet.
+            # Request a progress notification in every iteration. One request may not be enough, because the watch's
+            # server may be a follower that has not reached `revision` yet.
             await watch._request_progress()  # noqa: SLF001
             await asyncio.sleep(pause_s)
             if watch.revision > watch_revision:
@@ -279,9 +283,9 @@ class MirrorUpdater(Generic[V]):
         informer = self.informer
         key_check = self._connections.context.latest_key_check
         is_recent = key_check.requested_at > max(self._checked_at, informer.confirmed_at)
-        # The revision of `key_check` may be lower than the watch's revision for two reasons. The read may simply be
-        # older than the watch's latest event, or the cluster may have been restored from a backup. Only a new read can
-        # tell which.
+        # Do not reuse `key_check` if its revision is lower than the watch's revision. That can have two causes: the
+        # read may simply be older than the watch's latest event, or the cluster may have been restored from a backup.
+        # Only a new read can tell which.
         is_overtaken = key_check.revision < informer.watch.revision
         if is_recent and not is_overtaken and informer.error is None:
             return key_check
@@ -330,8 +334,8 @@ class MirrorBase(Mapping[str, V]):
         quorum. It is infinite if a serializable mirror has not reached a quorum since it started.
         """
         self.snapshot()  # starts the mirror if necessary
-        # Read this before the clock. Another thread advances `confirmed_at`, so the opposite order could give a
-        # negative result.
+        # Read `confirmed_at` before reading the clock. Another thread advances `confirmed_at`, so the opposite order
+        # could give a negative result.
         confirmed_at = self._updater.confirmed_at
         return clock() - confirmed_at
 

@@ -133,7 +133,10 @@ class AsyncSemaphore:
         return is_acquired
 
     async def release(self) -> None:
-        """Release the caller's newest permit. If the caller has none, release a permit of another thread or task.
+        """Release the newest permit that the caller took with `acquire`.
+
+        If the caller has no such permit, release the oldest permit that another thread or task took with `acquire` on
+        this object.
 
         Raises:
             RuntimeError: If this object holds no permit from `acquire`.

@@ -64,7 +64,8 @@ class AuthInterceptor(Service):
         super().__init__(backend)
         self._tokens = tokens
         self._audit = audit
-        # A session stream does not wait for an election, because kvclient can repeat any request on another node.
+        # Session streams get their own `ConsensusWaits`, which fails if there is no leader instead of waiting for an
+        # election. kvclient can then repeat the request on another node.
         self._session_waits = ConsensusWaits(backend, leader_guard=NoLeaderMonitor(backend).fail_if_leaderless)
         # The (method name, principal, outcome) of each connection's latest recorded poll.
         self._last_polls: WeakKeyDictionary[Account, tuple[str, int, str]] = WeakKeyDictionary()
@@ -201,7 +202,11 @@ class AuthInterceptor(Service):
             raise
 
     async def _while_authenticated(self, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
-        """Yield a stream's requests for as long as its principal and its token are valid."""
+        """Yield a stream's requests, and check the caller's login before each of them.
+
+        Raises:
+            ApiError: If the login has been revoked, or if `_renew_stream_token` rejects an expired token.
+        """
         token = find_token(context)
         async for request in requests:
             auth = self._backend.store.auth
@@ -216,7 +221,11 @@ class AuthInterceptor(Service):
             del request
 
     def _renew_stream_token(self, token: str, request: Message) -> None:
-        """Renew a stream's token. If the token has expired, raise `ApiError`, unless `request` needs no valid token."""
+        """Renew a stream's token.
+
+        Raises:
+            ApiError: If the token has expired. On a watch stream, this is raised only if `request` creates a watch.
+        """
         principal = self._tokens.validate_and_renew(token)
         if principal is not None:
             return
@@ -246,10 +255,10 @@ class AuthInterceptor(Service):
         except AccessDenied:
             pass
         else:
-            # `_identify` has let the call pass. It lets an unknown token pass only if authentication is off in the
-            # local state. But this node may be lagging, and may lack the log entry that enabled authentication. A token
-            # includes the log position at which it was issued. If this node has not reached that position, it catches
-            # up and identifies the caller again.
+            # `_identify` has accepted the call. If the call's token is unknown, it was accepted only because
+            # authentication is off in the local state. But this node may be lagging, and may lack the log entry that
+            # enabled authentication. A token includes the log position at which it was issued. If this node has not
+            # reached that position, catch up and identify the caller again.
             has_unknown_token = token and not context.principal
             if not has_unknown_token or not self._tokens.is_newer_than_local_state(token):
                 return

@@ -64,9 +64,9 @@ class AuthService(Service):
         The password is first checked against the local state, which may be stale. A match is safe to accept: if the
         password has in fact been changed, the state machine will refuse to store the login's token.
 
-        After a mismatch, the node waits for a read index and checks again. It does not wait before the first check,
-        because the wait takes a round trip to the leader. During that time, the login keeps its turn at the hashing
-        thread, and so delays all other logins.
+        After a mismatch, the node waits for a read index and checks again. It avoids that wait before the first check,
+        because the wait takes a round trip to the leader. The login would keep its turn at the hashing thread for that
+        time, and so delay all other logins.
         """
         auth = self._backend.store.auth
         known_user = auth.users.get(request.name) if auth.is_enabled else None

@@ -70,7 +70,8 @@ class Dispatcher:
         self.message_bytes_max = MESSAGE_BYTES_MAX + max(0, request_bytes_max - REQUEST_BYTES_MAX)
         self._on_corruption = on_corruption
 
-        self.methods: dict[str, Method] = {}  # by path; entries can be removed at run time, so do not cache them
+        # The methods, by path. A method can be removed while the node runs, so do not cache the result of a lookup.
+        self.methods: dict[str, Method] = {}
         # Set while the node refuses API calls. Given a path, it returns a method that refuses the call.
         self.fallback: Callable[[str], Method] | None = None
         self.authenticator: Authenticator | None = None

@@ -178,7 +178,8 @@ class _StreamCall(StreamWriter):
             async for response in responses:
                 if isinstance(response, Message):
                     encoded = response.SerializeToString()
-                    # Charge for the message and its encoding. The connection counts only the copy in its own buffer.
+                    # Until the send has finished, the message and its encoding both stay in memory, so charge the
+                    # account for both. The connection counts only a third copy, which is in its own buffer.
                     with closing(Reservation(self._account, 2 * len(encoded))):
                         await self.send(encoded)
                     del encoded
@@ -214,7 +215,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self.handlers: dict[int, asyncio.Task[None] | CallGroup] = {}
         self._cancelled: set[asyncio.Task[None]] = set()  # cancelled handlers that have not ended yet
         self._last_request_at = 0.0
-        # The stream id of the call whose headers `_identify_by_newest_call` last tried as a login, or 0.
+        # The stream id of the last call with whose headers `_identify_by_newest_call` tried to log in. It is 0 until
+        # the first attempt.
         self._identified_stream_id = 0
         self._stall_timer: asyncio.TimerHandle | None = None
 
@@ -344,7 +346,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         self._stall_timer = self._loop.call_later(delay_s, self._check_stalled, incomplete)
 
     def _check_stalled(self, incomplete_at_last_check: set[Hashable]) -> None:
-        """Close the connection if something has stayed incomplete since the last check. Otherwise check again later."""
+        """Close the connection if the client has stalled. Otherwise schedule the next check.
+
+        The client has stalled if the same message, frame or header block was incomplete at the last check and still is.
+        For a client that has not logged in, two more things count as incomplete: unread responses, and any open call
+        except a call of a streaming method.
+        """
         # Try again to log the connection in. The previous attempt may have failed only because the node was starting,
         # or did not know the token yet.
         if self.account.is_anonymous:
@@ -374,7 +381,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         return Context(headers.timeout_s, headers.metadata, stopping, account.can_build_response, self.caller, account)
 
     def _cancel(self, *stream_ids: int) -> None:
-        """Cancel the handlers of calls. A group's task is cancelled only when no client waits for it any more."""
+        """Cancel the handlers of the calls with these stream ids.
+
+        A unary call shares its task with the other calls of its group. That task is cancelled only once no client waits
+        for any call of the group.
+        """
         for stream_id in stream_ids:
             task = self.handlers.pop(stream_id, None)
             if isinstance(task, CallGroup):
@@ -455,7 +466,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             asyncio.get_running_loop().call_later(_SILENT_STREAM_START_S, self._start_silent_stream, stream_id)
 
     def _start_silent_stream(self, stream_id: int) -> None:
-        """Start the handler although no message has arrived, so that it can end the stream if the leader is lost."""
+        """Start a stream's handler even if the client has sent no message yet.
+
+        The stream must fail if the node loses its leader, and only a running handler can make it fail. See
+        `Dispatcher.starts_early`.
+        """
         stream = self._streams.get(stream_id)
         if stream is not None and stream.method is not None:
             self._start_stream(stream_id, stream)

@@ -164,9 +164,10 @@ class _ProtocolSniffer(asyncio.Protocol):
 
 
 class _Refusal(NamedTuple):
-    """Rejects a call while the `ServingState` has a refusal.
+    """Stands in for the method at `path`, and rejects the call. It is used while `ServingState.refusal` is set.
 
-    It acts as the method's `Authenticator` too, so that the call is rejected before its request is parsed.
+    This object is also the method's `Authenticator`. An authenticator runs before the request is parsed, so a refused
+    request is never parsed.
     """
 
     reason: str
@@ -339,9 +340,10 @@ class Frontend:
         client with a short lease is moved right after a renewal, when it has the most time to move. The newest clients
         are moved last: in a rolling restart, they have just moved here and may not have renewed their leases.
 
-        Return early if `is_futile` returns true, which means that no other node will serve the clients. In that case,
-        the clients that have already left cannot renew their leases anywhere. Those leases could expire while this node
-        runs, because it helps the cluster to advance the lease clock. So the node should stop without delay.
+        Return early if `is_futile` returns true, which means that no other node will serve the clients. The node should
+        then stop without delay, for the following reason. The clients that have already left cannot renew their leases
+        anywhere. But as long as this node runs, it helps the cluster to advance the lease clock, so those leases could
+        expire.
         """
         self._health.close()
         await self._listener.stop_accepting()

@@ -92,7 +92,11 @@ class Call(Request[Message]):
         self.group.finish(self, outcome)
 
     def audit(self, denial: str) -> None:
-        """Audit a denial. The record has the address of this call's connection, as a group can span connections."""
+        """Write a denial of this call to the audit log.
+
+        The calls of a group can come from different connections. So the record gets the address of this call's
+        connection, and not the address in the group's context.
+        """
         replace(self.group.context, caller=self.connection.caller).audit_denial(denial, self.message)
 
     @property
@@ -151,8 +155,9 @@ class CallGroup:
     def open_to(self, connection: _Connection) -> bool:
         """Return whether a call of `connection` may join the group, and if so prepare the group for it.
 
-        If a group has calls of several connections, its task is charged to an account that all connections of the
-        caller share. That way, no connection is charged for the time of another connection.
+        A group can hold calls of several connections, provided that these connections belong to the same caller. The
+        group's task is then charged to the caller's shared account, so that no connection is charged for the time of
+        another connection.
         """
         context = self.context
         caller = connection.account.caller
@@ -324,7 +329,10 @@ class CallGroup:
         new_group.add(call)
 
     def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> None:
-        """Release a call, with its encoded response, its error, or None if it was cancelled."""
+        """Remove a call from the group, and pass `response` to the call's connection.
+
+        `response` is the encoded response, an error, or None if the call was cancelled.
+        """
         del self._calls[call]
         self._dispatcher.requests_in_flight -= 1
         # Free the request's data now. A handler may still have `call` in its list of calls, which would keep the data

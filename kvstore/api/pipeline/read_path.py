@@ -42,8 +42,8 @@ class ReadPath:
     """Checks reads of keys, and answers them from the local state.
 
     Args:
-        waits: Limits the wait for a read index.
-        pacer: Bounds the memory of unfinished responses.
+        waits: Waits for a read index, within the call's deadline.
+        pacer: Runs long reads in steps, and bounds the memory of the responses that are being built.
     """
 
     def __init__(self, backend: Backend, waits: ConsensusWaits, pacer: ReadPacer) -> None:
@@ -59,7 +59,8 @@ class ReadPath:
 
     async def read_valid(self, valid: deque[ValidRead], context: Context, gets: Gets | None = None) -> None:
         """Take reads through all the steps after validation."""
-        # Wait for a read index. A serializable read skips this wait, provided that the local state permits the read.
+        # First answer the serializable reads, which need no read index, unless the local state denies them. All other
+        # reads wait for a read index.
         waiting = await self._execute_serializable_reads(valid, context)
         if not waiting and gets is None:
             return

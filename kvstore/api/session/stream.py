@@ -43,7 +43,10 @@ from kvstore.state.transactions.put_batch import count_requests, split_entry, sp
 IN_FLIGHT_REQUESTS_MAX: Final = 4096
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
 PUT_BATCH_MAX: Final = 512
-"""The most puts in one entry. An entry cannot span Paxos slots, and must leave space in its slot for other entries."""
+"""The most puts in one log entry.
+
+The limit is needed because an entry cannot span several slots, and must leave space in its slot for other entries.
+"""
 
 _WRITE_BYTES: Final = 1024  # approximate memory of a pending entry without its keys and values
 # The commands allowed in a session.
@@ -258,7 +261,7 @@ class SessionStream:
             del batch, encoded_ranges, has_responses
 
     def _add_header_and_leader(self, batch: ServerBatch) -> None:
-        """Fill in the header. Also include the leader, unless the client has already been sent that leader's URLs."""
+        """Fill in the header. Also say who the leader is, until the client has been sent the current leader's URLs."""
         if not self._has_sent_leader_urls:
             batch.leader.CopyFrom(self._backend.leader())
             self._has_sent_leader_urls = bool(batch.leader.client_urls)
@@ -299,7 +302,10 @@ class SessionStream:
         self.buffer.wake_sender()
 
     def report_progress(self) -> None:
-        """If the client is waiting for a write, send it a message, even if there are no responses."""
+        """Show a client that is waiting for a write that the node is making progress, so that it does not resend.
+
+        The client is sent a message even if there are no responses to put in it.
+        """
         if self._pending:
             self._has_progress = True
             self.buffer.wake_sender()

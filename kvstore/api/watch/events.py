@@ -33,10 +33,11 @@ class WatchLimits:
     """A stream stops reading requests while this many control responses (created, canceled, progress) are unsent."""
 
     overlapping_ranges_max: int = 64
-    """The limit on the overlapping ranges of one caller for which the hub does the matching.
+    """Limits how many overlapping key ranges the hub matches changes against for one caller.
 
-    If a new watch's range overlaps this many other ranges that its caller watches, the new watch is *polled* instead. A
-    polled watch reads each new revision from the history itself, and its caller is charged for that work.
+    If a new watch's range overlaps this many other ranges that its caller watches, the hub does no matching for the new
+    watch. The watch is *polled* instead: it reads each new revision from the history itself, and its caller is charged
+    for that work.
     """
 
     response_bytes_max: int = 512 << 10

@@ -69,8 +69,8 @@ from kvstore.state.transactions.intervals import Interval, interval
 
 _WATCH_BYTES: Final = 1536  # approximate memory of a watch and its feed, without their keys
 _EVENT_OVERHEAD_BYTES: Final = 500  # approximate memory of an event without its key and value
-# Old events are normally dropped from the feeds each time new events have filled 1/2 of `feed_bytes_max`. While the
-# feeds hold events of compacted revisions, that happens sooner, at 1/32.
+# The feeds' old events are normally dropped each time new events have filled 1/2 of `feed_bytes_max`. While the feeds
+# hold events of compacted revisions, old events are dropped more often: each time new events have filled 1/32.
 _COMPACTED_TRIM_DIVISOR: Final = 32
 
 _COPY_ROWS_MAX: Final = 8192  # one call of `queue_new_changes` stops once it has copied this many changes
@@ -91,7 +91,10 @@ _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
 
 class Feed:
-    """The encoded events that match one selection. The feed has all such events from `start_revision` on."""
+    """A buffer of the encoded events for one `Selection`, that is, one combination of key range, filters and `prev_kv`.
+
+    The feed has all events that match the selection from `start_revision` on.
+    """
 
     __slots__ = (
         "_encoded",
@@ -185,7 +188,7 @@ class Watch:
     next_revision: int  # the first revision that has not been sent
     fragment: bool  # whether the client lets a large response be split
     # The events collected so far from a revision that this watch has only partly read from the history. If no revision
-    # is partly read, `next_row` is 0.
+    # is partly read, `partial_revision.next_row` is 0.
     partial_revision: PartialRevision = field(default_factory=PartialRevision)
     is_closed: bool = False
     is_idle: bool = True  # no event was sent in the current progress interval
@@ -224,8 +227,9 @@ class WatchStream:
         self._scheduled_watches: deque[Watch] = deque()  # watches that may have something to send
         self._is_ready = False  # the client can accept a delivery
         self._is_queued = False  # this stream is in the hub's queue of streams to serve
-        # A progress response that the client has requested must wait until all watches are synced. This is the watch
-        # that was not synced at the last attempt. The next attempt checks it first.
+        # A progress response that the client has requested can be sent only once every watch is synced, that is, has
+        # received all its events. This is the watch that held up the last attempt to send it, if any. The next attempt
+        # checks this watch first.
         self._unsynced: Watch | None = None
 
     @property
@@ -411,7 +415,8 @@ class WatchStream:
         start = watch.next_revision
         if feed.is_polled:
             self._hub.poll(feed)
-        # A synced watch has no events to send, so it was scheduled only for a progress notification.
+        # A synced watch has read every event of its feed, so it was scheduled only for a progress notification. Move it
+        # past the hub's current revision, so that the notification reports that revision.
         if watch in feed.synced_watches:
             watch.next_revision = max(watch.next_revision, self._hub.revision + 1)
         has_collected_too_much = watch.partial_revision.size_bytes > self._limits.revision_bytes_max
@@ -708,11 +713,12 @@ class WatchHub:
         self._progress_watches[watch] = None
 
     def missed_nothing(self, keys: Interval, revision: int) -> bool:
-        """Return whether `keys` certainly did not change from `revision` through the compacted revision.
+        """Return whether `keys` certainly did not change between `revision` and the compacted revision, inclusive.
 
-        `revision` is older than the compacted revision, so its history is gone. Compaction keeps the last change of a
-        key that exists, but leaves no trace of a deleted key. In a range, some key may therefore have been deleted
-        unnoticed. So the result can be True only if `keys` is a single key that existed at the compacted revision.
+        `revision` is older than the compacted revision, so the history in between is gone. Compaction keeps the last
+        change of each existing key, but leaves no trace of a deleted key. If `keys` is a range, one of its keys may
+        therefore have been deleted without a trace. So the result can be True only if `keys` is a single key that
+        existed at the compacted revision.
         """
         return is_one_key(keys) and self.store.is_unchanged_until_compaction(keys.start, since=revision)
 

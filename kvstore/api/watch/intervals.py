@@ -62,7 +62,8 @@ class IntervalTree(Generic[T]):
         items = [] if item is None else [item]
         if self._root is None:
             return items
-        point: _End = (False, key)  # in the form of a bounded end, so that it can be compared with ends
+        # Put the key into the form of an `_End`, so that it can be compared with the ends of intervals.
+        point: _End = (False, key)
         stack: list[_Node[T] | None] = [self._root]
         while stack:
             node = stack.pop()

@@ -136,7 +136,10 @@ class WatchService(Service):
                 call.fail(error)
 
     def _end_streams(self) -> None:
-        """Fail all streams, so that their clients resume elsewhere. Waiting Lock and Campaign calls fail too."""
+        """Fail all watch streams, because this node cannot apply the log. Their clients then resume on other nodes.
+
+        Waiting Lock and Campaign calls use watch streams, so they fail too.
+        """
         for call in self._calls:
             call.fail(CannotApply(self._backend.cannot_apply))
 
@@ -219,21 +222,26 @@ class _WatchCall:
             while stream.is_full:  # too many replies to these requests are waiting to be sent
                 self._drained.clear()
                 await self._drained.wait()
-        # The client has sent its last request, but its watches continue. Fail the stream when `stopping` completes,
-        # which happens when the server begins to shut down.
+        # The client has sent its last request, but its watches continue. `stopping` is a future that completes when the
+        # server begins to shut down. Wait for it, and then fail the stream.
         if stopping is not None and (stream.watch_count or stopping.done()):
             await asyncio.wait((stopping,))
             raise ApiError(Code.UNAVAILABLE, "etcdserver: server stopped")
 
     def on_reader_done(self, reader: "asyncio.Future[None]") -> None:
-        """Fail the stream if the task that runs `read` has failed. If that task has returned, note the half-close."""
+        """Handle the end of `reader`, the task that runs `read`.
+
+        If the task has failed, fail the stream. If it has returned, record that the client has closed its side of the
+        stream.
+        """
         if reader.cancelled():
             return
         error = reader.exception()
         if error is not None:
             if isinstance(error, ApiError):
-                # The error's traceback refers to this object, and `fail` stores the error here. Avoid that reference
-                # cycle, which would remain if the stream were cancelled before it raised the error.
+                # `fail` stores the error in this object, and the error's traceback refers back to this object. Drop the
+                # traceback to avoid that reference cycle. The cycle would remain if the stream were cancelled before it
+                # raised the error.
                 drop_tracebacks(error)
             self.fail(error)
             return

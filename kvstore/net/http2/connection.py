@@ -77,7 +77,7 @@ class ServerConnection:
         self.has_unread_frames = False
         """Whether `receive` stopped early, and should be called again even without new bytes."""
         self.closed = False
-        """Whether GOAWAY has been queued. The socket can be closed once the output is written."""
+        """Whether `close` has been called. The socket can then be closed once the output is written."""
         self._is_draining = False
         self._sender = Sender()
         self.take_output = self._sender.take_output

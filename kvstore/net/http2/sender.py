@@ -226,7 +226,10 @@ class Sender:
     # Flow control
 
     def set_room(self, size_bytes: int) -> list[int]:
-        """Set `room_bytes` and send queued data. Return the ids of the streams whose queues became empty."""
+        """Set how many more bytes may be sent (`room_bytes`), and send queued data.
+
+        Return the ids of the streams whose queues became empty.
+        """
         self.room_bytes = size_bytes
         return self._drain()
 

@@ -44,7 +44,7 @@ _CIPHER_NAMES: Final = {
         ("CHACHA20_POLY1305_SHA256", "CHACHA20-POLY1305"),
     )
 }
-"""OpenSSL's name for each name that etcd's `--cipher-suites` accepts, except for RC4 and 3DES."""
+"""Maps each cipher suite name that etcd's `--cipher-suites` accepts to OpenSSL's name. RC4 and 3DES are left out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,14 +200,14 @@ class TlsCredentials:
             lambda files: self._check_not_revoked([files.certificate, *files.intermediates]),
             _check_intermediates,
         ]
-        # On the peer port, where `verify_own_certificate` is always set, other nodes check this node's certificate
-        # against their allowlist of names. They use the same allowlist as this node, so check the new certificate
-        # against this node's allowlist.
+        # On the peer port, the other nodes will check the new certificate against their allowlist of names. They use
+        # the same allowlist as this node, so make that check here in advance. (`verify_own_certificate` is always set
+        # for the peer port.)
         if self.config.verify_own_certificate:
             checks.append(lambda files: self.disallowed_name_reason(files.certificate))
-        # Check that the CA file trusts the new certificate. Skip this check if the CA file has changed too, because the
-        # operator may have removed the CA that signed this node's certificate. If that reload failed, the node would
-        # keep trusting the removed CA.
+        # Check that the CA file trusts the new certificate, but only if the CA file is unchanged. An operator may
+        # change the file in order to remove the CA that signed this node's certificate. The check would then reject the
+        # whole reload, and the node would keep trusting the removed CA.
         if loaded.authorities == self.current.authorities:
             checks.append(lambda files: files.trust_problem)
 

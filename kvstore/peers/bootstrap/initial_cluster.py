@@ -61,9 +61,10 @@ class BootstrapFailure:
 
 @dataclass(frozen=True, slots=True)
 class HelloQuery:
-    """A `Hello` request, and the version that the sender's set of known storage ids had when it built the request.
+    """A `Hello` request, with a version number that shows later whether the reply is outdated.
 
-    `ids_version` counts the changes of that set. A reply confirms the set only if the set has not changed since.
+    `ids_version` says how often the sender's set of known storage ids had changed when the sender built the request.
+    The reply counts as a confirmation only if the set has not changed again by the time the reply arrives.
     """
 
     request: pb.HelloRequest
@@ -126,7 +127,8 @@ class ClusterBootstrap:
         self._storage_id = storage_id
         self._settings = pb.InitialSettings(cluster_token=cluster_token, restored_from=restored_from)
         self._settings.peers.update(peers.items())
-        # The ids learned so far, how often that set has changed, and the peers that have confirmed the current set.
+        # `_storage_ids` holds the ids learned so far, and `_ids_version` counts its changes. `_confirmed` holds the
+        # peers that have replied with the same complete set of ids since the last change.
         self._storage_ids: dict[NodeId, bytes] = {node_id: storage_id}
         self._ids_version = 0
         self._confirmed: set[NodeId] = set()
@@ -136,8 +138,9 @@ class ClusterBootstrap:
         # A *difference* is a message for the operator about a mismatch with another node. This maps each difference to
         # the number of further `make_query` calls after which the message is forgotten.
         self._differences: dict[str, int] = {}
-        # The latest peer to report a cluster that excludes this node and has fewer than half of the nodes in `peers`.
-        # The dict has at most one entry, which maps the message in `_differences` to that peer's address.
+        # A peer may report a cluster that excludes this node and has fewer than half of the nodes in `peers`. This dict
+        # records only the latest such report. Its key is the report's message in `_differences`, and its value is the
+        # peer's address.
         self._smaller_cluster: dict[str, str] = {}
         self._finish_if_confirmed()
 
@@ -162,7 +165,10 @@ class ClusterBootstrap:
         return tuple(node_id for node_id in self.other_nodes if node_id not in self._confirmed)
 
     def make_query(self) -> HelloQuery:
-        """Build the next `Hello` request for a peer, and drop the expired messages from `differences`."""
+        """Build the next `Hello` request for a peer.
+
+        The messages in `differences` expire after a number of these calls, so this also drops the expired messages.
+        """
         self._differences = {text: queries - 1 for text, queries in self._differences.items() if queries}
         request = pb.HelloRequest(
             protocol_version=PROTOCOL_VERSION,
@@ -193,8 +199,9 @@ class ClusterBootstrap:
 
     def handle_hello(self, request: pb.HelloRequest) -> pb.HelloReply:
         """Return this node's identity and known storage ids, with an error if it refuses the caller."""
-        # Compare the settings in requests as well as in replies. If the caller listens at the wrong address, this node
-        # cannot poll it, so only the caller's requests reveal the mistake.
+        # Compare the caller's settings with this node's here too, and not only when a peer replies to this node's
+        # `Hello`. If the caller listens at the wrong address, this node cannot call it, so only the caller's own
+        # requests reveal the mistake.
         has_other_settings = request.HasField("settings") and request.settings != self._settings
         if self.outcome is None and has_other_settings:
             self._note(self._describe_mismatch(request.node_id, request.settings))
@@ -215,7 +222,11 @@ class ClusterBootstrap:
         self._persisted = identity
 
     def _record_peer(self, node_id: NodeId, ids_version: int, reply: pb.HelloReply) -> None:
-        """Record a peer's storage id, and count the peer as confirmed if it holds the same complete set of ids."""
+        """Record the storage id in a peer's reply.
+
+        The peer counts as confirmed if this node knows the storage ids of all nodes, and the reply lists the same ids.
+        The reply must also answer a query that was made after this node's ids last changed, which `ids_version` shows.
+        """
         if self._storage_ids.get(node_id) != reply.storage_id:
             duplicates = [other for other, storage_id in self._storage_ids.items() if storage_id == reply.storage_id]
             if duplicates:

@@ -1,19 +1,21 @@
 """Joining a running cluster, as a new node or in place of a lost disk. The simulator runs this code too.
 
-The node creates its log first, and then asks any member to bind the log's storage id to an acceptor id. The peer
-addresses that it tries are called *seeds*. The request is idempotent, so the node can be interrupted anywhere. The node
-stores the reply, fetches a snapshot and runs as a learner until the leader promotes it.
+The joining node first creates its log. It then asks any member to admit it, that is, to give it an acceptor id that is
+bound to the log's storage id. The peer addresses that the node tries are called *seeds*. The request is idempotent, so
+the node can be interrupted anywhere. The node stores the reply, fetches a snapshot and runs as a learner until the
+leader promotes it.
 
 `Joiner` makes the joining node's decisions, and `ClusterContact` makes its calls. The member that is asked uses
 `parse_join_request`, `member_to_call_back`, `check_newcomer` and `make_join_reply`.
 
 A node may ask to take the place of a member. The member that is asked then *calls back*: it calls `Hello` at the listed
-address of the member to be replaced, and refuses the request unless the joining node answers there. A node at another
-address may be a clone of the member's machine, or may have been started with a copy of its settings (see *Stable
-identity* in docs/internals/protocol.md). There is no call back if the operator has passed `--replace`.
+address of the member to be replaced, and refuses the request unless the joining node answers there. The reason is that
+a node at another address may be a clone of the member's machine, or may have been started with a copy of the member's
+settings (see *Stable identity* in docs/internals/protocol.md). There is no call back if the operator has passed
+`--replace`.
 
-A node that has *reset* its corrupt log, that is, replaced it with an empty one, joins in the same way. It is a new
-acceptor, so the promises that it has lost belong to an id that never votes again.
+A node that has *reset* its corrupt log, that is, replaced it with an empty log, joins in the same way. It gets a new
+acceptor id. Its lost promises do no harm, because they were made under the old id, which never votes again.
 """
 
 import asyncio
@@ -116,9 +118,9 @@ class Joiner:
             address=address,
             storage_id=log.identity.storage_id,
             is_learner=is_learner,
-            # A node that is rejoining after it has discarded its corrupt log may still have --replace among its flags.
-            # Another node may have taken over its node id in the meantime. Ignore the flag, so that this node cannot
-            # evict that other node.
+            # A node that has discarded its corrupt log joins again, and may still have --replace among its flags.
+            # Ignore the flag in that case. Another node may have taken over the node id in the meantime, and the flag
+            # would evict that other node.
             replace=replace and not must_rejoin(log),
             replaced_storage_ids=replaced_log.storage_ids if replaced_log else (),
             # If the cluster has removed this node in the meantime, `was_member` makes the cluster refuse the request
@@ -196,7 +198,12 @@ class Joiner:
     def _store_membership(
         self, reply: pb.JoinReply, *, configuration: ClusterConfiguration, initial: ClusterConfiguration
     ) -> None:
-        """Persist the cluster that has admitted this node. Raise `JoinFailed` if it no longer lists the node."""
+        """Store the id and the members of the cluster that has admitted this node.
+
+        Raises:
+            JoinFailed: If `configuration` no longer lists this node, because the node has been removed or replaced
+                meanwhile.
+        """
         identity = self._log.identity
         member = configuration.acceptor_id_of(identity.node_id)
         if member is None or configuration.storage_ids.get(member) != identity.storage_id:
@@ -269,7 +276,10 @@ class ClusterContact:
         self._find_seeds = find_seeds
 
     async def join(self, joiner: Joiner, report: Callable[[str], None]) -> None:
-        """Ask members to admit the node until one does, and `report` each delay. May raise `JoinFailed`."""
+        """Ask members to admit this node, until one of them does. May raise `JoinFailed`.
+
+        After each unsuccessful attempt, `report` is called with a text that says what the node is waiting for.
+        """
         while True:
             reply = await self._call(joiner.next_address(), joiner.request)
             failpoint("join.replied")
@@ -324,8 +334,9 @@ def parse_join_request(request: pb.JoinRequest, cluster: ClusterInfo) -> Join | 
     elif len(join.storage_id) == STORAGE_ID_BYTES and 0 < join.node_id <= NODE_ID_MAX:
         member = member_to_call_back(request, cluster.configuration)
         if member is not None and cluster.configuration.storage_ids[member] != join.storage_id:
-            # The sender may take this member's place only if it answers at the member's address, so keep that address.
-            # The address in the request can be outdated, for example if it comes from the database of an old disk.
+            # The sender wants to take this member's place, which it may do only if it answers at the member's listed
+            # address. So propose the change with the listed address, and ignore the address in the request. The address
+            # in the request can be outdated, for example if it comes from the database of an old disk.
             return dataclasses.replace(join, address=cluster.configuration.addresses[member])
         return join
     elif request.HasField("join"):

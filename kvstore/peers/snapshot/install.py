@@ -115,8 +115,8 @@ class SnapshotFetcher:
         self._offer: asyncio.Future[AcceptorId] | None = None
         self._is_serving = False  # False while the node is starting
         self._lacks_room = False
-        # `_applied_end` is the store's `applied_end` when the download began. A snapshot is useful only if its own
-        # `applied_end` is at least `_min_applied_end`.
+        # `_applied_end` is the store's `applied_end` at the start of the current attempt to fetch a snapshot.
+        # `_min_applied_end` is the lowest `applied_end` that the snapshot must have to be of use to this node.
         self._applied_end = 0
         self._min_applied_end = 0
         # The current download. `_writing` is the operation that the worker thread is running, if any.
@@ -351,8 +351,9 @@ class SnapshotFetcher:
         """Report the lack of disk space, and wait for more space instead of repeating a download that would fail."""
         assert self._summary is not None
         room_bytes = self._room_bytes
-        # Normally, wait until the snapshot's size is free. But that much may be free already, although the download has
-        # just run out of space. In that case, wait until the free space has grown by the snapshot's size.
+        # Normally, wait until the free space is at least the snapshot's size. But a download can fail for lack of space
+        # even though that much is free now. An immediate retry could fail in the same way, so in that case wait until
+        # the free space has grown by the snapshot's size.
         needed_bytes = self._summary.size_bytes
         if room_bytes >= needed_bytes:
             needed_bytes += room_bytes

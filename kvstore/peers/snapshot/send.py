@@ -158,7 +158,8 @@ class SnapshotSender:
         """Yield the current state in chunks of at most 256 KiB. `request` comes from a peer, or is None for a backup.
 
         Raises:
-            SnapshotTransferError: If the state is corrupt or cannot be read, or the receiver was too slow.
+            SnapshotTransferError: If the state is corrupt or cannot be read. Also if the receiver was so slow that this
+                node has deleted rows or slots that the receiver still needs.
         """
         is_for_peer = request is not None
         await self._wait_until_ready()
@@ -187,8 +188,10 @@ class SnapshotSender:
     async def _wait_until_ready(self) -> None:
         """Wait until a transfer may start.
 
-        A transfer must wait while a slot is partly applied. It must also wait while garbage collection is urgent,
-        because the transfer would pause the collection. The second rule does not apply if collection is paused already.
+        A transfer must wait while a slot is partly applied.
+
+        A transfer pauses garbage collection, so it must also wait while so much garbage has piled up that the pressure
+        is `Pressure.SAVE_ROOM` or higher. If collection is paused already, the transfer does not wait for this reason.
         """
         store = self._store
         while True:

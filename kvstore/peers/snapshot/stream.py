@@ -232,10 +232,11 @@ def _copy_tables(source: sqlite3.Connection) -> bytes:
 
 
 def _copy_history(source: sqlite3.Connection, start: int, end: int, rows_max: int) -> tuple[bytes, int, int]:
-    """Copy as many history rows with ids in [`start`, `end`) as fit in one frame.
+    """Copy history rows with ids in [`start`, `end`) into one frame, as many as fit, but at most `rows_max`.
 
     Returns:
-        The frame's payload, the `start` of the next frame, and how many rows of this size fit in a frame.
+        The frame's payload, and the `start` and `rows_max` for the next frame. The new `rows_max` is an estimate of how
+        many rows fit in a frame, based on the size of this frame's rows.
     """
     rows = f"FROM main.{_HISTORY} WHERE id >= ? AND id < ? ORDER BY id LIMIT ?"
     # `rows_max` is estimated from the size of the previous frame's rows. If the next rows are much larger, the loop

@@ -2,13 +2,14 @@
 
 The *dialer* opens the connection and sends a `Handshake`. The *listener* checks it with `verify_handshake`.
 
-A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it. A
-wiped node has a new storage id. A restored node shows a lower log sequence: each node reports that number periodically,
-and its peers persist the highest value. Peers also reject a node whose incarnation has gone down.
+A node whose data directory was wiped or restored from an old copy may have lost promises, so its peers reject it. They
+recognize a wiped node by its new storage id. To recognize a restored node, they use its log sequence. Each node reports
+that number periodically, and its peers persist the highest value. They reject a node whose log sequence is lower than
+that value, or whose incarnation has gone down.
 
-The listener compares its newest decided configuration with the dialer's, and checks membership against the
-configuration with the higher epoch. A lagging node can therefore accept a leader that it has never heard of, and a
-removed node learns of its removal when it dials.
+The listener also checks membership. For that, it uses its own newest decided configuration or the dialer's, whichever
+has the higher epoch. A lagging node can therefore accept a leader that it has never heard of, and a removed node learns
+of its removal when it dials.
 """
 
 import enum

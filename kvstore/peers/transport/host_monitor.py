@@ -122,9 +122,9 @@ class HostMonitor:
         if overdue_s < 0 or self._has_reported:
             return
 
-        # Count the previous probe as unanswered only if it has left this host, which a change of `traffic.sent` shows.
-        # TCP holds a probe back in two cases: while it recovers from a lost segment, and while the leader's receive
-        # buffer is full because the leader's process is not reading.
+        # Count the previous probe as unanswered only if it has really left this host, that is, if `traffic.sent` has
+        # changed. The probe may not have left, because TCP holds data back in two cases: while it recovers from a lost
+        # segment, and while the leader's receive buffer is full because the leader's process is not reading.
         if self._sent not in (None, traffic.sent):
             self._unanswered += 1
         self._sent = traffic.sent

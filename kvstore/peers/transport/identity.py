@@ -68,9 +68,10 @@ class PeerCertificateChecker:
         self._listed_addresses = listed
 
     def check_member(self, certificate: Certificate, node_id: int, *, claimed_address: str = "") -> str | None:
-        """Check that `certificate` belongs to the node `node_id`.
+        """Return why `certificate` cannot belong to the node `node_id`, or None if the certificate is acceptable.
 
-        `claimed_address` comes from the caller, and is used only if this node knows no address for `node_id`.
+        `claimed_address` is the address that the connecting node states for itself. It is used only if this node knows
+        no address for `node_id`.
         """
         known_addresses = [
             addresses[node_id] for addresses in (self._listed_addresses, self._overrides) if node_id in addresses
@@ -100,14 +101,18 @@ class PeerCertificateChecker:
     def check_hello(self, certificate: Certificate, request: pb.HelloRequest) -> str | None:
         """Check the caller of `Hello`.
 
-        The request states no address. Its node id is 0 if the caller only wants to know which node answers, if any.
+        Unlike a handshake, the request does not include the caller's address. `request.node_id` is 0 if the caller only
+        wants to find out which node answers at this address.
         """
         if request.node_id in self._listed_addresses:
             return self.check_member(certificate, request.node_id)
         return certificate.node_mismatch_reason(request.node_id or None, addresses=())
 
     def check_join(self, certificate: Certificate, request: pb.JoinRequest) -> str | None:
-        """Check the caller of `Join`. An empty request only asks for the member list."""
+        """Check the certificate of a caller of `Join`, and return the reason for refusing the caller, or None.
+
+        An empty request only asks for the member list, so any node's certificate is accepted for it.
+        """
         if not request.HasField("join"):
             return certificate.node_mismatch_reason(node_id=None, addresses=())  # any node's certificate will do
         join = request.join

@@ -135,7 +135,10 @@ class InboundConnection(Http2Socket[ReplyStream]):
         return None if self._handlers else 0.0
 
     def acknowledge_on(self, stream_id: int, heard_from: Callable[[], None]) -> None:
-        """Acknowledge this connection's incoming bytes on the given stream for as long as it is open."""
+        """Start to acknowledge this connection's incoming bytes, with empty messages on the stream `stream_id`.
+
+        The acknowledgements stop when that stream is closed. `ReplyStream.start_acknowledging` has the details.
+        """
         self._ack_stream_id = stream_id
         self._heard_from = heard_from
         self._next_ack_at = self._loop.time() + ACK_INTERVAL_S

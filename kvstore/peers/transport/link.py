@@ -58,8 +58,9 @@ _OVERHEAD_BYTES: Final = 2 << 10  # reserved in a frame for a handshake and for 
 class OutboundQueue:
     """A bounded queue of encoded messages. A message of any size fits into an empty queue.
 
-    When full, the consensus channel drops its oldest messages, because stale heartbeats and Accepts are useless. The
-    bulk channel drops the newest, because catch-up data and forwarded writes build on earlier ones.
+    When the queue is full, the channel determines which messages are dropped. The consensus channel drops the oldest
+    messages, because stale heartbeats and Accepts are useless. The bulk channel drops the newest messages, because
+    catch-up data and forwarded writes are of use only after the messages before them.
     """
 
     def __init__(self, channel: Channel, *, messages_max: int, bytes_max: int) -> None:
@@ -214,8 +215,8 @@ class _Stream:
 
     call: _LinkCall
     handshake: Handshake
-    # When `handshake` was built, in monotonic seconds. Setting this to -inf makes the next frame carry a new handshake,
-    # if the handshake has changed.
+    # When `handshake` was built, in monotonic seconds. If this is set to -inf, the handshake is built again for the
+    # next frame, and is sent with that frame if it has changed.
     refreshed_at: float
 
 

@@ -66,8 +66,9 @@ class _FastestMajority:
     def excludes(self, member: AcceptorId, preferred: Sequence[AcceptorId] = ()) -> bool:
         """Return whether `member` is outside the majority that the leader relies on for prompt answers.
 
-        That majority consists of the leader and as many followers as there are in `_fastest`. The followers are taken
-        from `preferred` first, and then from `_fastest`.
+        That majority normally consists of the leader and the followers in `_fastest`. Each follower in `preferred` is
+        put ahead of those followers, and pushes the last of them out. For example, if `_fastest` is [2, 3] and
+        `preferred` is [4], the majority is the leader and the followers 4 and 2.
         """
         if not self._fastest:
             return False
@@ -76,7 +77,9 @@ class _FastestMajority:
 
 
 class ThriftySender:
-    """Filters a node's outgoing messages. The messages to each peer stay in order. Times are monotonic seconds.
+    """Decides which of a node's outgoing messages to send at once, and which to delay.
+
+    The messages to each peer stay in order. Times are monotonic seconds.
 
     Attributes:
         deadline: When `messages_to_send_now` must be called, even without new messages. inf if nothing is delayed.
@@ -151,7 +154,10 @@ class ThriftySender:
         return selected
 
     def _owes_no_vote(self, follower: AcceptorId) -> bool:
-        """Return whether `follower` has answered the last Accept that it got without delay. False if it got none."""
+        """Return whether `follower` has voted for the last Accept that was sent to it without delay.
+
+        Return False if no Accept has been sent to the follower without delay.
+        """
         if follower not in self._sent_end:
             return False
         return self._write_majority.has_answered(follower, self._sent_end[follower])
@@ -159,12 +165,14 @@ class ThriftySender:
     def _can_wait(self, to: AcceptorId, message: PeerMessage, stand_ins: Sequence[AcceptorId], now: float) -> bool:
         """Return whether `message` may be delayed.
 
-        Two conditions must hold. First, the peer `to` is outside the fastest majority. Second, within the last
-        `DELAY_MAX_S`, a message of the same type went to that peer without being delayed. The second condition means
-        that nothing is delayed in a quiet cluster, and that every voter regularly gets a chance to show that it is
-        among the fastest.
+        Only an Accept or a heartbeat may be delayed, and only if two conditions hold:
 
-        A heartbeat that announces a new ballot or newly decided slots is never delayed.
+        - The peer `to` is outside the fastest majority.
+        - Within the last `DELAY_MAX_S`, a message of the same type went to that peer without being delayed. So nothing
+          is delayed in a quiet cluster, and every voter regularly gets a chance to show that it is among the fastest.
+
+        Even then, two kinds of message are sent at once: an Accept for a follower that has just forwarded a client's
+        request, and a heartbeat that announces a new ballot or newly decided slots.
         """
         if type(message) is Accept and self._write_majority.excludes(to, preferred=stand_ins):
             if to in self._with_clients:

@@ -226,7 +226,10 @@ class PeerTransport:
 
     @property
     def early_callers(self) -> list[str]:
-        """The addresses of members that dialed this node before `connect`, but that this node did not know of yet."""
+        """The addresses of new members that dialed this node while it was still starting, before `connect`.
+
+        These members joined the cluster too recently to be in this node's member list.
+        """
         return list(self._listener.early_callers.values())
 
     @property
@@ -385,10 +388,11 @@ class PeerTransport:
         id of the peer's cluster if that differs from this node's, and is empty otherwise.
         """
         if (slot := self._handshaker.find_divergence(rejection.timeline)) is not None:
-            # The peer has rejected this node as running on an old copy of its data directory. But after sending the
-            # handshake, this node has applied slots that differ from the peer's. Report only this divergence. Reporting
-            # the old copy would make this node reset its log and stop voting. This node's timeline could then lose its
-            # quorum, even if the peer's timeline has no quorum either.
+            # A rejection includes a timeline if the peer believes that this node runs on an old copy of its data
+            # directory. But the timelines differ, because this node has applied other values than the peer since it
+            # sent the handshake. Report only that divergence. A report of an old copy would make this node reset its
+            # log and stop voting. The nodes that share this node's history could then lose their quorum, even if the
+            # nodes that share the peer's history have no quorum either.
             self._handle_divergence(peer, slot)
             return
 
@@ -424,8 +428,8 @@ class PeerTransport:
         self.unconfirmed_callers.add(handshake.start_id, node_id_of(peer), address=address, origin=origin, now=now)
 
         for link in self._links[peer].values():
-            # The caller states a different address than the one that this node dials. This node may be dialing an
-            # override from `--peer-addresses` that has been outdated since the member moved. So also try the member's
+            # The caller says that it has a different address than the address that this node dials. The member may have
+            # moved, while this node still dials an old override from `--peer-addresses`. So also try the member's
             # address in the configuration.
             if handshake.address != address:
                 link.set_addresses([self._configuration.addresses[peer], address])
@@ -459,7 +463,10 @@ class PeerTransport:
             self._handler.heard_from(sender, channel)
 
     def _on_handshake(self, handshake: Handshake) -> None:
-        """Record a peer's accepted or refreshed handshake. The peer is evidently up, so redial it without a backoff."""
+        """Record a handshake that a peer has sent, either to open a stream or to refresh an earlier handshake.
+
+        The peer is evidently up, so redial it without a backoff.
+        """
         self._handshaker.record_accepted_handshake(handshake)
         self._handler.on_configuration(handshake.configuration)
 

@@ -5,19 +5,19 @@
 heartbeats and can be relied on to vote (`Verdict.votes`).
 
 A voter is *fitter* than another if it has a better `Fitness`, or the same `Fitness` and a higher priority. Elections
-ignore both, so that a preferred node that is down cannot delay an election.
+ignore fitness and priority, so that a preferred node that is down cannot delay an election.
 
-The leader hands over only if the working voters are a quorum, because the successor could not win otherwise. A leader
-that is cut off from some voters cannot count them as working, so it might never hand over, even if its own disk has
-stalled. The followers have a way out: while the leader reports that it is not a working voter itself, they grant
-pre-votes to other candidates (`Replica.receive`), and so can elect a new leader without a handover.
+Unless it is retiring, the leader hands over only if the working voters are a quorum, because the successor could not
+win otherwise. A leader that is cut off from some voters cannot count them as working, so it might never hand over, even
+if its own disk has stalled. The followers can then elect a new leader without a handover: while the leader reports that
+it is not a working voter itself, they grant pre-votes to other candidates (`Replica.receive`).
 
 Once a voter is fitter, the leader waits before it hands over. How long depends on the leader's own fitness:
 
-- A retiring leader does not wait, and does not even require a quorum of working voters.
+- A retiring leader does not wait.
 - A stalled leader waits half an election timeout, in case its followers are about to report the same trouble.
-- Any other leader waits several election timeouts. The successor may lose the election, or soon lose the leadership
-  again. Each handover therefore doubles this wait, so that leadership does not keep changing.
+- Any other leader waits several election timeouts. Each handover doubles this wait, because the successor may lose the
+  election or soon lose the leadership again, and leadership should not keep changing.
 
 All of this affects only liveness.
 """
@@ -135,19 +135,20 @@ class Handover:
             return list(self._fitter_since)
         if now - first_fitter_at < self.wait_timeouts * timeout_s:
             return []
-        # The wait is over for the voter that was first seen to be fitter. Also include the voters that were seen to be
-        # fitter up to an election timeout later, since their first reply may just have been slower. If one of them is
-        # the best, choosing it now saves a second handover.
+        # The wait is over for the voter that was first seen to be fitter. Other voters may have been seen later only
+        # because their first reply was slower. So also include the voters that were seen up to an election timeout
+        # after the first. If one of those voters is the fittest, choosing it now saves a second handover.
         return [voter for voter, since in self._fitter_since.items() if since < first_fitter_at + timeout_s]
 
     def _nearby_minority(self, progress: ClusterProgress) -> list[AcceptorId]:
-        """Return the nearby members, provided that they and the leader together are too few to be a quorum.
+        """Return the members that would be no better as leader, because they are behind the same slow link.
 
         A member is *nearby* if its round trip to the leader takes at most the configured election timeout. If the
-        nearby members and the leader are a quorum, return an empty list.
+        leader and the nearby members together are a quorum, return an empty list.
 
-        A healthy leader does not hand over to the returned members, even if they have a higher priority. The leader can
-        reach a quorum only over a slow link, and a member close to the leader would depend on the same link.
+        Otherwise, return the nearby members. The leader can then reach a quorum only over a slow link, and a nearby
+        member would depend on the same link. So a healthy leader does not hand over to these members, even if they have
+        a higher priority.
         """
         limit_s = self._paxos.config.election_timeout_s
         reports = progress.reports

@@ -145,8 +145,9 @@ class Health:
         self._awaited_since = inf
         self._is_lagging = False
 
-        # The last time at which this node had no reason to refuse calls. A reason exists while the node has stepped
-        # aside with an impairment that keeps it from serving some calls (see `Verdict.serves`).
+        # The last time at which this node had no reason to refuse calls. The node has such a reason while two
+        # conditions hold: it has stepped aside, and its impairment keeps it from serving some calls (see
+        # `Verdict.serves`).
         self._useful_at = -inf
 
     def set_impairment(self, impairment: Impairment, reason: str | None) -> None:
@@ -245,7 +246,8 @@ class Health:
     def _update_status(self, impairments: tuple[Impairment, ...], now: float) -> None:
         """Decide whether this node steps aside, and which calls it serves.
 
-        A node that has stepped aside keeps serving every call for one more election timeout.
+        Some impairments make a node refuse calls once it has stepped aside. The refusals begin only after that
+        condition has lasted for an election timeout.
         """
         verdict = judge(impairments)
         wants_to_step_aside = not verdict.is_ready and verdict.fitness > Fitness.RETIRING
@@ -277,7 +279,12 @@ class Health:
         return min(ROUTINE_SYNCS * sync_ms / 1000, _SUSPICION_TIMEOUTS * self._timeout_s)
 
     def _measure_lag(self, now: float) -> None:
-        """Update `_is_lagging` by timing how long this node takes to reach a `decided_end` from a heartbeat."""
+        """Update `_is_lagging`, which says whether this follower takes too long to catch up with the leader.
+
+        The leader announces its `decided_end` in each heartbeat. This method takes one announced value as a target, and
+        times how long this node needs to decide all slots below it. Once the target is reached, the latest announced
+        value becomes the next target.
+        """
         paxos = self._paxos
         if paxos.decided_end >= self._announced_end or paxos.leader is None or paxos.is_leader:
             self._is_lagging = False
@@ -295,7 +302,7 @@ class Health:
             self._is_lagging = True
 
     def _suspect(self, impairment: Impairment, reason: str, now: float) -> None:
-        """Set an impairment whose end the node cannot observe.
+        """Set an impairment that expires by itself, because the node cannot observe when the problem is over.
 
         The impairment expires after `_SUSPICION_TIMEOUTS` election timeouts, unless this method sets it again.
         """

@@ -21,7 +21,7 @@ class Impairment(enum.IntEnum):
     LOW_DISK_SPACE = 1
     NO_ROOM_FOR_SNAPSHOT = 2
     SLOW_DISK = 3
-    NO_PROGRESS = 4  # while it was the leader, it decided no slot although it could reach a quorum
+    NO_PROGRESS = 4  # While the node was the leader, it decided no slot, although it could reach a quorum.
     # A sync of the log is overdue. It has been running for an election timeout, plus the time that a write normally
     # waits for the cluster's disks.
     STALLED_LOG = 5
@@ -63,7 +63,10 @@ class MemberState(NamedTuple):
     @staticmethod
     @lru_cache(maxsize=16)  # a member's heartbeats mostly repeat the same context
     def decode(context: bytes) -> "MemberState":
-        """Parse a heartbeat's context. If it is malformed, return the defaults, on which the leader takes no action."""
+        """Parse a heartbeat's context.
+
+        If the context is malformed, return a state with the default values, which give the leader no reason to act.
+        """
         try:
             message = pb.MemberState.FromString(context)
             impairments = tuple(map(Impairment, message.impairments))

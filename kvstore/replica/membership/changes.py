@@ -320,8 +320,8 @@ def _replace_member(current: ClusterConfiguration, member: AcceptorId, join: Joi
             f"node {join.node_id} is already a member, with another data directory; "
             "choose another id, or use --replace if that directory is lost",
         )
-    # This code runs on the leader. If the member to be replaced is the only voter, it must be that leader, and so it is
-    # still running.
+    # If the member to be replaced is the only voter, that member is the leader. This code runs on the leader, so the
+    # member is evidently still running.
     if current.voters == (member,):
         return Refusal(
             RefusalReason.STILL_ALIVE, f"node {join.node_id} is running and is the only voter; choose another id"

@@ -149,8 +149,8 @@ class Membership:
         self.configuration = configuration
         self.has_work = True
         # If this node was removed, the leader's replies can no longer reach it, so do not wait for them. The new
-        # configuration's `change_ids` shows which changes have been made. Report success for the local requests that it
-        # lists.
+        # configuration lists the ids of the changes that have been made, in `change_ids`. Report success for each local
+        # request whose id is in that list.
         if self._config.acceptor_id not in configuration.members:
             for change_id in configuration.change_ids:
                 self._complete(change_id, ChangeOutcome(configuration))
@@ -350,10 +350,11 @@ class Coordinator:
             self._earlier_proposals_end = min(self._earlier_proposals_end, end)
 
     def displace_earlier_proposals(self, now: float) -> None:
-        """If a refusal is waiting, propose no-ops in the slots in which earlier leaders may have proposed.
+        """If this leader is waiting to refuse a change, propose no-ops in the slots that earlier leaders may have used.
 
-        An earlier leader may have proposed the change that this leader wants to refuse. Once those slots are decided,
-        that proposal can no longer be chosen, and so it is safe to refuse.
+        An earlier leader may have proposed the very change that this leader wants to refuse, and that proposal could
+        still be chosen. Once the slots have been decided with no-ops, the proposal can no longer be chosen, so the
+        refusal is safe.
         """
         if self._earlier_proposals_end < inf and self._paxos.may_reconfigure:
             slots = int(self._earlier_proposals_end) - self._paxos.status().decided_end
@@ -455,8 +456,8 @@ class Coordinator:
         """
         message = request.message
         # Refuse a request if many changes have been made since it was first sent. `change_ids` lists only the latest
-        # changes, so it can no longer show whether this request was already carried out, and the change could be made
-        # twice.
+        # changes, so it can no longer show whether this request was already carried out. Accepting the request could
+        # make the same change twice.
         if message.epoch < current.epoch - CHANGE_IDS_MAX:
             return Refusal(
                 RefusalReason.IN_PROGRESS, "many other changes overtook this one; check the member list and retry"
@@ -584,9 +585,9 @@ def _check_impairments(
     There is one exception. If the current configuration already lacks a quorum with enough disk space, disk space is
     ignored, because the change may be the remedy.
     """
-    # To find out whether the current configuration has a quorum with enough disk space, use the latest report of every
-    # member. `live` holds only the members that have answered a recent heartbeat, so with `live` the result would
-    # depend on whose replies happen to arrive first.
+    # The exception above depends on whether the current configuration has a quorum with enough disk space. Decide that
+    # from the latest report of every member, and not from `live`. `live` holds only the members that have answered a
+    # recent heartbeat, so the result would depend on whose replies happen to arrive first.
     verdicts = {member: judge_report(report) for member, report in progress.reports.items()}
     able_to_lead = [member for member, verdict in verdicts.items() if verdict.may_lead]
     with_room = [member for member in able_to_lead if verdicts[member].has_room and member in progress.alive]

@@ -83,9 +83,9 @@ class ClusterClock:
     def stamp(self, origin: Origin, configuration: Configuration, *, latest_ms: int) -> None:
         """Write the cluster's time into `origin`, the header of a batch.
 
-        `latest_ms` is the state's time, which is the latest time that applied batches have recorded. It normally never
-        decreases. If it is far ahead of both the local clock and the clocks of a majority, the batch also orders a
-        *reset*, which sets the state's time back.
+        `latest_ms` is the *state's time*: the latest time that any applied batch has recorded. The state's time
+        normally never decreases. But if `latest_ms` is far ahead of both the local clock and the clocks of a majority,
+        this method sets `origin.resets_time`. Applying the batch then sets the state's time back.
         """
         origin.time_ms, upper_ms = self._read(configuration)
         if upper_ms is not None and _PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - _RESET_MS:
@@ -96,13 +96,14 @@ class ClusterClock:
             origin.boot_id = self._boot_id
 
     def since_ms(self, origin: Origin) -> int:
-        """Return the time since the batch with the header `origin`, which this node proposed as sole voter.
+        """Return the time since a batch that this node proposed as sole voter, before its restart.
 
-        The batch is from before the node's restart. The result is used to age the leases, so if the time is uncertain,
-        the result errs on the low side and no lease expires early.
+        `origin` is the batch's header. The result is used to age the leases. If the time is uncertain, the result
+        therefore errs on the low side, so that no lease expires early.
 
         If the machine has not rebooted, the monotonic clock gives the exact answer. After a reboot, the wall clock must
-        be used, and it may have been set forward. The result is therefore capped at the machine's uptime in two cases:
+        be used, but the wall clock may have been set forward. The result is then capped at the machine's uptime, if
+        either of these conditions holds:
 
         - The node can have clients on other machines, which may have survived the reboot and still need their leases.
         - The batch's time came from a clock that had not been set yet.

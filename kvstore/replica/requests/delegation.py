@@ -154,7 +154,10 @@ class Delegation:
         return lease_ids
 
     def _take_recalled(self, now: float) -> list[int]:
-        """Forget and return the leases that are due for a recall. Their renewals are logged from now on."""
+        """Remove the leases that are due for a recall from the leader's memory, and return their ids.
+
+        The next renewal of such a lease goes through the log again.
+        """
         due = [lease_id for lease_id, times in self._leases.items() if times.recall_at <= now][:_RECALLS_MAX]
         for lease_id in due:
             del self._leases[lease_id]

@@ -82,9 +82,10 @@ class _Renewal:
 
 
 class Renewals:
-    """The renewals that this node's clients wait for. Together they may cover at most `pending_requests_max` leases.
+    """The requests to renew leases that this node's clients are waiting for.
 
-    The results are appended to `responses`.
+    While other requests are pending, a new request is refused if it would bring the total number of their leases above
+    `pending_requests_max`. The results are appended to `responses`.
     """
 
     def __init__(self, config: ReplicaConfig, responses: list[ClientResponse]) -> None:
@@ -191,10 +192,13 @@ class _ReceivedRenewal:
 
 
 class LeaseManager:
-    """Sends this node's `renewals` to the leader and, on the leader, proposes renewals, expiries and clock ticks.
+    """Handles lease renewals and expiries.
 
-    The leader has only one such batch in flight at a time. Without that limit, a leader that is cut off from its quorum
-    and from the lease holders would keep proposing expiries. A later leader could find those proposals in phase 1, and
+    On every node, this class sends the node's `renewals` to the leader. On the leader, it also proposes batches with
+    renewals, expiries and ticks of the lease clock.
+
+    Only one of these batches is in flight at a time. Without that limit, a leader that is cut off from its quorum and
+    from the lease holders would keep proposing expiries. A later leader could find those proposals in phase 1, and
     would have to propose them again.
 
     A batch with expiries also carries all queued renewals, even if they would otherwise wait longer. The renewals are
@@ -230,7 +234,8 @@ class LeaseManager:
         # On the leader, the renewal of a delegated lease moves from `_confirming` to `_confirmed`.
         self._confirming: dict[ReadId, _ReceivedRenewal] = {}
         self._confirming_count = 0  # the number of leases in `_confirming` and `_confirmed`
-        # Each confirmed renewal, with the log index that the result of `Paxos.confirm_ballot` gave for it.
+        # Each confirmed renewal, with the slot that `Paxos.confirm_ballot` reported for it. The renewal can be made in
+        # memory only if this node has applied all slots below that slot.
         self._confirmed: list[tuple[Slot, _ReceivedRenewal]] = []
 
         # Any other renewal moves from `_queued` through `_in_flight` to `_decided`.
@@ -240,7 +245,8 @@ class LeaseManager:
         self._renewed_at = -inf  # when renewals were last proposed
         self._in_flight: tuple[ProposedBatch, list[_ReceivedRenewal]] | None = None
         self._decided: deque[tuple[int, list[_ReceivedRenewal]]] = deque()  # waiting for their slot to be applied
-        # Until this time, the only expiries proposed are for leases that are overdue by `_OVERDUE_MAX_MS`.
+        # The end of the grace period after an outage, in which holders can renew their leases. Until this time, the
+        # leader expires only the leases that are at least `_OVERDUE_MAX_MS` past their deadline.
         self._grace_end = -inf
 
     def dispatch(self, leader: AcceptorId, now: float) -> None:
@@ -252,7 +258,7 @@ class LeaseManager:
                 self._send(leader, message)
 
     def receive(self, sender: AcceptorId, message: RenewLeases, now: float) -> None:
-        """Queue a follower's renewals, or reject them if this node is overloaded or not the leader."""
+        """Start to process a follower's renewals, or reject them if this node is overloaded or not the leader."""
         is_queued = self._paxos.is_leader and self._admit(sender, message, now)
         if not is_queued:
             self._send(sender, RenewLeasesReply(message.message_id, {}))
@@ -300,14 +306,15 @@ class LeaseManager:
         if not self._paxos.is_leader:
             self._queued = deque()
             self._queued_count = 0
-        # If this node is the only voter and has just restarted, it grants no grace period. Its downtime counts against
-        # the leases, so a lease that is due now has had its whole TTL. Also, the process may run so briefly that a
-        # grace period would never end.
+        # After an outage, expiries are postponed for a grace period, so that the holders can renew their leases first.
+        # The exception is a sole voter that has just restarted, for two reasons. Its downtime counts against the
+        # leases, so a lease that is due now has had its whole TTL. Also, its process may run so briefly that a grace
+        # period would never end.
         was_alone = self._stopwatch.started_ms == -inf and self._stopwatch.downtime is not None
         is_outage = now * 1000 - self._stopwatch.started_ms > _OUTAGE_MS and not was_alone
         self._grace_end = now + _GRACE_S if is_outage else -inf
-        # This call of `due` is only for its side effect: it recomputes the earliest deadline of any lease. That
-        # deadline determines `tick_ms`, which limits how far a new leader's first batch advances the lease clock.
+        # Call `leases.due` only for its side effect: it recomputes the earliest deadline of any lease. That deadline
+        # determines `tick_ms`, which limits how far a new leader's first batch advances the lease clock.
         if self._store.leases.count:
             self._store.leases.due(0, count_max=1)
 
@@ -483,8 +490,9 @@ class LeaseManager:
     def _reply(self, received: list[_ReceivedRenewal], *, is_applied: bool) -> list[_ReceivedRenewal]:
         """Reply for each lease whose outcome is certain, and return the renewals that still have unanswered leases.
 
-        `is_applied` says whether the renewals' slot has been applied. Until then, the outcome is certain only if the
-        lease exists and no slot in the backlog may revoke or expire it.
+        `is_applied` says whether the slot that holds the renewals has been applied. If it has, every outcome is
+        certain. If it has not, a lease's outcome is certain only if the lease exists, and no slot that is waiting to be
+        applied may revoke or expire the lease.
         """
         for renewal in received:
             ttls_s = {}

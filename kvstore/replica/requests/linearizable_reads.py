@@ -85,7 +85,10 @@ class LinearizableReads:
         return self._latest_attempt
 
     def retry(self) -> None:
-        """Give up waiting for the latest attempt, so that a new attempt is made. A late answer to it still counts."""
+        """Stop waiting for the latest attempt to get a read index, so that `Router` makes a new attempt.
+
+        A late answer to the earlier attempt still counts.
+        """
         self._latest_attempt = 0
         self.sent_at = inf
 
@@ -101,7 +104,10 @@ class LinearizableReads:
         return self._confirming.pop(read_id)
 
     def on_answer(self, attempt: int, *, confirmed: bool, index: Slot) -> None:
-        """Record the outcome of an attempt. Answers may be duplicated and come in any order."""
+        """Record the answer to an attempt, that is, to a request for the read index.
+
+        Answers may be duplicated and come in any order.
+        """
         if not confirmed:
             if attempt == self._latest_attempt:
                 self.retry()

@@ -119,9 +119,11 @@ class Router:
         self._leases.on_leadership_changed(now)
 
     def redirect_writes(self) -> None:
-        """Requeue the unanswered writes, but not reads or renewals. This does not use the store.
+        """Requeue the unanswered writes, so that they are sent to the new leader.
 
-        A write that is applied while it waits in the queue is not sent again.
+        If a write is applied while it waits in the queue, it is not sent again.
+
+        Unlike `redirect`, this leaves reads and renewals alone and does not use the store, so `Quarantine` can call it.
         """
         self._backoff_until = -inf
         self._proposals.requeue_writes_in_flight()
@@ -150,8 +152,8 @@ class Router:
 
         if self._renewals.has_queued and self._renewals.send_at <= now:
             self._dispatch_renewals(now)
-        # Ask the leader when delegated leases were last renewed. Retries of these questions need no timer, because
-        # heartbeats wake the node often enough.
+        # Send the pending queries that ask the leader when a delegated lease was last renewed. This also resends the
+        # overdue queries. No timer is set for that, because heartbeats wake the node often enough.
         if self._leases.ages.pending:
             self._dispatch_age_queries(now)
         if self._reads.needs_attempt:

@@ -1,8 +1,8 @@
 """Measures how far each proposed batch advances the lease clock (`kvstore.state.leases.LeaseClock`).
 
 The state machine reads no real clock. Instead, `Proposals` stamps each batch with the time since the previous batch,
-and the lease clock adds up these intervals. To keep that clock running, an idle leader proposes an empty batch, a
-*tick*, every `tick_ms`.
+and the lease clock adds up these intervals. While any lease has a deadline, that clock must run even if there are no
+writes. An idle leader then proposes an empty batch, a *tick*, every `tick_ms`.
 """
 
 from collections.abc import Callable, Iterable
@@ -92,7 +92,7 @@ class Stopwatch:
         self._restart(now)
 
     def on_decided(self, decided: Iterable[DecidedValue], now: float) -> None:
-        """Restart the stopwatch if one of the `decided` slots holds a batch that another node proposed."""
+        """Restart the stopwatch if one of the `decided` slots holds another node's batch, and a leader is known."""
         for item in decided:
             self._stamped_ms = 0
             if self.downtime and item.slot < self.downtime.batches_end:

@@ -25,7 +25,9 @@ _BATCHES_PER_ROUND_TRIP: Final = 8
 
 
 class Write:
-    """An entry that originates on this node. The object identifies the write until it is answered.
+    """A write that originates on this node, with its log entry.
+
+    Until the write is answered, the replica and its driver use this object itself as the write's id.
 
     Attributes:
         attempts: How often the write was proposed or forwarded. Each attempt may be applied at any later time.
@@ -105,14 +107,15 @@ class WriteQueue:
         self.request_count += sum(write.request_count for write in writes)
 
     def due_at(self, *, in_flight: int, round_trip_s: float, is_log_syncing: bool = False) -> float:
-        """Return when to take a batch while `in_flight` earlier requests are under way; -inf means at once.
+        """Return when to take the next batch from the queue: -inf means at once, and inf means that the queue is empty.
 
         A batch is due at once if nothing is in flight, if the batch is full, or if as many requests are queued as are
-        in flight. Otherwise it may grow for a limited time. The result is inf if the queue is empty.
+        in flight. Otherwise the batch waits for more requests, for a limited time.
 
         Args:
-            is_log_syncing: If true, the batch may keep growing even if as many requests are queued as are in flight. A
-                batch that was taken now would only wait for the next sync anyway.
+            in_flight: The number of requests in earlier batches that are still under way.
+            is_log_syncing: If true, the batch waits even if as many requests are queued as are in flight. A batch that
+                was taken now would only wait for the next sync anyway.
         """
         if not self.request_count:
             return inf
@@ -125,8 +128,8 @@ class WriteQueue:
     def take(self, now: float) -> ProposedBatch | None:
         """Dequeue a batch, and increment `attempts` of each local write in it.
 
-        Items whose `is_wanted` is false are dropped. Return None if no other item is queued. An item that exceeds a
-        limit by itself gets a batch of its own.
+        Items whose `is_wanted` is false are dropped. Return None if that leaves nothing for the batch. A single item
+        that exceeds a batch's size limits gets a batch of its own.
         """
         self._taken_at = now
         proposal = ProposedBatch(CommandBatch(), [])

@@ -34,7 +34,8 @@ from kvstore.replica.storage.quota import Quota
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 from kvstore.state.transactions.put_batch import count_requests
 
-_CANCELLED_MAX = 1024  # the queue is not purged while it holds at most this many cancelled requests
+# Cancelled requests stay in the queue until it is purged. The queue is purged only if it holds more of them than this.
+_CANCELLED_MAX = 1024
 
 
 class WriteTracker:
@@ -295,9 +296,9 @@ class WriteTracker:
             if session in self._own_sessions:
                 outcome = self._complete(pending.pop(sequence), result)
                 self._complete_sessionless(write, outcome)
-            # A client that retries through another node may group the same puts into different entries. Two entries can
-            # thus have the same first sequence number, but hold different numbers of puts. The result of such an entry
-            # does not fit the pending write, so the write keeps waiting until its own entry is applied.
+            # The applied entry has the same first sequence number as the pending write, but may hold a different number
+            # of puts. That happens when a client retries through another node and groups its puts differently. The
+            # result would then not fit the pending write, so the write keeps waiting until its own entry is applied.
             elif write.request_count == count_requests(entry):
                 outcome = self._complete(pending.pop(sequence), result)
                 by_session.setdefault(session, []).append((sequence, outcome))
@@ -353,7 +354,11 @@ class WriteTracker:
 
 
 def _awaits_result(write: Write) -> bool:
-    """Return whether a write is wanted and will get a result. Internal entries without a session get none."""
+    """Return whether someone still waits for the result of `write`.
+
+    That is not the case if the write has been answered, cancelled or submitted again (see `Write.is_wanted`). The
+    node's internal entries have no session and get no result, except for an entry that opens a session.
+    """
     return write.is_wanted and (write.entry.session > 0 or write.entry.HasField("open_session"))
 
 
@@ -460,8 +465,9 @@ class Proposals:
             self.in_flight.pop(proposal_id, None)  # membership changes are never in `in_flight`
 
     def requeue_writes_in_flight(self) -> None:
-        """Requeue all local entries in flight after a leader change.
+        """Requeue the unanswered writes of this node's clients, because the leader has changed.
 
-        The proposals themselves stay in `in_flight` until they are decided or Paxos gives up on them.
+        This covers both the writes that this node has proposed and the writes that it has forwarded. The proposals
+        themselves stay in `in_flight` until they are decided or Paxos gives up on them.
         """
         self._writes.resend(self.in_flight.values())

@@ -67,11 +67,12 @@ class CounterSampler:
         self.next_deadline = -inf  # `poll` does nothing before this time
 
     def recall(self, now: float, *, time_s: float, last_change: Callable[[float], tuple[float, int] | None]) -> None:
-        """Replace the samples with past values of the counter, which a wall clock has dated.
+        """Replace the samples with past values of the counter, whose times were recorded by a wall clock.
 
-        The method walks back from the present, from change to change, and adds up the intervals to get each value's
-        age. A jump of the wall clock inflates one of those intervals, and would make young values seem old. The longest
-        interval is therefore left out of the sum.
+        To find the age of each value, the method goes back from the present, from one change of the counter to an
+        earlier change, and adds up the intervals between them. If the wall clock has jumped forward, one of those
+        intervals is too long, which would make recent values seem old. The longest interval is therefore left out of
+        the sum.
 
         Args:
             time_s: The wall-clock time at `now`.

@@ -168,9 +168,11 @@ class CorruptionCheck:
         self._evaluate()
 
     def recheck(self, now: float) -> None:
-        """Trigger another check if this node's alarm is still active. Call this at `recheck_at`.
+        """If this node's CORRUPT alarm is still active, have the replicas compare their state hashes again.
 
-        The interval between these checks doubles each time.
+        Call this at `recheck_at`. To trigger the comparison, this proposes the alarm's activation again, unless an
+        activation has already triggered a comparison since the previous call. The interval between the calls doubles
+        each time, up to a limit.
         """
         if not self._has_alarm:
             self.recheck_at = inf

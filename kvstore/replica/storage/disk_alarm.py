@@ -17,7 +17,10 @@ from kvstore.state.reader import StoreReader
 
 
 class DiskAlarmProposer:
-    """Raises the alarm while no quorum of live voters has enough free disk space, and clears it once a quorum has.
+    """Raises and clears the NOSPACE alarm for full disks.
+
+    The alarm is raised if the live voters that have enough free disk space are too few for a quorum. It is cleared once
+    they are a quorum again.
 
     `submit` queues an entry for the log. The entry may be lost, so it is repeated until the store shows its effect.
     """

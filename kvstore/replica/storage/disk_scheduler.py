@@ -16,7 +16,8 @@ from kvstore.replica.storage.log_truncation import LogRetention
 from kvstore.replica.storage.quota import Pressure, Quota
 from kvstore.state.store import StoreMaintainer
 
-# Applied slots are committed as soon as one of these three limits is reached.
+# Applied slots are committed once one of these three limits is reached: on their age, rows or bytes. The commit waits
+# while a slot is partly applied or a checkpoint is running.
 _COMMIT_INTERVAL_S: Final = 0.1
 _COMMIT_ROWS_MAX: Final = 2048
 _COMMIT_BYTES_MAX: Final = 4 << 20
@@ -26,8 +27,9 @@ _COMMIT_BYTES_MAX: Final = 4 << 20
 _IDLE_COMMIT_INTERVAL_S: Final = 5.0
 
 _GC_INTERVAL_S: Final = 0.01  # the pause between two steps of garbage collection
-# The number of rows that a step searches. For each row written since the previous step, it searches two more, so that
-# collection keeps up with the writes although some steps only delete.
+# The base number of rows that a step of garbage collection searches. For each row written since the previous step, the
+# step searches two additional rows. One would not be enough to keep up with the writes, because some steps only delete
+# and search nothing.
 _GC_ROWS: Final = 256
 _GC_EXTRA_ROWS_MAX: Final = 4096  # the most rows that a step collects in addition to `_GC_ROWS`
 # Deleting rows changes pages all over the file, which the next checkpoint must write separately (see
@@ -79,9 +81,13 @@ class GarbageCollectionScheduler:
         return self.next_deadline == inf and (is_compacted or self._writes.is_at_limit)
 
     def run_due(self, now: float, *, is_leader: bool = False) -> bool:
-        """Run one step if due, and return whether a checkpoint must follow. Only checkpoints shrink the file.
+        """Run one step of garbage collection if one is due, and return whether a checkpoint must follow.
 
-        Steps grow with the write rate, so that collection also finishes on a busy replica.
+        A checkpoint must follow when a step has reached the limit on disk writes. It must also follow when collection
+        has finished, because only a checkpoint shrinks the database file.
+
+        The more keys have changed since the previous step, the more rows a step handles, up to a limit. That way,
+        collection also finishes on a busy replica.
         """
         store = self._store
         if self.must_wake:
@@ -139,10 +145,11 @@ class GarbageCollectionScheduler:
         return index.live_bytes + index.history_in_database.total_bytes
 
     def on_checkpointed(self, now: float, *, duration_s: float) -> None:
-        """Adapt the limit on disk writes to how long the checkpoint took, and pause collection for twice that time.
+        """Adjust garbage collection after a checkpoint that took `duration_s`.
 
-        Both steps are skipped if collection is idle, or if it added fewer than `_GC_WRITES_MIN` disk writes to the
-        checkpoint.
+        The limit on disk writes is adapted, so that a checkpoint takes about `_GC_CHECKPOINT_S`. Collection is also
+        paused for twice `duration_s`. Neither happens if collection is idle, or if it added fewer than `_GC_WRITES_MIN`
+        disk writes to the checkpoint.
         """
         if self._writes.count >= _GC_WRITES_MIN and self.next_deadline < inf:
             factor = _GC_CHECKPOINT_S / max(duration_s, _GC_CHECKPOINT_S / 2)  # the factor is at most 2
@@ -211,7 +218,8 @@ class DiskScheduler:
     def wake_collector(self, now: float, *, has_history_grown: bool) -> None:
         """Make garbage collection due now if it has new work, or if the history has grown.
 
-        A history that has grown may have made collection urgent.
+        Growth of the history matters because it can make collection urgent, and urgent collection does not pause
+        between its steps.
         """
         if has_history_grown or self._collector.must_wake:
             self.due_at = now
@@ -262,7 +270,7 @@ class DiskScheduler:
         return target
 
     def run_due(self, now: float, *, is_leader: bool) -> None:
-        """Collect garbage, commit and request a checkpoint, each if it is due.
+        """Do each of these tasks if it is due: collect garbage, commit the applied slots, and request a checkpoint.
 
         Call this only while the store's phase is one of `WRITABLE_PHASES`, and so not during a slot or a checkpoint.
         """

@@ -21,7 +21,10 @@ from kvstore.replica.steps import AppendLog, MembershipChanged, ReadLog, Step, S
 from kvstore.state.slots.unlogged import Unlogged
 
 _RECORD_OVERHEAD_BYTES: Final = 1024
-"""Approximate memory of a record apart from its value, including the messages that wait for the record's sync."""
+"""The approximate memory that each record takes in addition to its value.
+
+This includes the messages that are held back until the record has been synced.
+"""
 
 
 class LogQueue:

@@ -82,7 +82,8 @@ class Maintainer:
         self._has_recalled = False  # whether the compactor has read the ages of the existing revisions
         self._has_leader = False
         self._leadership_changed_at = 0.0
-        # Once the history reaches this size, `propose_due` runs at once instead of waiting for its timer.
+        # Once the history's running total of bytes reaches this value, `propose_due` runs at once instead of waiting
+        # for its timer.
         self._next_history_bytes = inf
         self._replay_end = replay_end
         self._is_replaying = store.applied_end < replay_end  # compaction and expiry wait for the replay
@@ -130,7 +131,10 @@ class Maintainer:
             self._scheduler.needs_checkpoint = True
 
     def propose_due(self, now: float) -> None:
-        """As leader, queue the compactions, session expiries and changes of the disk alarm that are due."""
+        """Queue the compactions, session expiries and changes of the disk alarm that are due.
+
+        This runs on every node, so that followers keep their timers up to date, but only the leader queues commands.
+        """
         self.propose_at = now + self._paxos.config.heartbeat_s / 2
         self._disk_alarm.run(now)
         if self._is_replaying:
@@ -143,10 +147,10 @@ class Maintainer:
             self._compact(now)
 
     def _has_history_grown(self) -> bool:
-        """Return whether the history has grown so much that the need for a compaction must be checked at once.
+        """Return whether the history has grown enough to check at once whether a compaction is needed.
 
-        Otherwise, under fast writes, the history could grow far beyond the space that the quota leaves for it before
-        the timer of `propose_due` fires.
+        That check normally waits for the timer of `propose_due`. But under fast writes, the history could far outgrow
+        its share of the quota before the timer fires.
         """
         return self._store.key_index.history_in_database.total_bytes >= self._next_history_bytes
 

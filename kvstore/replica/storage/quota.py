@@ -48,8 +48,8 @@ _HISTORY_SHARE_MIN: Final = 1 / 64
 # The rate to which writes are slowed at `Pressure.SAVE_ROOM`. It is about a tenth of the rate at which a small machine
 # sends a snapshot.
 _SLOWED_BYTES_PER_S: Final = 4 << 20
-# The key index's quota limits memory. History may use the memory that the current keys leave free under that quota,
-# except for this fraction of it.
+# The key index has a quota on its memory. Of the memory that the current keys leave free under that quota, this
+# fraction is reserved for garbage. History may use the rest.
 _INDEX_RESERVE_SHARE: Final = 1 / 4
 
 
@@ -175,8 +175,9 @@ class Quota:
         """Return how long the next batch must wait after this one, so that a backup or snapshot has time to finish.
 
         Garbage collection is paused while a backup or a snapshot is being sent, so fast writes would fill the space
-        that is reserved for garbage. Writes are therefore slowed to a fixed rate. If the rate followed the speed of the
-        transfer instead, a slow receiver could stop all writes.
+        that is reserved for garbage. During such a pause, writes are therefore slowed once the pressure reaches
+        `Pressure.SAVE_ROOM`. They are slowed to a fixed rate. If the rate followed the speed of the transfer instead, a
+        slow receiver could stop all writes.
         """
         if not self._store.is_garbage_collection_paused or self.pressure() < Pressure.SAVE_ROOM:
             return 0.0
@@ -198,9 +199,9 @@ class Quota:
         config = self._config
         store = self._store
         is_out_of_space = store.alarms.active and self._has_alarm()
-        # While the NOSPACE alarm is active, the batch may add nothing. But make an exception if an unapplied batch may
-        # clear the alarm. A follower can apply that batch, and tell its client that the alarm is cleared, before the
-        # leader has applied it. The client's next write must not be rejected.
+        # While the NOSPACE alarm is active, the batch may add nothing. The exception is when a batch in `unapplied` may
+        # clear the alarm. A follower can apply that earlier batch before the leader does, and tell its client that the
+        # alarm is cleared. The client's next write must then not be rejected.
         if is_out_of_space and not any(map(_may_end_alarm, unapplied)):
             _reject_without_logging_values(batch)
             return
@@ -216,9 +217,10 @@ class Quota:
             if usable_bytes >= _AMPLE_ROOM_BYTES:
                 return
             batch.quota_room.size_bytes = max(0, int(usable_bytes) - self._added_bytes(unapplied))
-            # Find out whether compacting history early could still free space. This deliberately uses `room_bytes`,
-            # which ignores the unapplied batches, because they may need their space only briefly. For example, once a
-            # write that overwrites a key is applied, the old value becomes history, which can be compacted.
+            # Find out whether compacting history early could still free space. Unlike the limit above, this check does
+            # not subtract the bytes of the unapplied batches, because those batches may need the extra space only
+            # briefly. For example, once a write that overwrites a key is applied, the old value becomes history, which
+            # can be compacted.
             can_yield = min(store.history_bytes(), room_bytes) > self._database_history_min
         else:
             return
@@ -229,10 +231,10 @@ class Quota:
             batch.quota_room.member_id = node_id_of(config.acceptor_id)  # a write that does not fit raises the alarm
 
     def _added_bytes(self, unapplied: Collection[CommandBatch]) -> int:
-        """Estimate how many bytes these batches will add, leaving out the entries that lack permission.
+        """Estimate how many bytes these batches will add, leaving out the entries that are certain to be denied.
 
-        Such entries reach the leader because a node that has yet to learn that a permission was revoked still forwards
-        them.
+        A write without permission can reach the leader. A follower still forwards it if the follower has not yet
+        learned that the permission was revoked.
         """
         auth = self._store.auth
         index = self._store.key_index

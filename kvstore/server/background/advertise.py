@@ -182,16 +182,16 @@ async def publish_member(config: ServerConfig, node: Node) -> None:
 
 
 async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: AcceptorId) -> None:
-    """Update this node's peer address in the member list if `config` asks for that, retrying on failure.
+    """Update this node's peer address in the member list if necessary, retrying on failure.
 
     `acceptor_id` identifies this node in the member list, which `node.configuration()` returns.
     """
     address = str(config.advertise_peer)
     is_wildcard_host = is_wildcard(config.peers[config.node_id].host)
-    # The member list is updated in two cases:
+    # If the member list has a different address for this node, it is updated only in these two cases:
     # - --advertise-peer or --peer-addresses gives this node's address.
-    # - This node is the only member, and has a wildcard host or is still listed at the default address (127.0.0.1).
-    #   Nodes that join later might be unable to dial the listed address.
+    # - This node is the only member, and its host is a wildcard such as 0.0.0.0, or it is still listed at the default
+    #   address (127.0.0.1). Without the update, nodes that join later might be unable to dial this node.
     addresses = list(node.configuration().addresses.values())
     is_alone_and_unreachable = len(addresses) == 1 and (is_wildcard_host or addresses == [str(DEFAULT_PEER)])
     should_update = config.node_id in config.peer_addresses or is_alone_and_unreachable
@@ -263,7 +263,10 @@ async def warn_while_unreachable(config: ServerConfig, node: Node, transport: Pe
 
 
 async def warn_of_copies(config: ServerConfig, transport: PeerTransport) -> None:
-    """Warn repeatedly while a caller claims to be a member, but does not answer at that member's listed address."""
+    """Warn repeatedly while a process that connects to this node may be a clone of a member.
+
+    Such a process claims to be the member, but is not the process that answers at the member's listed address.
+    """
     while True:
         callers = transport.unconfirmed_callers.persistent(time.monotonic())
         for caller in callers:
@@ -277,10 +280,12 @@ async def warn_of_copies(config: ServerConfig, transport: PeerTransport) -> None
 
 
 async def warn_of_other_clusters(config: ServerConfig, node: Node, connector: Connector, cluster_id: bytes) -> None:
-    """Log an error repeatedly while a non-member that is listed in `--peers` belongs to another cluster.
+    """Log an error repeatedly while a node in `--peers` belongs to another cluster.
 
-    That happens if `kv-admin force-new-cluster` was run on several nodes. The check at start-up misses the problem if
-    the nodes start at the same time, because a starting node does not answer yet.
+    Only the addresses that are not in this cluster's member list are checked.
+
+    The problem arises if `kv-admin force-new-cluster` was run on several nodes. The check at start-up misses it if the
+    nodes start at the same time, because a starting node does not answer yet.
 
     This node keeps serving despite the error. Otherwise any process that takes over the address of a former member
     could stop this node.

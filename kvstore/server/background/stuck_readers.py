@@ -24,7 +24,9 @@ logger = logging.getLogger(__name__)
 
 WAL_BYTES_MAX: Final = 64 << 20
 _CHECK_INTERVAL_S: Final = 1.0
-_RETRY_S: Final = 30.0  # the pause after a copy has failed, or could not be made for lack of disk space
+# How long to wait before the next try, if copying `state.db` has failed or there was too little disk space for the
+# copy.
+_RETRY_S: Final = 30.0
 
 
 async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace) -> None:
@@ -62,7 +64,8 @@ async def leave_stuck_readers(node: Node, state_db: Path, disk_space: DiskSpace)
         previous_bytes = wal_bytes
         if not is_growing or wal_bytes < max(WAL_BYTES_MAX, store.used_pages_bytes()):
             continue
-        # The WAL also grows while checkpoints wait for a stalled disk. Move to a copy only if a reader is the cause.
+        # The WAL also grows while checkpoints wait for a stalled disk. Switch to a copy of the database only if an open
+        # read transaction is what blocks the checkpoints.
         if not store.is_checkpoint_blocked:
             continue
 

@@ -109,8 +109,10 @@ def find_shared_addresses(
     """Return the sorted addresses of `name` if it is a *shared name*, and otherwise an empty list.
 
     A shared name is a host name that may stand for several nodes. It resolves to several IP addresses of one family
-    (IPv4 or IPv6), and at least one of those addresses is not among this node's `listeners`. IPv4 is checked before
-    IPv6, because nodes bind and dial IPv4 first. This function resolves names.
+    (IPv4 or IPv6), and this node's `listeners` do not cover all of those addresses.
+
+    IPv4 is checked first, because nodes bind and dial IPv4 first. If `name` has IPv4 addresses and `listeners` cover
+    all of them, its IPv6 addresses are ignored. This function resolves host names.
     """
     if name.host == "localhost":
         return []

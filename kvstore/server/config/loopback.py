@@ -17,7 +17,10 @@ def describe_bound_address(listener: Address) -> str:
 
 
 def advise_on_own_loopback(config: ServerConfig, others: Iterable[str]) -> str:
-    """Return advice if this node listens only on loopback and one of `others` is on another host, and otherwise ""."""
+    """Return advice if this node listens for peers only on loopback, although a peer is on another host.
+
+    `others` are the peers' addresses. Return "" if there is no such problem.
+    """
     listener = config.listen_peer
     if listener is None or not _are_local(map(str, config.peer_listeners)) or _are_local(others):
         return ""
@@ -30,7 +33,11 @@ def advise_on_own_loopback(config: ServerConfig, others: Iterable[str]) -> str:
 
 
 def advise_on_listed_loopback(config: ServerConfig, listed: Sequence[str]) -> str:
-    """Return advice if `--join` names another host that has `listed` only loopback addresses, and otherwise ""."""
+    """Return advice if this node cannot join because the cluster lists only loopback addresses for its peer ports.
+
+    `listed` holds the peer addresses that the cluster has reported. Return "" if any of them is not a loopback address.
+    Also return "" if the `--join` endpoints are loopback addresses too, because the cluster is then on this host.
+    """
     if not listed or not _are_local(listed) or _are_local(map(str, config.join)):
         return ""
     port = listed[0].rpartition(":")[2]

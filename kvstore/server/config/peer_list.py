@@ -33,8 +33,8 @@ from kvstore.server.config.settings import ConfigError, Remedy
 _STANDARD_CLIENT_PORTS: Final = range(2379, 65536, 10)
 _UNPRIVILEGED_PORTS: Final = range(1024, 65536)
 _LIST_ADVICE: Final = "give every node the same list, with the ID=HOST:PORT of all nodes, even if there is only one"
-# A lenient form of an entry, in which every part is optional: a label (`node1=`, `node1@` or `1:`), a URL scheme, a
-# host and a port.
+# Matches a malformed entry of the peer list, so that `_guess_entry` can guess what was meant. Every part is optional: a
+# label (`node1=`, `node1@` or `1:`), a URL scheme, a host and a port.
 _MISSPELLED_ENTRY: Final = re.compile(
     r"(?:(?P<name>[\w-]*)[=@]|(?P<number>\d+):(?=.+:))?(?:\w+://)?"
     r"(?P<host>\[.*\]|[^:=/]*[^\d:=/][^:=/]*)?:?(?P<port>\d+)?/?"
@@ -111,14 +111,14 @@ def resolve_peers(text: str, *, node_id: NodeId | None, own: Address | None) -> 
 def remedy_for_shared_name(
     shared: list[Address], node_id: NodeId, own: Address | None, *, etcd_scheme: str = ""
 ) -> Remedy | None:
-    """Return a remedy that lists one node for each address of a shared name, or None if there is no such remedy.
-
-    The addresses in `shared` are sorted, so that all nodes arrive at the same list.
+    """Suggest settings for a cluster with one node at each address in `shared`. Return None if no settings fit.
 
     Args:
+        shared: The addresses of a *shared name*, which is a host name that may stand for several nodes. They must be
+            sorted, so that all nodes suggest the same list. If there are none, the result is None.
         own: The address at which peers reach this node, if a flag gives it. If it is given but matches no address in
             `shared`, the result is None.
-        etcd_scheme: The scheme of the peer URLs, if the remedy is for `kvstore-etcd`.
+        etcd_scheme: The scheme of the peer URLs, if the suggestion is for `kvstore-etcd`.
     """
     peers = {NodeId(number): address for number, address in enumerate(shared, 1)}
     if own is None:
@@ -180,7 +180,7 @@ def _split(text: str) -> list[str]:
 
 
 def _find_aliases(own: Address, addresses: Iterable[Address]) -> list[Address]:
-    """Return the `addresses` that have the same port as `own`, and the same host under any name."""
+    """Return the `addresses` that have the same port and host as `own`, even if they use another name for the host."""
     same_port = [(address, own) for address in addresses if address.port == own.port]
     return [address for address, _ in pairs_on_one_host(same_port)]
 
@@ -191,8 +191,9 @@ def _number_addresses(listed: dict[NodeId, Address], node_id: NodeId, own: Addre
     `listed` numbers the addresses by position, from 1. It may hold all nodes, or only the nodes other than this one.
     """
     if own is None:
-        # Clusters usually have an odd number of nodes. So a list with an even number of addresses, or with only one
-        # address, probably omits this node.
+        # Clusters usually have an odd number of nodes. So assume that the list includes this node only if its length is
+        # odd, at least 3, and at least `node_id`. Any other list may omit this node, so raise an error that asks for
+        # explicit ids.
         if node_id in listed and len(listed) >= 3 and len(listed) % 2 == 1:
             return listed
         as_others = _number_others(listed.values(), node_id)
@@ -274,7 +275,11 @@ def _guess_address(others: Mapping[NodeId, Address], node_id: NodeId) -> Address
 
 
 def _guess_host(others: Mapping[NodeId, Address], node_id: NodeId) -> str | None:
-    """Return the host that all other nodes share, or continue the numbering of their hosts, or return None."""
+    """Guess the host of `node_id` from the hosts of the other nodes, or return None if they show no pattern.
+
+    If the other nodes all have the same host, return that host. If their hosts are numbered, continue the numbering:
+    `db1` for node 1 and `db2` for node 2 give `db3` for node 3.
+    """
     hosts = {address.host for address in others.values()}
     if len(hosts) == 1:
         return hosts.pop()
@@ -309,8 +314,8 @@ def _extrapolate(numbers: Mapping[NodeId, int], node_id: NodeId) -> int | None:
     For example, `{1: 2380, 2: 2390}` gives 2400 for node 3. Return None unless the numbers change in equal steps.
     """
     first, last = min(numbers), max(numbers)
-    # With only one other node, assume a step of 1 if that node's id is the last digit of its port or host number, as
-    # with port 5002 for node 2.
+    # If only one other node is known, there is no step to measure. Assume a step of 1, but only if that node's id is
+    # the last digit of its port or host number. For example, port 5002 for node 2 gives 5003 for node 3.
     if first == last:
         ends_in_id = numbers[first] % 10 == first
         return numbers[first] - first + node_id if ends_in_id else None

@@ -81,7 +81,7 @@ def load_toml(path: Path) -> dict[str, Any]:
 
 
 def _parse_quota(size_bytes: int, **_: str) -> int | None:
-    """Return the quota in bytes, or None if a value of 0 or less disables it."""
+    """Return the quota in bytes. A value of 0 or less disables the quota, and becomes None."""
     return size_bytes if size_bytes > 0 else None
 
 
@@ -349,9 +349,9 @@ class ServerConfig:
 
     # Derived from the settings, or set by `kvstore-etcd`
     may_bootstrap: bool  # if true, a node without a cluster forms one with `peers`; if false, it joins one
-    # If true, the node refuses to start with an empty data directory. This is set if the flags suggest that the node
-    # belonged to a cluster with members that --peers does not list. Such a node would found a second cluster if it
-    # started empty.
+    # If true, the node refuses to start with an empty data directory. This is set if the node may form a cluster, but
+    # its flags suggest that it already has peers that --peers does not list. If that node lost its data and started
+    # empty, it would form a second cluster without those peers.
     needs_data: bool
     client_tls: TlsConfig | None
     peer_tls: TlsConfig | None
@@ -404,13 +404,18 @@ class ServerConfig:
 
     @property
     def finalizes_upgrades(self) -> bool:
-        """Whether the node raises the cluster version by itself. An embedded node does, since it has no operator."""
+        """Whether the node raises the cluster version by itself.
+
+        An embedded node has no operator to finalize an upgrade, so this is true for an embedded node unless
+        `hold_cluster_version` is set.
+        """
         return self.embedded_socket is not None and not self.hold_cluster_version
 
     def find_local_client_port(self) -> int:
         """Return a plaintext client port on the same host address as this node's peer port, or 0 if there is none.
 
-        If a local client connects to the peer port by mistake, the node tells it this port.
+        If a client on this machine connects to the peer port by mistake, the node redirects the client to the returned
+        port.
         """
         if self.listen_peer is None or self.client_tls is not None:
             return 0

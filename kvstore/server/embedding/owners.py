@@ -49,8 +49,8 @@ def has_owners(path: Path) -> bool:
     with ExitStack() as stack:
         fd = open_own(path / OWNERS_LOCK, os.O_RDWR)
         stack.callback(os.close, fd)
-        # Owners hold shared locks. So there are owners if an attempt at an exclusive lock fails, and an attempt at a
-        # shared lock succeeds.
+        # Owners hold shared locks. If an exclusive lock can be taken, there are no owners. If only a shared lock can be
+        # taken, there are owners.
         for operation in (fcntl.LOCK_EX, fcntl.LOCK_SH):
             with suppress(BlockingIOError):
                 fcntl.flock(fd, operation | fcntl.LOCK_NB)
@@ -80,7 +80,11 @@ def terminate_without_owners(path: Path) -> None:
 
 
 def terminate_when_dismissed(config: Path) -> None:
-    """Start a thread that sends SIGTERM to this process once `config` ends with `DISMISSED` or is deleted."""
+    """Start a thread that sends SIGTERM to this process once an owner has dismissed the node.
+
+    An owner dismisses the node by appending the line `DISMISSED` to the file `config`. Deleting the file has the same
+    effect.
+    """
 
     def wait() -> None:
         with suppress(OSError), config.open("rb") as file:

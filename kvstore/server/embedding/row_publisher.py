@@ -42,8 +42,9 @@ class RowPublisher:
         self._table_name = table_name(directory.stat())
         self._table: RowTableWriter | None = None
         self._checkpointed_end = 0  # the rows below this number are known to be in the database's main file
-        # The values of `applied_end` and `_rows_end()` at the last request for a checkpoint. Once the slots below
-        # `_requested_slot_end` are checkpointed, the rows below `_requested_rows_end` are in the database's main file.
+        # Checkpoints are tracked by slot, but the table needs a row number. So `_request_checkpoint` records both the
+        # current end of the slots and the current end of the rows. Once the slots below `_requested_slot_end` are
+        # checkpointed, the rows below `_requested_rows_end` are in the database's main file.
         self._requested_slot_end = 0
         self._requested_rows_end = 0
 

@@ -103,7 +103,10 @@ class RowTableWriter:
         self.is_withdrawn = False
 
     def add_row(self, key: bytes, row: int) -> None:
-        """Record `row` for `key`, unless the key's cell has a newer row. If the table is full, withdraw it instead."""
+        """Record `row` for `key`, unless the key's cell has a newer row.
+
+        If the table is full, record nothing and withdraw the table, so that clients send their reads to the node.
+        """
         if not self._free_cells:
             self.withdraw()
             return
@@ -149,7 +152,9 @@ def _create_memfd(name: str) -> int:
 
 
 class RowTableReader:
-    """A user's side of a published table. It takes ownership of `fd`. Raises `OSError` if the table is not published.
+    """Reads the table that a node has published, from the process of an application.
+
+    The reader takes ownership of `fd`. The constructor raises `OSError` if the table is not published.
 
     Attributes:
         words: The table as an array of 64-bit words. To read a key's cell, use the index that `find_cell` returns.
@@ -175,7 +180,10 @@ class RowTableReader:
 
     @property
     def checkpointed_end(self) -> int:
-        """The rows below this id are probably in the main file of `state.db`."""
+        """The row id below which the node reports all rows as checkpointed into the main file of `state.db`.
+
+        Reading such a row from that file can still fail, so the caller must be ready to ask the node instead.
+        """
         return self.words[_CHECKPOINTED_END]
 
     def find_cell(self, key: bytes) -> tuple[int, int]:

@@ -116,9 +116,9 @@ class NodeLoop:
         self._state_thread = self._disk_threads.enter_context(closing(DiskThread("checkpoint")))
         await self._run_iterations()
         self.wait_for_disk_threads()
-        # The disk threads have finished, but the results of their last jobs may not have reached the inbox yet. Yield
-        # once so that they arrive, and run them. If a sync or checkpoint has failed, its error is raised here, and the
-        # stop is not mistaken for a clean one.
+        # A disk thread reports the result of a job by posting an action to the inbox. The threads have finished, but
+        # their last actions may not have arrived yet. Yield once so that they arrive, and then run the actions. If a
+        # sync or checkpoint has failed, its action raises the error here, so the stop is not mistaken for a clean stop.
         await asyncio.sleep(0)
         while self._inbox.actions:
             action = self._inbox.actions.popleft()
@@ -180,9 +180,10 @@ class NodeLoop:
             self._notices.report_one_time_events()
 
     async def _gather_requests(self) -> None:
-        """Yield while client requests keep arriving, so that one iteration batches them.
+        """Yield to the event loop while client requests keep arriving, so that one iteration handles them as a batch.
 
-        The wait is bounded: with hundreds of busy streams each event loop pass is slow, and heartbeats would be late.
+        The number of yields is limited. With hundreds of busy streams, each pass of the event loop is slow, so yielding
+        for too long would delay the heartbeats.
         """
         limit = self._inbox.request_count + _GATHER_REQUESTS_MAX
         for _ in range(_GATHER_PASSES_MAX):
@@ -199,8 +200,8 @@ class NodeLoop:
     def wait_for_disk_threads(self) -> None:
         """Block until the last sync and checkpoint have ended. Call this after `run`, before closing the databases.
 
-        If `run` raises, it does not wait for the disk threads itself, because a stalled disk would keep the failed
-        process from exiting.
+        `run` calls this method itself only when it stops normally. After an exception it does not wait, because a
+        stalled disk would keep the failed process from exiting.
         """
         self._disk_threads.close()
 

@@ -248,7 +248,10 @@ class Node(ClientRequests):
         self._leader_listeners.notify()
 
     async def wait_for_handover(self) -> None:
-        """Start a leadership handover if a new impairment calls for it, and wait briefly for the handover to end."""
+        """Check this node's health now, which may start a handover of its leadership.
+
+        If a handover is under way, wait until this node no longer leads, for at most `_HANDOVER_TIMEOUT_S`.
+        """
 
         def is_handing_over(now: float) -> bool:
             self.replica.check_health(now)
@@ -296,7 +299,10 @@ class Node(ClientRequests):
         self.replica.health.set_impairment(impairment, reason)
 
     def update_health(self) -> None:
-        """Copy the replica's health to `health`. If it has changed, log the change and notify the listeners."""
+        """Copy the replica's health to `self.health`.
+
+        If anything other than its `reason` has changed, log the change and notify the listeners.
+        """
         previous_health = self.health
         health = self.replica.health.status
         self.health = health
@@ -309,8 +315,8 @@ class Node(ClientRequests):
             logger.warning("stepped aside", extra={"reason": health.reason, "serves": health.serves.name.lower()})
         elif not health.impairments:
             logger.info("no longer impaired")
-        # A *retiring* node is one that is about to stop or pause. The code that stops or pauses the node logs that
-        # itself, so no warning is needed here.
+        # Do not warn if the node is *retiring*, which means that it is about to stop or pause. The code that stops or
+        # pauses the node writes its own log line.
         elif judge(health.impairments).fitness is not Fitness.RETIRING:
             logger.warning("impaired, but still in service", extra={"reason": health.reason})
         self.health_listeners.notify()

@@ -12,7 +12,11 @@ logger = logging.getLogger(__name__)
 
 
 class Notices:
-    """Logs conditions that the loop polls for. It remembers what it has logged, so that nothing is repeated."""
+    """Checks the replica for changes that an operator should know about, and logs them.
+
+    The node loop calls its methods repeatedly. It therefore remembers what it has seen, so that no change is logged
+    twice.
+    """
 
     def __init__(self, replica: Replica, status: Callable[[], NodeStatus]) -> None:
         self._replica = replica

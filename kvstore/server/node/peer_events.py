@@ -94,10 +94,10 @@ class PeerEvents(PeerHandler):
         return make_join_reply(cluster, outcome)
 
     async def _call_back(self, request: pb.JoinRequest) -> Refusal | None:
-        """If the request would take over an existing member, call that member's address to see who answers there.
+        """Verify a join request that would change an existing member's storage id or address.
 
-        Return None if the requesting process answers, or if `member_to_call_back` says that no call is needed.
-        Otherwise return a refusal.
+        The sender is verified by calling the member's listed address. Return None if the process that sent the request
+        answers there, or if `member_to_call_back` says that no call is needed. Otherwise return a refusal.
         """
         member = member_to_call_back(request, self._node.configuration())
         if member is None:

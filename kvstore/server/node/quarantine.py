@@ -28,8 +28,8 @@ _REBUILD_BACKOFF_S: Final = 60.0
 async def restart_when_quarantined(node: Node, serving: Serving, config: ServerConfig, supervisor: Supervisor) -> None:
     """Wait until any part of the node reports a corrupt state, and then fail the node, which restarts the process.
 
-    Only the state is corrupt, and the acceptor log is intact. The node therefore keeps voting until its CORRUPT alarm
-    has been decided and it has handed over any leadership.
+    The acceptor log is still intact, so the node can keep voting for a while. Before it fails, it waits until its
+    CORRUPT alarm has been decided and it has handed over any leadership, but at most for `_QUARANTINE_TIMEOUT_S`.
     """
     corruption = await asyncio.shield(supervisor.corruption)
     state_db = config.data_dir / "state.db"

@@ -83,7 +83,7 @@ class Serving:
         self.update()
 
     def update(self) -> None:
-        """Compute the state again. Call this whenever one of the facts may have changed."""
+        """Decide again whether the node serves clients. Call this whenever one of the `NodeFacts` may have changed."""
         node = self._node
         divergence = self._divergence
         status = node.replica.status()

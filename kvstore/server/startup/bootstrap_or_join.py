@@ -140,11 +140,13 @@ def refusal_to_join_restored(data_dir: Path, *, uses_etcd_flags: bool) -> Cluste
 
 
 def check_may_found(config: ServerConfig) -> None:
-    """Raise `ClusterMismatch` if the only initial member has a host name that may stand for several nodes.
+    """Raise `ClusterMismatch` if `--peers` lists just this node, under a host name that may stand for several nodes.
 
-    If several nodes were started with that name as their only member, each would create a separate cluster. This
-    function does a DNS lookup. A name that does not resolve is accepted, because a new pod's name may not resolve until
-    the pod is ready.
+    A name may stand for several nodes if it resolves to several IP addresses, and this node does not listen on all of
+    them. If several nodes were started with that name as their only member, each would create a separate cluster.
+
+    This function does a DNS lookup. A name that does not resolve is accepted, because a new pod's name may not resolve
+    until the pod is ready.
     """
     if len(config.peers) > 1:
         return
@@ -208,7 +210,7 @@ class Startup:
         may_bootstrap = self._config.may_bootstrap and not must_rejoin(self._log)
         if may_bootstrap and not self._store.applied_end and (reason := describe_missing_data(self._config.data_dir)):
             # The directory shows traces of lost data, so this node must not help to found a cluster. It must not even
-            # answer its peers' bootstrap requests, because with its answer, peers that are empty too could found a new,
+            # answer its peers' bootstrap requests. If the peers are empty too, that answer would let them found a new,
             # empty cluster (see the invariant *Never empty* in docs/internals/protocol.md).
             logger.warning("this node founds no cluster, and waits for a running one", extra={"reason": reason})
             may_bootstrap = False
@@ -423,7 +425,9 @@ class Startup:
 
         def report(reason: str) -> None:
             is_replacement = joiner.request.join.replace or must_rejoin(self._log)
-            if own_advice:  # this goes first, because the member that refuses the node can only guess at the cause
+            # `own_advice` says that this node listens only on loopback. Put it first, because it gives the cause,
+            # whereas a member that refuses this node can only guess at the cause.
+            if own_advice:
                 reason = f"{own_advice}; {reason}"
             if joiner.is_unanswered and seed_advice:
                 reason += f"; {seed_advice}"
@@ -478,7 +482,10 @@ class Startup:
             await asyncio.sleep(RETRY_S)
 
     async def _find_seeds(self) -> list[str]:
-        """Return peer addresses of other members, from the settings and from the `--join` endpoints that answer."""
+        """Return the peer addresses of other members, to which a request to join can be sent.
+
+        The addresses come from this node's settings, and from the member lists that the `--join` endpoints return.
+        """
         responses = await _list_members(self._client_connector, self._config.join)
         _check_one_cluster({f"{response.header.cluster_id:016x}" for response in responses})
         peers = self._config.other_peer_addresses
@@ -523,7 +530,7 @@ class Startup:
         self._report(reason)
 
     def _report(self, reason: str, level: int = logging.INFO, remedy: Remedy | None = None) -> None:
-        """Show what the node is waiting for on `/readyz`, in errors to clients and in the log.
+        """Report why the node is waiting. The `reason` appears on `/readyz`, in errors to clients and in the log.
 
         `remedy` goes only to the log, because it contains the node's command line.
         """
@@ -629,7 +636,8 @@ async def _list_members(connector: Connector, endpoints: Sequence[Address]) -> l
 async def _ask_all(addresses: Iterable[str], ask: Callable[[str], Coroutine[Any, Any, T | None]]) -> dict[str, T]:
     """Call `ask` for all addresses concurrently, and return the answers by address, in order of arrival.
 
-    A result of None is no answer. After the first answer, wait at most `STRAGGLER_WAIT_S` for the others.
+    If `ask` returns None, that does not count as an answer. After the first answer, wait at most `STRAGGLER_WAIT_S` for
+    the remaining answers.
     """
     answers: dict[str, T] = {}
 

@@ -35,7 +35,10 @@ class ClientPort(NamedTuple):
     no_node_metrics: NoNodeMetrics  # a placeholder in `metrics` until the `Node` exists
 
     def show_start_step(self, step: StartStep) -> None:
-        """Give `step` as the reason for refusing calls. Once the `Node` exists, use `Serving.set_start_step`."""
+        """Report `step` to clients as the reason why their calls are refused.
+
+        Once the `Node` exists, call `Serving.set_start_step` instead of this method.
+        """
         self.frontend.set_state(serving_state(NodeFacts(step)))
 
     def show_node_metrics(self, node_metrics: NodeMetrics) -> None:

@@ -78,7 +78,8 @@ async def join_cluster(
 ) -> AsyncIterator[JoinedCluster]:
     """Join or found a cluster, unless the log already records one. Keep the peer port open during the block.
 
-    There is no timeout. Meanwhile, the client port `port` tells clients and probes what the node is waiting for.
+    Joining or founding has no time limit. While it lasts, the node's client port (`port`) tells clients and health
+    probes what the node is waiting for.
 
     Raises:
         ClusterMismatch: If the node's settings or data do not match the cluster.
@@ -151,9 +152,9 @@ async def join_cluster(
 
 def _answer_call_back(config: ServerConfig, start_id: int, request: pb.HelloRequest) -> pb.HelloReply:
     """Answer `Hello` while the node asks to join a cluster."""
-    # Only a peer that is founding a cluster includes `settings` in its request. Refuse such a request, because with
-    # this node's answer, empty peers could found a new, empty cluster (see the invariant *Never empty* in
-    # docs/internals/protocol.md).
+    # A request with `settings` comes from a peer that has no data and is trying to found a cluster. Refuse the request.
+    # If this node answered, the peers could use its answer to found a new, empty cluster (see the invariant *Never
+    # empty* in docs/internals/protocol.md).
     if request.HasField("settings"):
         raise CallRejected(Code.UNAVAILABLE, "the node is joining a cluster")
     return pb.HelloReply(node_id=config.node_id, start_id=start_id)
@@ -182,7 +183,10 @@ async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: 
 
 
 def _create_bootstrap(config: ServerConfig, storage: Storage) -> ClusterBootstrap:
-    """Create the bootstrap's state machine. A member needs it too, to answer peers that are still bootstrapping."""
+    """Create the `ClusterBootstrap`, which runs the protocol by which new nodes form a cluster.
+
+    A node that already belongs to a cluster needs this object too, to answer peers that are still bootstrapping.
+    """
     cluster = storage.log.cluster_info
     configured_peers = {node_id: str(address) for node_id, address in config.peers.items()}
     return ClusterBootstrap(

@@ -121,7 +121,10 @@ async def serving_probes_only(
 
 @contextlib.contextmanager
 def reporting_bind_errors(flag: str) -> Iterator[None]:
-    """Convert bind errors to `ConfigError`: another process can take a port after the initial check."""
+    """Convert an error from binding a port to a `ConfigError` that mentions `flag`.
+
+    Binding can fail even though `check_ports` has succeeded, because another process can take the port in between.
+    """
     try:
         yield
     except OSError as error:

@@ -77,7 +77,11 @@ async def run_node(
     audit: AuditLog,
     supervisor: Supervisor,
 ) -> AsyncIterator[RunningNode]:
-    """Verify the state if need be, start the node loop and connect to the peers. At the end, drain the clients."""
+    """Run the node for the duration of the block.
+
+    On entry, verify the state unless it is already verified, start the node loop, and connect to the peers. On exit,
+    give the clients' remaining calls time to finish before the node loop stops.
+    """
     log = storage.log
     transport = membership.transport
     frontend = port.frontend
@@ -194,8 +198,9 @@ async def prepare_to_serve(config: ServerConfig, running: RunningNode, transport
     node = running.node
     serving = running.serving
 
-    # The data directory may be an old copy. Wait until a quorum is known to share this node's timeline, or until every
-    # peer has been tried.
+    # The data directory may be an old copy, whose history differs from the cluster's. So before serving, wait until a
+    # quorum is known to share this node's timeline. Stop waiting earlier if every peer has been tried, or after
+    # `_COMPARISON_TIMEOUT_S`.
     serving.set_start_step(StartStep("this node is starting and comparing its history with its peers"))
     await _wait_until(
         lambda: running.divergence.is_confirmed(node.configuration()) or transport.has_dialed_all_peers,

@@ -132,7 +132,9 @@ class PostRunChecker:
                 commands.append(Command(NoKeyChange(entry.SerializeToString(deterministic=True))))
             else:
                 action = action_of(entry)
-                # Simulated clients all compete for one lock, whose keys the lock service writes under this prefix.
+                # The history has no client operation for the writes of the lock service, nor for granting or ending a
+                # lease, so these commands get `from_client=False`. All simulated clients compete for one lock, whose
+                # keys have the prefix below.
                 is_lock_key = isinstance(action, Write) and action.key.startswith(LOCK_NAME + b"/")
                 is_about_lease = isinstance(action, EndLease) or grant_in(entry).ID
                 commands.append(Command(action, from_client=not (is_lock_key or is_about_lease)))

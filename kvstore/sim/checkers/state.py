@@ -46,7 +46,10 @@ class _Node:
     started in the whole cluster.
     """
     pending_confirmations: dict[ReadId, int] = field(default_factory=dict)
-    """The serial number of each pending leadership confirmation. The numbers count up across the whole cluster."""
+    """The serial number of each pending leadership confirmation of this node.
+
+    All nodes of the cluster draw these numbers from one counter, in the order in which the confirmations start.
+    """
 
 
 class StateChecker:
@@ -79,7 +82,8 @@ class StateChecker:
         # Leadership confirmations are numbered from 1 across the cluster, in the order in which they start.
         self._confirmations_started = 0
         self._latest_successful_confirmation = 0
-        # The ids of all sessions that were opened, and the ids of the sessions that were opened at a client's request.
+        # The ids of all sessions that were opened. `_client_sessions` is the subset that clients asked for, as opposed
+        # to the sessions that the nodes opened for themselves.
         self._opened_sessions: set[int] = set()
         self._client_sessions: set[int] = set()
         self._first_positions: dict[_WriteId, tuple[Slot, int]] = {}
@@ -282,8 +286,8 @@ class StateChecker:
     def on_read_index_confirmed(self, machine_id: MachineId, read_id: ReadId) -> None:
         """Record a successful leadership confirmation, which `ConsensusChecker` validates."""
         # A leader also confirms its leadership for lease renewals, and those confirmations are not listed in
-        # `pending_confirmations`. Give such a confirmation the number 0. It then leaves
-        # `_latest_successful_confirmation` unchanged, and so cannot justify a read.
+        # `pending_confirmations`. Give such a confirmation the number 0, which leaves `_latest_successful_confirmation`
+        # unchanged. So `on_read_allowed` does not accept it as the confirmation of a read.
         number = self._nodes[machine_id].pending_confirmations.pop(read_id, 0)
         self._latest_successful_confirmation = max(self._latest_successful_confirmation, number)
 

@@ -69,8 +69,11 @@ class SimulatedVolume:
 class SimulatedDisk:
     """A disk on which commits take no time, and syncs run one by one, each for `log_write_s` seconds on average.
 
-    `checker` is notified of every durable write, even if the process crashes before its sync returns. If the machine
-    `machine_id` is an initial member of `cluster`, the disk starts with that member's log. Otherwise it starts empty.
+    `checker` is notified of every write that becomes durable. That includes a write whose sync is interrupted by a
+    crash, if the write survives the crash.
+
+    If the machine `machine_id` is an initial member of `cluster`, the disk starts with that member's log. Otherwise it
+    starts empty.
 
     Attributes:
         acceptor_id: The id under which the node votes, or None if it has not yet run with its current log.

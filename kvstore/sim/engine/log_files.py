@@ -252,7 +252,10 @@ class LogFiles:
             del self._disk.records[lost]
 
     def _sequences_up_to_mark(self) -> list[int]:
-        """Return the numbers of the records up to the high-water mark. The loss of later records is undetectable."""
+        """Return the numbers of the records up to the high-water mark.
+
+        These are the records whose loss the node can detect.
+        """
         mark = self._high_water.mark
         return [] if mark is None else [sequence for sequence in self._disk.records if sequence <= mark.sequence]
 

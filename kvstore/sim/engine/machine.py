@@ -591,10 +591,12 @@ class Machine:
 
     def shake_hands(self, other: "Machine") -> bool:
         """Let this node and `other` dial each other, and return whether both handshakes were accepted."""
-        # A node normally accepts a peer's handshake only after it has called that peer and learned the peer's start id.
-        # One of the two nodes has to call first, and here that is `other`. Its first handshake would be rejected,
-        # because this node has not called `other` yet. The call would only tell `other` this node's start id, and
-        # `meet` simulates just that.
+        # A node normally accepts a peer's handshake only after it has itself called that peer and learned the peer's
+        # start id. Between real nodes, the very first handshake is therefore rejected, but the caller still learns the
+        # start id of the node that it called.
+        #
+        # Here `other` is the node that calls first. The simulator skips the rejected handshake, and uses `meet` to give
+        # `other` this node's start id.
         other.meet(self)
         accepted = [self.dial(other), other.dial(self)]
         if all(accepted):

@@ -306,7 +306,7 @@ class Network:
     def _latency(self) -> float:
         return self._latency_s * (0.5 + self._rng.random())
 
-    # Probes. The production `HostMonitor` sends them to find out whether the leader's host has stopped responding.
+    # Probes, which the production `HostMonitor` sends to find out whether the leader's host still responds
 
     def traffic(self, node: MachineId, peer: MachineId) -> Traffic:
         """Return the TCP statistics that `node`'s kernel would have for its consensus connection to `peer`.

@@ -62,7 +62,10 @@ def _check_unique_revisions(requests: list[Request]) -> Iterable[Violation]:
 
 
 def _check_real_time_order(positions: Iterable[tuple[int, Request]]) -> Iterable[Violation]:
-    """Yield a violation for each request that returned before a request with a lower position was invoked.
+    """Yield a violation wherever the linearized order contradicts real time.
+
+    `positions` holds each request with its position in the linearized order. It is a violation if request A returned
+    before request B was invoked, but B has a lower position than A.
 
     Requests with equal positions read the same state and may be linearized in any order.
     """

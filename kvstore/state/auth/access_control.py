@@ -552,9 +552,9 @@ def _parse_grant(request: rpc.AuthRoleGrantPermissionRequest) -> Grant:
 def read_auth_rows(connection: sqlite3.Connection) -> dict[str, dict[str, Any]]:
     """Read and verify the rows of the `meta` table that hold the auth state.
 
-    The status row counts the users and roles, so that the loss of a row is detected. That includes the loss of the
-    status row itself, which would otherwise silently disable authentication. Without the status row, zero users are
-    expected, but a store with authentication enabled has at least the root user.
+    The status row holds the number of users and of roles, so that a lost row is detected. The loss of the status row
+    itself would silently disable authentication, so it must be detected too. If the status row is missing, both numbers
+    are taken to be 0. The check then fails, because a store with authentication enabled has at least the root user.
 
     Returns:
         The decoded values, by kind ("status", "user", "role" or "token") and then by name. There is only one "status"

@@ -11,8 +11,8 @@ from kvproto.etcd.rpc_pb2 import Compare
 from kvstore.state.operations import EXTENSIONS
 from kvstore.state.transactions.validation import ParsedTxn
 
-# The most reads that a transaction may have without needing a dry run to measure its cost. With the default limit on
-# the request size, this many values always fit into one response.
+# A transaction with more reads than this needs a dry run to measure its cost. With the default limit on the request
+# size, the values of this many keys always fit into one response.
 _CHEAP_READS_MAX: Final = 10
 _VALUE: Final = Compare.VALUE  # cached, because looking up an enum value on a protobuf class is slow
 

@@ -64,7 +64,10 @@ The value's length is divided by this number. For example, a skipped value of 1 
 _PAGE_KEYS: Final = 1024  # the most keys that a scan visits between two pauses
 
 _TOMBSTONES_PASSED_MAX: Final = 500_000
-"""Once the scans of one slot have skipped more than this many compacted tombstones, they run garbage collection."""
+"""How many compacted tombstones the scans of one slot may skip before the scans themselves run garbage collection.
+
+`CostBudget._assist_gc` explains why.
+"""
 
 _REVISION_AND_VERSION: Final = header_fields("revision", "version")
 

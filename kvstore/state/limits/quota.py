@@ -79,10 +79,10 @@ def _branch_bytes(operations: Sequence[RequestOp], index: KeyIndex) -> int:
 
 
 def drop_values(entry: Entry) -> None:
-    """Clear the values of the puts in `entry`, for a command that is certain to be rejected for lack of space.
+    """Clear the values of the puts in `entry`. Use this only in a batch that may add 0 bytes to the database.
 
-    Even without its values, the command counts against the quota with its keys and the overhead of its rows. It is
-    therefore still rejected.
+    A put without a value still counts against the quota, because of its key and the overhead of its row. In such a
+    batch, the put is therefore still rejected, and its empty value is never stored.
     """
     match entry.WhichOneof("command"):
         case "put":

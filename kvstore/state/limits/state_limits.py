@@ -67,7 +67,10 @@ class StateLimits:
     """
 
     sessions_max: int = 10_000
-    """The most sessions that may be open. Opening another session evicts the least recently used session."""
+    """The most sessions that may be open, not counting transient sessions.
+
+    At the limit, opening another session evicts the least recently used session that is not transient.
+    """
 
     responses_per_session_max: int = 4096
     """The most responses that one session caches, and thus the most requests that a client may have in flight."""

@@ -28,7 +28,9 @@ class _Pass:
     next_row: int
     first_row_of_revision: int  # the id of the first row of `revision`; only earlier tombstones are deleted
     row_id_end: int
-    uncounted_rows: range  # the rows of the previous pass's revision, whose tombstones the quota no longer counts
+    # The rows of the revision at which the previous pass ended. That pass kept their tombstones, so this pass visits
+    # them again. They no longer count against the quota, so deleting them must not lower the counted size again.
+    uncounted_rows: range
     # The state of the current round:
     searched_rows: int = 0
     garbage: list[int] = field(default_factory=list)  # a heap of the ids of the rows to delete
@@ -45,8 +47,9 @@ class ScatteredWrites:
     Attributes:
         count: The estimated number of writes.
         limit: The `count` at which garbage collection and vacuuming stop, or inf for no limit.
-        owed_bytes: The bytes of garbage that must still be deleted to make up for newly written rows. While this is
-            positive, `limit` does not apply.
+        owed_bytes: The bytes of garbage that must still be deleted to keep pace with the clients' writes. When too much
+            garbage has piled up, each newly written row raises this number. While it is positive, `limit` does not
+            apply.
     """
 
     def __init__(self) -> None:
@@ -65,7 +68,8 @@ class ScatteredWrites:
 
         The row's page is estimated from its id, on the assumption that the rows near it also have `size_bytes` each.
         """
-        # Estimate the row's page from its id. A page holds at least 2 ** shift rows of this size.
+        # `2 ** shift` is the number of rows of this size that fit in a page, rounded down to a power of two, and at
+        # least 1. Dividing the row's id by that number gives an estimate of its page.
         shift = (PAGE_BYTES // 2 // size_bytes).bit_length()
         page = row >> shift
         pages = self._pages
@@ -160,19 +164,22 @@ class GarbageCollector:
         return self._pass is None and self._keyspace.oldest_pinned_revision() <= self.gc_revision
 
     def step(self, rows_max: int, *, delete_at_once: bool = False) -> None:
-        """Search up to `rows_max` rows, delete up to twice as many, or both, in the caller's transaction.
+        """Run one step of garbage collection, in the caller's transaction.
 
-        Large or scattered rows end the step early.
+        A step searches up to `rows_max` rows for garbage, or deletes up to twice as many rows, or does both. It stops
+        early once it has handled about `_GC_BYTES_MAX` bytes, or if its deletions reach the limit on disk writes (see
+        `ScatteredWrites`).
 
         Args:
-            delete_at_once: End the round's search with this step. That frees space sooner, but rewrites more pages.
+            delete_at_once: Start deleting in this step, instead of searching further first. That frees space sooner,
+                but rewrites more pages.
         """
         current = self._pass = self._pass or self._begin()
         if current is None:
             return
         self.step_count += 1
-        # This step may delete rows, which makes the running snapshot transfers fail. Their pauses are therefore no
-        # longer needed.
+        # `paused_by` holds the snapshot transfers that have asked collection to pause. This step may delete rows, which
+        # makes those transfers fail, so there is no point in pausing for them any longer.
         self.paused_by.clear()
 
         if not current.is_deleting:
@@ -180,7 +187,9 @@ class GarbageCollector:
             is_round_full = current.searched_rows >= self._round_rows_max
             current.is_deleting = delete_at_once or is_round_full or current.next_row >= current.row_id_end
             if not current.is_deleting:
-                # Client writes wait while `owed_bytes` is positive. Reset it, or they would wait for the whole search.
+                # Client writes wait while `owed_bytes` is positive, that is, until garbage collection has deleted
+                # enough rows. The search deletes nothing, so reset the count. Otherwise the writes would wait until the
+                # whole search has finished.
                 self._writes.owed_bytes = 0
                 return
         # Each searched row reveals up to two rows of garbage: the key's previous row, and the row itself if it is a
@@ -213,7 +222,11 @@ class GarbageCollector:
         )
 
     def _search(self, current: _Pass, rows_max: int) -> None:
-        """Visit the next rows of a pass, and add the garbage that they reveal to `current.garbage`."""
+        """Visit the next rows of a pass, and add the ids of the rows to delete to `current.garbage`.
+
+        A visited row makes the previous row of its key garbage. A tombstone is garbage itself too, unless it belongs to
+        `current.revision`.
+        """
         index = self._keyspace.index
         page = self._keyspace.rows.page(
             current.next_row, current.row_id_end, rows_max=rows_max, bytes_max=_GC_BYTES_MAX
@@ -222,14 +235,16 @@ class GarbageCollector:
             if header.previous:
                 heappush(current.garbage, header.previous)
             else:
-                # This row reveals no older row to delete, but visiting it still reduces `owed_bytes`. Client writes
-                # wait while `owed_bytes` is positive, so they could otherwise wait for a scan of the whole table.
+                # This row has no older row to delete. Reduce `owed_bytes` nevertheless, as if the visit had freed
+                # space. Client writes wait while `owed_bytes` is positive, so if the search found no garbage, they
+                # could otherwise wait for a scan of the whole table.
                 self._writes.owed_bytes -= ROW_OVERHEAD_BYTES + 2 * len(key)
             if not header.version and header.row < current.first_row_of_revision:
                 heappush(current.garbage, header.row)
-                # The key leaves the index before its rows leave the table, so that its memory is free at once. That is
-                # safe, because no read can need those rows. If the key is written again, its new row does not link to
-                # them. After a crash, the index is rebuilt with the tombstone, and the search finds it again.
+                # Remove the deleted key from the index now, which frees its memory, although its rows stay in the table
+                # until a later deletion. That is safe, because no read can need those rows. If the key is written
+                # again, its new row does not link to the old rows. If the node crashes first, the rebuilt index
+                # contains the tombstone again, and the next search removes it again.
                 index.remove_tombstone(key, header.row)
         current.searched_rows += len(page)
         if page:
@@ -254,8 +269,10 @@ class GarbageCollector:
         deleted = []
         freed_bytes = 0
         counted_bytes = 0
-        # Background collection starts no step once the limit on disk writes is reached. If the limit has been reached,
-        # a command's scan has therefore forced this step, and the step ignores the limit.
+        # A step has two possible callers. Background collection never starts a step once the limit on disk writes is
+        # reached. But a command that scans many compacted tombstones forces a step at any time (see
+        # `CostBudget._assist_gc`). So if the limit is already reached here, this step was forced, and it ignores the
+        # limit.
         is_forced = writes.is_at_limit
         for row in candidates:
             if freed_bytes >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):

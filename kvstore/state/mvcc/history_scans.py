@@ -40,16 +40,17 @@ class ChangeReader:
     def read(self, *, from_revision: int, rows_max: int, bytes_max: int, from_row: int = 0) -> list[Change]:
         """Return a page of changes, starting at row id `from_row` or, if `from_row` is 0, at `from_revision`.
 
-        A page that reaches `rows_max` or `bytes_max` still includes the rest of its last revision. A revision is split
-        across pages only if it exceeds a limit by itself. `position_after` returns the start of the next page.
+        A page normally ends between two revisions, so it can exceed `rows_max` or `bytes_max` in order to finish its
+        last revision. A page ends inside a revision only if that revision alone exceeds one of the two limits.
+        `position_after` returns the start of the next page.
 
         Raises:
             Compacted: If garbage collection may have deleted some of the changes.
             StateCorrupt: If a row is missing.
         """
         keyspace = self._keyspace
-        # Compacted changes stay readable until garbage collection deletes them, so a compaction does not make an
-        # up-to-date watcher miss any change.
+        # Refuse only revisions whose rows garbage collection may have deleted, and not every compacted revision. A
+        # watcher that keeps up can then still read the latest changes, even if they have just been compacted.
         if from_revision < self._gc.first_intact_revision:
             raise Compacted(first_revision=keyspace.compacted_revision)
         if from_revision > keyspace.revision:
@@ -199,11 +200,13 @@ class Usage:
 def measure_usage(keyspace: Keyspace, prefix: bytes) -> Resumable[dict[bytes, Usage]]:
     """Measure the space that the keys under `prefix` take, in groups that resemble subdirectories.
 
-    A key's group is named by the key up to the first slash after `prefix`. For example, with the prefix `/app/`, the
-    keys `/app/users/1` and `/app/users/2` are both in the group `/app/users/`.
+    A group's name is the part of the key up to the first slash after `prefix`. For example, with the prefix `/app/`,
+    the keys `/app/users/1` and `/app/users/2` are both in the group `/app/users/`.
 
-    If there are more than `_PREFIXES_MAX` groups, the longest names are shortened until enough groups have merged. That
-    bounds the memory and keeps the sums exact. A value that is overwritten during the scan may count as history.
+    If there are more than `_PREFIXES_MAX` groups, the longest names are shortened, and groups whose names become equal
+    are merged. This is repeated until few enough groups remain. It bounds the memory and keeps the sums exact.
+
+    A value that is overwritten during the scan may count as history.
 
     Returns:
         The usage of each group, by the prefix that its keys share.

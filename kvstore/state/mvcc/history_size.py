@@ -30,8 +30,8 @@ class HistorySize:
     def __init__(self) -> None:
         self.total_bytes = 0
         self.next_mark_bytes = 0
-        # Mark i says that `total_bytes` was `_totals[i]` at `_revisions[i]`.
-        # The history up to the first mark has been garbage-collected.
+        # The marks, as two parallel lists: at revision `_revisions[i]`, `total_bytes` was `_totals[i]`. Garbage
+        # collection has deleted all history up to the first mark.
         self._revisions = [0]
         self._totals = [0]
         self._collected_bytes = 0  # the part of `total_bytes` that garbage collection has deleted

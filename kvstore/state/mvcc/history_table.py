@@ -82,10 +82,12 @@ _FIELD_FORMATS: Final = dict.fromkeys(RowHeader._fields, "q") | {"value_length":
 
 
 def header_fields(*names: str) -> struct.Struct:
-    """Return a `Struct` that unpacks only the named fields of a packed header, for loops over many rows.
+    """Return a `Struct` that unpacks only the named fields of a packed header.
 
-    The names must be in the order of `RowHeader`. Prefer `unpack_header` where speed does not matter: building named
-    tuples almost doubles the time to read a cached key.
+    The names must be in the order of `RowHeader`.
+
+    Use this where speed matters, such as in loops over many rows. Elsewhere, prefer `unpack_header`. That function is
+    slower because it builds a named tuple, which almost doubles the time to read a cached key.
     """
     assert list(names) == [name for name in RowHeader._fields if name in names], f"unknown or out of order: {names}"
     formats = [code if name in names else f"{struct.calcsize(code)}x" for name, code in _FIELD_FORMATS.items()]
@@ -543,9 +545,9 @@ class HistoryTable:
         return headers
 
     def data_sizes(self, rows: list[int]) -> dict[int, int]:
-        """Return the bytes of the value and of both copies of the key, for each given row that still exists.
+        """Return the size of each given row that still exists, by row id. No checksums are verified.
 
-        No checksums are verified.
+        The size is the length of the value plus twice the length of the key, because a row stores its key twice.
         """
         self.flush()
         # If corruption has changed the column's type, `&` and `ifnull` still turn its content into an integer.

@@ -108,8 +108,8 @@ class KeyIndex:
         live_key_bytes = key_bytes - sum(map(len, deleted))
         self.live_bytes += live_count * ROW_OVERHEAD_BYTES + 2 * live_key_bytes
         self.memory_bytes = key_bytes + len(keys) * _KEY_OVERHEAD_BYTES
-        # Each entry of `leased` is an 8-byte lease id followed by a key. The id is included both in the entry's length
-        # and in `_LEASE_OVERHEAD_BYTES`, so subtract its length to count it only once.
+        # Each entry of `leased` is an 8-byte lease id followed by a key. `_LEASE_OVERHEAD_BYTES` already includes the
+        # id, so subtract those 8 bytes (`len(_ZERO)`) to avoid counting them twice.
         self.memory_bytes += sum(map(len, leased)) + len(leased) * (_LEASE_OVERHEAD_BYTES - len(_ZERO))
 
         self._leased.update(leased)
@@ -233,8 +233,9 @@ class KeyIndex:
     def lease_page(self, lease_id: int, start: bytes, size: int) -> list[bytes]:
         """Return up to `size` keys of a lease, in order from `start`."""
         prefix = lease_id.to_bytes(len(_ZERO), signed=True)
-        # The lease's entries end where the next higher prefix begins. The lease id -1 is encoded as eight 0xff bytes,
-        # so it has no higher prefix, and its interval has no upper bound.
+        # In `_leased`, all entries of the lease start with `prefix`, so they end where the next higher prefix begins.
+        # The exception is the lease id -1, whose prefix is eight 0xff bytes. There is no higher prefix, so the interval
+        # has no upper bound.
         end = None if lease_id == -1 else (int.from_bytes(prefix) + 1).to_bytes(len(_ZERO))
         page = _first(self._leased, Interval(prefix + start, end), size)
         return [entry[len(prefix) :] for entry in page[: _count_fitting(page)]]
@@ -271,9 +272,8 @@ class KeyIndex:
         is_live = version != 0
         row_bytes = ROW_OVERHEAD_BYTES + 2 * len(key)
 
-        # A row that supersedes an earlier row adds to the size of the history. A key's first row adds nothing, even if
-        # it is a tombstone. Other tombstones do count as history, but a tombstone without an earlier row belongs to a
-        # revision that has already been compacted.
+        # The history grows only if the key already has a row. A tombstone normally counts as history itself. But if a
+        # tombstone is a key's first row, its revision has already been compacted, so it is not counted.
         if old_header is not None:
             self._count_history(key, old_header, header)
             if old_header[_VERSION] == _ZERO:

@@ -217,7 +217,10 @@ class RangeScan:
         return page
 
     def _add(self, keys: Sequence[bytes], headers: Sequence[bytes]) -> Resumable[None]:
-        """Append pairs to the response until the request's limit is reached, in parts of about `_PAGE_BYTES` each."""
+        """Append pairs to the response, stopping at the request's limit.
+
+        The pairs are read and appended in parts of about `_PAGE_BYTES` each.
+        """
         if len(keys) > self._remaining:
             self._more = True
             keys = keys[: self._remaining]

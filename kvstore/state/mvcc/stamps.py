@@ -63,7 +63,10 @@ class _Reset(NamedTuple):
 
 
 class RowStamp(NamedTuple):
-    """The revision of a row, its reported Unix time, and the id of its author."""
+    """The revision of a row, its Unix time, and the id of its author.
+
+    If the clock was set back after the row was written, the time is capped (see `_Reset`).
+    """
 
     revision: int
     time_ms: int
@@ -84,8 +87,8 @@ class Stamps:
 
     Attributes:
         time_ms: The Unix time of the latest batch, or 0 before the first.
-        last_reset_ms: The Unix times before and after the latest reset that this object has applied, for the node's
-            log. It is not part of the replicated state.
+        last_reset_ms: The Unix times before and after the latest reset of the time, or None if this object has applied
+            no reset. The node uses the pair only for a log message. It is not part of the replicated state.
     """
 
     def __init__(self, database: Database, keyspace: Keyspace, time_ms: int) -> None:
@@ -108,7 +111,7 @@ class Stamps:
         return min(time_ms, self._resets[index].time_ms)
 
     def _read(self, row: int) -> RowStamp:
-        """Return the revision, the capped time and the author id of the row with the id `row`."""
+        """Return the stamp of the row with the id `row`. A later reset may have lowered its time (see `_capped`)."""
         time_ms, author = self._keyspace.rows.stamp(row)
         revision = self._header(row).revision
         return RowStamp(revision, self._capped(revision, time_ms), author)
@@ -139,7 +142,10 @@ class Stamps:
             return self._read(self._first_readable_row()).time_ms
 
     def _rows_until(self, time_ms: int) -> range:
-        """Return the ids of the readable rows whose reported time is `time_ms` or earlier."""
+        """Return the ids of the rows whose time is `time_ms` or earlier, from the compacted revision on.
+
+        A row's time is taken from `_read`, so it allows for any later reset of the clock.
+        """
         rows = range(self._first_readable_row(), self._keyspace.first_row_id_after(self._keyspace.revision))
         return rows[: bisect_left(rows, True, key=lambda row: self._read(row).time_ms > time_ms)]
 
@@ -157,11 +163,14 @@ class Stamps:
         return 1 if self._keyspace.compacted_revision <= 1 else None
 
     def earliest_revision_at(self, time_ms: int, *, now_ms: int) -> Resumable[int | None]:
-        """Return the earliest revision that may have been current at an ambiguous time, or None for any other time.
+        """Return the earliest revision that may have been current at `time_ms`, or None if that time is unambiguous.
 
-        The latest such revision is `revision_at(time_ms)`. For example, revisions 2 and 3 are made at 10:00 and 11:00.
-        At 12:00, the clock is set back to 09:00, and revision 4 is made. Then the clock is corrected. `revision_at`
-        returns 4 for both 10:30 and 11:30. This method returns 2 for 10:30, and 3 for 11:30.
+        A time can be ambiguous after the cluster's clock was set back (a *reset*). The answer then lies between this
+        method's result and `revision_at(time_ms)`.
+
+        For example, revisions 2 and 3 are made at 10:00 and 11:00. At 12:00, the clock is set back to 09:00, and
+        revision 4 is made. Then the clock is corrected. `revision_at` returns 4 for both 10:30 and 11:30. This method
+        returns 2 for 10:30, and 3 for 11:30.
 
         Stored times after `now_ms`, the present time, are ignored. They come from a clock that was ahead, and the reset
         was right to lower them.
@@ -197,10 +206,13 @@ class Stamps:
         return earliest if earliest < latest else None
 
     def _pages_of_lowered_rows(self, time_ms: int) -> list[range]:
-        """Return the ids of the rows that each reset to `time_ms` or earlier has lowered, and of the row before them.
+        """Return the ids of the rows whose reported time a reset may have lowered, split into pages.
 
-        These rows cannot be searched by bisection. A reset can replace earlier resets, so the stored times of its rows
-        may rise and fall several times.
+        Only the resets whose new time is `time_ms` or earlier are considered. For each of these resets, the result also
+        includes the row just before the affected rows.
+
+        The caller must scan these rows one by one, because binary search does not work on their stored times. A reset
+        can replace earlier resets, so the stored times of its rows may rise and fall several times.
         """
         pages: list[range] = []
         for reset in self._resets:

@@ -77,7 +77,10 @@ def _reads_value(request: object) -> bool:
 
 
 def read_bytes_bound(index: KeyIndex, txn: ParsedTxn) -> int:
-    """Return the current total size of the values that operations on single keys would read, over all branches."""
+    """Return the total size of the stored values that the transaction's operations on single keys would read.
+
+    The operations of all branches count, including nested transactions. Operations on ranges of keys do not count.
+    """
     size_bytes = 0
     for kind, operation in txn.success + txn.failure:
         if kind == "request_txn":

@@ -203,8 +203,9 @@ def _check_and_parse(
                 written.append(None)
                 parsed.append(("request_delete_range", delete))
             case "request_txn":
-                # As in etcd, a nested transaction's limit is the parent's limit minus the length of the parent's
-                # longest list.
+                # As in etcd, a nested transaction has a lower limit on its operations than its parent. The limit is
+                # reduced by the length of the parent's longest list (the compares, the success branch or the failure
+                # branch).
                 nested = _check_and_parse(
                     operation.request_txn, written, operations_max - longest_list, depth_max - 1, remaining - total
                 )

@@ -339,7 +339,11 @@ class Cluster(ClusterLayout, ABC):
 
     @abstractmethod
     def _has_joined(self, node_id: int) -> bool:
-        """Return whether a node is in the member list with its name, and votes unless it is a learner."""
+        """Return whether a node has finished joining the cluster.
+
+        The node's name must be in the member list. If the node is to be a voter, its promotion must also have taken
+        effect.
+        """
 
     @abstractmethod
     def _serves_linearizable_reads(self, node_id: int) -> bool: ...

@@ -103,8 +103,8 @@ class Bridge:
         self._main_thread = threading.main_thread().ident
         self._lock = _new_reentrant_lock()  # a signal handler or finalizer may re-enter while the lock is held
         self._loop: NotifiableLoop | None = None
-        # The loop's thread holds this lock except while it waits for I/O, and a fork waits for the lock. See
-        # `_ForkSafeSelector`.
+        # A fork waits for this lock, which the event loop's thread releases only while it waits for I/O. The process
+        # therefore never forks while that thread is in the middle of its work. See `_ForkSafeSelector`.
         self._fork_lock = _new_reentrant_lock()
 
         # Calls in progress.
@@ -178,7 +178,10 @@ class Bridge:
     # Other calls, which run as asyncio tasks. The tasks are started and cancelled on the loop's thread.
 
     def run_as_task(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run `coroutine` on the loop and block until it finishes. An interrupt cancels it."""
+        """Run `coroutine` on the loop and block until it finishes.
+
+        If the wait is interrupted, for example by `KeyboardInterrupt`, the coroutine is cancelled.
+        """
         if not self.can_wait():
             coroutine.close()
             raise RuntimeError(_CANNOT_WAIT)

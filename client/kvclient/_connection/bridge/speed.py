@@ -83,7 +83,8 @@ class Inbox:
     def drain(self) -> None:
         """Submit the calls to the session driver, and send them. Runs on the loop's thread."""
         # Release the GIL for as long as other threads keep adding calls, so that their calls share this batch. This
-        # saves 4% of the CPU time. With a single caller, `queue_length` starts at 1, which skips the loop.
+        # saves 4% of the CPU time. If only one thread seems to use the client and only one call is queued, skip this
+        # wait.
         queue_length = 0 if self.has_concurrent_callers else 1
         while len(self.calls) > queue_length:
             queue_length = len(self.calls)
@@ -145,8 +146,8 @@ class WakeupChain:
     def wake_next_caller(self) -> None:
         """Wake the waiting callers in order, and stop after waking a caller that has `wakes_next` set.
 
-        That caller will wake the rest. If no caller has `wakes_next` set, also wake the loop, so that it sends the
-        calls that are in the inbox.
+        That caller will wake the rest. If no waiting caller has `wakes_next` set, the chain ends here. In that case, if
+        the inbox holds calls, also wake the loop, so that it sends them.
         """
         while self.callers_to_wake:
             try:

@@ -206,10 +206,13 @@ class SessionDriver:
             self._advance()
 
     def try_keep_opening(self, stream: "_SessionStream", failure: Failure) -> bool:
-        """Let `stream`, which has timed out while opening a new session, keep running while the next endpoint is tried.
+        """Move on to the next endpoint, but keep `stream` running, and return True.
+
+        `stream` has timed out while opening a new session. If it opens after all before any other stream does, the
+        driver uses it.
 
         Return False and do nothing if `stream` is not the current stream, or if an earlier stream to the same endpoint
-        has timed out and is still running.
+        is already being kept running in this way.
         """
         if stream is not self._stream or stream.endpoint in self._slow_opens:
             return False
@@ -244,7 +247,8 @@ class SessionDriver:
     def _activate(self, stream: "_SessionStream", first_batch: ServerBatch) -> None:
         """Make a newly opened stream the stream on which calls are sent."""
         self._drop_slow_opens()
-        # An earlier attempt that had timed out has succeeded after all, so the scheduled reconnection is not needed.
+        # A reconnection may be scheduled if `stream` had timed out, and has now opened after all. That reconnection is
+        # no longer needed.
         if self._reconnect is not None:
             self._reconnect.cancel()
         self._stream = stream
@@ -280,7 +284,7 @@ class SessionDriver:
         self._advance()
 
     def _drop_streams(self) -> None:
-        """Close the current stream, and also `_leader_stream`, whose session and address may now be stale."""
+        """Close the current stream, and `_leader_stream` too if a switch to the leader is under way."""
         for stream in (self._stream, self._leader_stream):
             if stream is not None:
                 self._drop(stream)

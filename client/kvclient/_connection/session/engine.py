@@ -413,8 +413,8 @@ class SessionEngine:
     def _schedule_session_replacement(self, now: float) -> None:
         """Stop sending, in order to replace the session.
 
-        Once the outstanding responses have arrived, `disconnect_reason` asks for a new stream, which opens a new
-        session.
+        Once the outstanding responses have arrived, or the wait for them has timed out, `disconnect_reason` asks the
+        driver to close the stream. The next stream opens a new session.
         """
         self._writes.needs_new_session = True
         self._window.pause(now)
@@ -516,7 +516,11 @@ class SessionEngine:
             self._fail(call, pending.call_error(failure, maybe_applied=maybe_applied, is_read=call.is_read))
 
     def _on_session_expired(self, call: PendingCall, message: str, now: float) -> None:
-        """Keep the write for the next session, unless an earlier attempt may have been applied."""
+        """Handle a write that was rejected because its session has expired.
+
+        The write is resent in the next session. If an earlier attempt may have been applied, the write fails instead,
+        because the new session could apply it a second time.
+        """
         self._schedule_session_replacement(now)
         if call.in_doubt:
             self._fail(call, pending.session_expired_error(message, self.endpoint))

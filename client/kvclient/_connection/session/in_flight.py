@@ -35,7 +35,7 @@ FAILOVER_AFTER_S: Final = 0.5  # how long a server may keep rejecting calls befo
 class SendWindow:
     """Flow control for one stream: the number and total size of the requests in flight.
 
-    A request counts until its response arrives or the stream ends, even if the call was abandoned.
+    A request counts as in flight until its response arrives or the stream closes, even if the call was abandoned.
     """
 
     __slots__ = (
@@ -115,7 +115,10 @@ class SendWindow:
         return self.requests_in_flight > 0 and now >= self.last_activity_at + self._stall_timeout_s
 
     def next_deadline(self) -> float:
-        """Return the earlier of the stall and drain deadlines, or infinity if neither applies."""
+        """Return when the server will count as unresponsive, or when a paused stream will stop waiting for responses.
+
+        The result is the earlier of these two times, or infinity if neither applies.
+        """
         if not self.is_open:
             return math.inf
         stall_at = self.last_activity_at + self._stall_timeout_s if self.requests_in_flight else math.inf

@@ -136,8 +136,8 @@ def _read_variables(
 
     if empty_folders:
         problem = f"no usable key begins with {' or '.join(empty_folders)}"
-        # By default, a single empty folder is an error, even if the other folders have keys. The folder's name may be a
-        # typo, and the command would run without some of its settings.
+        # By default, any empty folder is an error, even if the other folders have keys. The folder's name may have a
+        # typo, and the command would then run without some of its settings.
         if not allow_empty:
             advice = "check the name, or pass --allow-empty"
             fail(ExitCode.NEGATIVE_RESULT, f"{problem}, so the command was not run; {advice}")

@@ -263,7 +263,7 @@ def _export_tree(
 
 
 def _report_no_keys(prefix: bytes, file: str) -> None:
-    """Report that there are no keys to export. If `file` is not empty, exit, so that it is not overwritten."""
+    """Report that there are no keys to export. If `file` already has contents, exit rather than overwrite them."""
     if files.has_contents(file):
         fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
     print_error(f"no key to export begins with {preview(prefix)}" if prefix else "there is no key to export")
@@ -397,7 +397,10 @@ class _Source(NamedTuple):
 
 
 def _open_source(path: str, file_format: str | None) -> _Source:
-    """Open a file until the command ends, and detect its format unless `file_format` is given."""
+    """Open a file, and detect its format unless `file_format` is given.
+
+    The file is closed automatically when the command exits.
+    """
     name = "standard input" if path == "-" else path
     with _reading(name):
         file = click.get_current_context().with_resource(files.open_input(path))

@@ -127,8 +127,8 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
 
 
 def _warn_if_compacted(client: Client, key: bytes, since: Moment) -> None:
-    # To check that a revision is still available, `revision_at` reads the first key of the client's namespace. The user
-    # may have no permission to read other keys, so use `key` itself as the namespace.
+    # To check that a revision is still available, `revision_at` reads one key: the first key of the client's namespace.
+    # With `key` as the namespace, it reads `key` itself. The user may have no permission to read any other key.
     try:
         client.namespace(key).revision_at(since)
     except Compacted as error:
@@ -269,11 +269,12 @@ def rollback(
 
 
 def _check_already_restored(client: Client, key: bytes, plan: Plan, *, prefix: bool, has_target: bool) -> None:
-    """Exit with an error unless a rollback that has nothing to write counts as a success.
+    """Decide whether a rollback that has nothing to write is a success, and exit with an error if it is not.
 
-    It is a success if the keys already have the values that `--to` or `--change` asks for. It is an error if no such
-    key can be found, or if the key was skipped because it has a lease. `has_target` says whether `--to` or `--change`
-    was given.
+    It is a success if the keys already have the values that `--to` or `--change` asks for. `has_target` says whether
+    one of these options was given. Without them, the rollback has found no change to undo, which is an error. It is
+    also an error if no matching key can be found, or if a rollback without `--prefix` skipped its key because of a
+    lease.
     """
     # Check that KEY is not a typo. With --change, `plan.to` is None and no check is needed, because the dry run would
     # have failed if the given revisions had not changed KEY.

@@ -167,7 +167,8 @@ def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) ->
     result = settings.connect(writes=True).delete(key, prefix=prefix)
     render.print_delete(result, settings.output)
 
-    # `rollback --prefix app` would restore only app/, so print the command that restores all deleted keys.
+    # `del --prefix app` deletes `apple` as well as `app/x`, but `rollback --prefix app` would restore only the folder
+    # `app/`. So print a command that restores all the deleted keys.
     if result.deleted and prefix and to_folder(key) != key:
         command = undo.undo_command(settings, key, [result.revision], prefix=True)
         print_error(f"deleted every key that begins with '{preview(key)}', not only a folder; to undo: {command}")

@@ -334,8 +334,9 @@ def _wait_for_turn(
             return holder
         time.sleep(min(restart_delay_s(SystemRandom()), remaining_s(deadline, clock())))
         context.first_contact_s = 0  # only the first attempt gets extra time to connect to the cluster
-        # The user has just seen a warning about the failure. If the next attempt has to wait for a holder, print who
-        # holds the lock after only `_QUIET_S`, even without a terminal. That shows the user that the failure is over.
+        # The user has just seen a warning about the failure. The next attempt may find the lock held by another client.
+        # Print who holds it after a wait of `_QUIET_S`, even without a terminal, where the wait is normally longer.
+        # That message shows the user that the failure is over.
         context.lock_wait_quiet_s = _QUIET_S
         if wait_s is not None:
             left_s = max(0.1, round(deadline - clock(), 1))

@@ -15,9 +15,9 @@ from kvclient.cli.output import render
 from kvclient.errors import PermissionDenied
 from kvclient.model.keys import prefix_range, to_printable
 
-# A request asks for this many keys for each entry (key or subfolder) that it is expected to find. A subfolder is a
-# single entry, but may contain many keys. If a subfolder has up to about this many keys, reading all of them is cheaper
-# than sending another request to skip them.
+# How many keys a request reads for each entry (key or subfolder) that it expects to find. A subfolder is a single
+# entry, but may contain many keys. If a subfolder has up to about this many keys, reading all of them is cheaper than
+# sending another request to skip them.
 _KEYS_PER_ENTRY: Final = 16
 _PAGE_KEYS_MAX: Final = 1000
 

@@ -137,7 +137,11 @@ def _intersect(first: KeyRange, second: KeyRange) -> KeyRange | None:
 
 
 async def _get_each(connections: ConnectionManager, keys: list[bytes], revision: int) -> list[KeyValue]:
-    """Read exactly these keys. A read of a lock's whole range could also return unrelated keys with large values."""
+    """Read each of `keys` at `revision`.
+
+    The keys are read individually, because a read of a lock's whole range could also return unrelated keys with large
+    values.
+    """
     kvs: list[KeyValue] = []
     for start in range(0, len(keys), calls.TXN_OPERATIONS_MAX):
         call = calls.get_many(keys[start : start + calls.TXN_OPERATIONS_MAX], revision=revision, serializable=False)

@@ -60,7 +60,11 @@ def parse_transaction(text: bytes) -> TransactionBuilder:
 
 
 def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
-    """Split the text into blocks of (line number, statement), joining lines that break inside quotes."""
+    """Split the text at blank lines into blocks, each a list of (line number, statement).
+
+    A statement is normally one line. If a quote is still open at the end of a line, the statement continues on the next
+    line.
+    """
     blocks: list[list[tuple[int, str]]] = [[]]
     pieces: list[str] = []  # the lines of the current statement
     start_line = 0
@@ -85,7 +89,10 @@ def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
 
 
 def _quote_after(line: str, quote: str) -> str:
-    """Return the quote character that is open after `line`, or "". `quote` is the character open before the line."""
+    """Return the quotation mark of the string that is still open at the end of `line`, or "" if none is open.
+
+    `quote` is the quotation mark of the string that was open at the start of `line`, or "".
+    """
     escaped = False
     for character in line:
         if escaped:

@@ -141,7 +141,10 @@ def write_tree(
 
 
 def _check_round_trip(wanted: dict[bytes, bytes], imported: dict[bytes, bytes]) -> list[bytes]:
-    """Check that importing the edited file gives the wanted values. Return the keys that differ only in spelling."""
+    """Raise `FormatError` unless importing the edited file would give the wanted values.
+
+    A value may be spelled differently, such as `true` for `True`. Return the keys whose values differ in that way.
+    """
     differing_keys = [key for key in wanted | imported if imported.get(key) != wanted.get(key)]
     for key in differing_keys:
         if not _means_the_same(wanted.get(key), imported.get(key)):
@@ -149,8 +152,9 @@ def _check_round_trip(wanted: dict[bytes, bytes], imported: dict[bytes, bytes]) 
                 f"{preview(key)} conflicts with the names that the file already has; export to a new file"
             )
     filled_mappings = folders_of(imported) - imported.keys() if differing_keys else set()
-    # The store may still have a key `a` with the value `{}`, although the mapping `a` in the file now has entries. Do
-    # not report such a key, because an import does not count it as a change.
+    # An empty mapping `a` is stored as the key `a` with the value `{}`. That key stays in the store when someone adds
+    # `a/b`, but the file then has no way to represent it. Leave such keys out of the result, because they do not differ
+    # in spelling, and importing the unchanged file does not delete them.
     return [key for key in differing_keys if key not in filled_mappings]
 
 

@@ -39,8 +39,9 @@ class Editor:
     """Makes one round of edits to `text`.
 
     Attributes:
-        overrides_aliases: Whether a wrong value that comes from an alias or `<<` is replaced by an explicit value.
-        quote_lines: Whether to write a string of several lines in quotes, rather than after `|`.
+        overrides_aliases: Whether to edit a value that comes from a YAML alias (`*name`) or merge key (`<<`). If true,
+            and the value differs from the target, the wanted value is written out explicitly.
+        quote_lines: Whether to write a multiline string in quotes, rather than as a YAML block that starts with `|`.
     """
 
     text: str
@@ -57,10 +58,11 @@ class Editor:
         return self._apply(edits)
 
     def _apply(self, edits: list[_Edit]) -> str:
-        """Return the text with all edits applied. New lines get the file's style of line break."""
+        """Return the text with all edits applied. If the file uses CRLF line breaks, the inserted text does too."""
         line_break = "\r\n" if "\r\n" in self.text else "\n"
-        # The pieces of the result. A new section begins after each edit with `closes_up`, so that the white space at
-        # the start of that section can be stripped below.
+        # An edit with `closes_up` also removes the white space that follows it. To do that, collect the pieces of the
+        # result in sections, and begin a new section after each such edit. The leading white space of every section
+        # except the first is stripped below.
         sections: list[list[str]] = [[]]
         position = 0
         for edit in sorted(edits, key=lambda edit: (edit.start, edit.end)):
@@ -106,8 +108,9 @@ class Editor:
             yield from _align_by_name(old, new)
             return
 
-        # The mapping uses YAML's merge key `<<` to include the entries of other mappings. Keep each `<<`, and do not
-        # write out the entries that it includes.
+        # The mapping uses YAML's merge key `<<` to inherit the entries of other mappings. Keep each `<<`, and do not
+        # write out the inherited entries. The exception is an inherited entry that has changed, which is written out if
+        # `overrides_aliases` is set.
         unwritten = dict(new.entries)
         for entry in old.written:
             if entry.is_merge:
@@ -182,8 +185,8 @@ class Editor:
     def _remove_lines(self, place: Place) -> _Edit:
         """Return the edit that removes an entry from a YAML list or mapping that is written without brackets.
 
-        The edit removes the line break before the entry, rather than the line break after it. Otherwise it could
-        overlap with another edit that inserts a new entry at the end of the removed line.
+        Another edit may insert a new entry at the end of the removed entry's last line, and the two edits must not
+        overlap. So this edit removes the line break before the entry, and leaves the line break after it.
         """
         line_end = self._line_end(place.end)
         before = self._line_before(place.start)
@@ -222,7 +225,10 @@ class Editor:
                 yield _Edit(position, position, text + separator if remaining else text)
 
     def _write_entry(self, parent: Array | Table, entry: Entry) -> str:
-        """Write an entry in the style of `parent`. All lines but the first are indented."""
+        """Return the text of `entry`, formatted in the style of `parent`, the mapping or list that holds it.
+
+        If the text has several lines, all lines but the first are indented.
+        """
         if self.is_json:
             name = f"{to_json(Scalar(entry.name))}: " if isinstance(parent, Table) else ""
             return name + self._write_json(parent, entry.value)

@@ -120,7 +120,9 @@ def _select(table: Table, folder: str, paths: set[str]) -> Table:
 def _add_nulls(table: Table, base: Table, folder: bytes, *, deleted: set[bytes], kept: set[bytes]) -> Table:
     """Return a copy of `table` with a null for each deleted setting of `base`.
 
-    If all settings of a folder are deleted, the folder gets a single null.
+    `table` is from the last file, and `base` is from the earlier files. An export does not change the earlier files, so
+    it deletes one of their settings by overriding it with a null. If all settings of a folder are deleted, the folder
+    gets a single null.
 
     Args:
         folder: The path of both `table` and `base` within their files.

@@ -60,7 +60,7 @@ def refuse_output_of_get(names: Collection[str], header_names: Collection[str]) 
     `names` are the document's fields, and `header_names` are the fields of its `header`.
     """
     has_only_its_fields = set(names) <= {"header", "kvs", "more", "count"} and "revision" in header_names
-    # etcdctl leaves out `kvs` if it finds no key, but its header always has a `cluster_id`.
+    # If etcdctl finds no key, it leaves out `kvs`. Its output is then recognized by the `cluster_id` in the header.
     if has_only_its_fields and ("kvs" in names or "cluster_id" in header_names):
         raise FormatError(
             "this is the JSON output of a `get` command, which cannot be imported; "
@@ -69,9 +69,10 @@ def refuse_output_of_get(names: Collection[str], header_names: Collection[str]) 
 
 
 def _decode_field(document: Any, name: str) -> bytes:
-    """Return the bytes in the field `name` or its base64 variant.
+    """Return the bytes in the field `name`, or in its base64 variant, such as `value_base64` for `value`.
 
-    Raise ValueError if both are missing. If the line is `INCOMPLETE_LINE`, the error has that line's message.
+    Raise ValueError if both fields are missing. A failed export ends with a line that has only an `error` field
+    (`INCOMPLETE_LINE`). For such a line, the ValueError has that field's text.
     """
     if not isinstance(document, dict):
         raise TypeError('expected an object such as {"key": "a", "value": "b"}')

@@ -17,10 +17,11 @@ class _Loss(Enum):
 
 
 def warn_of_blank_overrides(bases: Sequence[Layer], layer: Layer) -> Iterator[str]:
-    """Yield a warning for each name in `layer` that has nothing after its colon, and so removes settings of `bases`.
+    """Yield a warning for each blank entry in `layer` that removes settings of the earlier files, `bases`.
 
-    For example, if someone comments out the last entry under `features:`, YAML reads `features` as null. An explicit
-    `null` is assumed to be deliberate, and causes no warning.
+    An entry is blank if it has nothing after its colon. For example, if someone comments out the only entry under
+    `features:`, YAML reads `features` as null. That null removes everything that `bases` set under `features`. An
+    explicit `null` is assumed to be deliberate, and causes no warning.
     """
     if not bases or layer.tree is None:
         return
@@ -67,7 +68,10 @@ def warn_of_losses(trees: Mapping[str, Table]) -> str | None:
 
 
 def _find_losses(original: Table, exported: Table, folder: str) -> Iterator[tuple[_Loss, str]]:
-    """Yield (reason, location) for each name in `original` that `exported` lacks. A location has a line and a path."""
+    """Yield (reason, location) for each part of `original` that is lost in `exported`.
+
+    Such a part is a null, or a name that contains a slash. The location is text with its path and line number.
+    """
     for name, entry in original.entries.items():
         path = folder + name
         copy = exported.entries.get(name, Entry(name, Table({}))).value

@@ -110,7 +110,7 @@ class Table:
 
     @cached_property
     def name_prefixes(self) -> set[str]:
-        """The first parts of the names in the file's text that contain a slash. For example, `a/b/c` gives `a`."""
+        """The part before the first slash, for each name in `written` that has a slash. `a/b/c` gives `a`."""
         return {entry.name.partition("/")[0] for entry in self.written if "/" in entry.name}
 
 

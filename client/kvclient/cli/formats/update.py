@@ -71,7 +71,10 @@ def _copy_with_values(table: Table, folder: str, values: Mapping[str, str]) -> T
 
 
 def _drop_empty_tables(table: Table, folder: str, values: Mapping[str, str]) -> None:
-    """Remove each empty mapping that is not in `values`, since an import would create a key for it."""
+    """Remove each empty mapping whose path is not a key in `values`.
+
+    If such a mapping stayed in the file, importing the file would create an unwanted key with the value `{}`.
+    """
     for name, entry in list(table.entries.items()):
         if isinstance(entry.value, Table):
             _drop_empty_tables(entry.value, f"{folder}{name}/", values)
@@ -107,9 +110,10 @@ def _add(table: Table, path: str, value: Node) -> None:
 
 
 def _choose_parent(table: Table, path: str) -> str | None:
-    """Choose the child mapping of `table` that `path` should go into, and return its name. It need not exist yet.
+    """Return the name of the child mapping of `table` in which `path` belongs. The mapping need not exist yet.
 
-    Return None if the whole of `path`, including any slashes, should be a single name in `table` itself.
+    For example, `db/host` normally belongs in the mapping `db`. Return None if the whole of `path`, including any
+    slashes, should be a single name in `table` itself.
     """
     if "/" not in path or path in table.entries:
         return None
@@ -120,10 +124,12 @@ def _choose_parent(table: Table, path: str) -> str | None:
             value = table.entries[name].value
             is_folder = value is NULL or (isinstance(value, Table) and value is not _EMPTY_VALUE)
             return name if is_folder else None
-    # No existing mapping fits, so the path `a/b` would normally go into a new mapping `a`. In two cases, `a/b` stays a
-    # single name instead, to follow the file's style. One is that the table already has a name such as `a/c`. The other
-    # is that the path and an existing name both look like Kubernetes labels, which have a dot before the slash, as in
-    # example.org/tier.
+    # No existing mapping fits, so the path `a/b` would normally go into a new mapping `a`. To follow the file's style,
+    # `a/b` stays a single name in either of these cases:
+    #
+    # - The table already has a name with the same first part, such as `a/c`.
+    # - The path and an existing name both look like Kubernetes labels, which have a dot before the slash, as in
+    #   `example.org/tier`.
     is_label = "." in name and any("." in prefix for prefix in table.name_prefixes)
     return None if is_label or name in table.name_prefixes else name
 

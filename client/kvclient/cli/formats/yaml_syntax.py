@@ -160,7 +160,10 @@ class _Composer:
         self._end = 0  # where the last node ends in the text, without the comments and blank lines after it
 
     def document(self, number: int | None) -> Document:
-        """Read all documents, and return the one that `number` selects. Empty documents do not count."""
+        """Read all documents, and return the one at position `number`, counting from 1 and skipping empty documents.
+
+        If `number` is None, the file must have at most one non-empty document.
+        """
         documents: list[Document] = []
         for event in self._events:
             if not isinstance(event, yaml.NodeEvent):
@@ -235,7 +238,10 @@ class _Composer:
         return node
 
     def _children(self, parent: Any) -> Iterator[Any]:
-        """Yield the first event of each entry of a collection. The caller consumes the entry's other events."""
+        """Yield the first parser event of each entry of the list or mapping that starts with the event `parent`.
+
+        The caller must read the rest of each entry from `_events` before it asks for the next entry.
+        """
         self._end = parent.start_mark.index
         event: Any = next(self._events)
         while not isinstance(event, yaml.CollectionEndEvent):
@@ -287,9 +293,10 @@ class _Composer:
         return Entry(name, value, event.start_mark.line + 1, place, has_plain_name=name_node.kind is not Kind.STRING)
 
     def _skip(self, pattern: re.Pattern[str]) -> int:
-        """Return the offset just after the dash or colon that `pattern` finds after the last node.
+        """Match `pattern` from the end of the last parsed node, and return the offset at which the match ends.
 
-        The text must be searched because the parser reports no events for dashes and colons.
+        `pattern` matches up to and including the next dash or colon. The text must be searched because the parser
+        reports no events for dashes and colons.
         """
         match = pattern.match(self._text, self._end)
         return match.end() if match else self._end

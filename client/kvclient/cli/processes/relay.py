@@ -16,7 +16,9 @@ import signal
 import time
 
 _SPREAD_S = (
-    0.02  # how long to wait for a signal to arrive here too; systemd signals the processes of a service one by one
+    # How long to wait for a signal that `kv-client` got to arrive at this process too. systemd signals the processes of
+    # a service one by one, so the signal may arrive here later.
+    0.02
 )
 
 

@@ -199,13 +199,16 @@ def postpone_termination() -> Iterator[None]:
 
 
 class _StopSchedule:
-    """Decides when a command gets SIGTERM. SIGKILL follows `notice_s` later, before the lease can expire."""
+    """Decides when a command gets SIGTERM because its lease is running out.
+
+    SIGKILL follows `notice_s` later, which is still before the lease can expire.
+    """
 
     def __init__(self, holder: LeaseHolder) -> None:
         self._holder = holder._inner
         self._stop_at = 0.0
-        # The name for the lock, leadership or group membership in messages to the user. Only the lease of a group
-        # membership has no `subject`.
+        # How messages to the user refer to what is held, such as "the lock jobs". A group membership leaves
+        # `KeepAlive.subject` empty, so it gets the fallback text.
         self.subject = self._holder._require_keep_alive().subject or "the membership"
         self.notice_s = min(_NOTICE_MAX_S, _NOTICE_SHARE * self._holder._ttl_s)
 
@@ -340,7 +343,11 @@ class _SupervisorLink:
                 self.channel.send(supervisor.DEADLINE.pack(stop_at))
 
     def forward_signal(self, number: int) -> None:
-        """Pass on a signal through the relay, or directly if the relay is dead or suspended."""
+        """Forward a signal to the supervisor.
+
+        The signal normally goes through the relay process, which adds whether the whole process group got the signal.
+        If the relay is dead or suspended, the signal goes directly to the supervisor.
+        """
         assert self._relay.stdin is not None, "it is a pipe"
         with suppress(ConnectionError):
             if self._relay.poll() is None and not supervisor.is_suspended(self._relay.pid):

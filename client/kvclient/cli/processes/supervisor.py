@@ -8,8 +8,8 @@ Terms:
 
 - The *first process* is the process that executes the command. The *job* is that process and its descendants.
 - An *orphan* is a descendant whose parent has exited. The supervisor is a subreaper (see prctl(2)), so orphans become
-  its children. Since it can thus find every process of the job, the job needs no process group of its own. It stays in
-  the process group of `kv-client`, where it can use the terminal.
+  its children. Since it can thus find every process of the job, the job needs no process group of its own. The job
+  stays in the process group of `kv-client`, where it can use the terminal.
 - A *daemon* is a descendant that has moved to a new session (see setsid(2)), as `gpg-agent` does.
 - The *deadline* is the time, shortly before the lease can expire, at which the job gets SIGTERM.
 
@@ -20,19 +20,20 @@ How the first process ends decides what happens to the other processes:
     exits with an error, or was told to stop     left running    stopped
     dies of a signal                             stopped         stopped
 
-The last row has an exception for a signal that `kv-client` got too. Such a signal is a request to stop rather than a
-crash, and a shell script without a trap simply dies of it. In that case, the daemons that were already orphans before
-the signal are left running. A daemon whose parent was still alive, such as a program under `su -c`, counts as a step of
-the script, and is stopped.
+The last row has an exception if `kv-client` got the same signal, as after Ctrl-C. A shell script without a trap dies of
+such a signal, although it was only asked to stop and has not crashed. So the daemons that were already orphans before
+the signal are left running. A daemon whose parent was still alive is stopped, because it is probably a step of the
+script. For example, `su -c` runs its program in a new session.
 
-A warning lists the processes that are left running, because they may not be real daemons. A step of a script that has
-outlived its `su -c` looks just like a daemon that has forked twice.
+A warning lists the processes that are left running, because they may not be real daemons. For example, if `su -c` has
+exited while its program still runs, that program looks just like a daemon.
 
 At the deadline, or if `kv-client` dies, all processes are stopped.
 
-This file runs as a script. `runner` sends its source code over a socket, and starts it with all signals blocked. The
-script imports few modules, because the lock is already held while it starts. `_main` lists its arguments. Over the same
-socket, it then receives `DEADLINE` and `SIGNAL` messages, and sends `REPORT` messages.
+This file runs as a script. `runner` sends the script's source code over a socket, and starts the script with all
+signals blocked. The script imports few modules, because the lock is already held while it starts. The script's
+arguments are listed in `_main`. Over the same socket, the script then receives `DEADLINE` and `SIGNAL` messages, and
+sends `REPORT` messages.
 """
 
 import os
@@ -83,7 +84,10 @@ class Event(IntEnum):
 
 
 class _Phase(Enum):
-    """The phases of a job, in order. The job ends early if the first process leaves nothing to wait for or to stop."""
+    """The phases of a job, in order.
+
+    Once the first process has exited, the remaining phases are skipped if no process is left to wait for or to stop.
+    """
 
     RUNNING = auto()
     """The first process is running."""
@@ -310,9 +314,9 @@ class _Job:
             _signal(pid, number)
 
         if number in STOP_SIGNALS:
-            # A suspended process cannot act on a signal, so resume it if the signal is still pending. Otherwise it
-            # might never be resumed: the shell does not notice a process that suspends only itself, as the REPL of
-            # Node.js does.
+            # A suspended process cannot act on a signal, so resume it if the signal is still pending. The supervisor
+            # cannot leave that to the shell: if a process suspends only itself, as the REPL of Node.js does, the shell
+            # does not notice, and would never resume it.
             #
             # If the signal is no longer pending, the process handled it and was suspended afterwards, for example by
             # Ctrl-Z right after Ctrl-C. Such a process must stay suspended.
@@ -333,7 +337,11 @@ class _Job:
             self._settling_ends_at = _now() + _SETTLE_S
 
     def advance(self) -> bool:
-        """Reap the processes that have ended, act on the orphans, and return whether the job goes on."""
+        """Reap the processes that have exited, and return whether the job is still running.
+
+        If the job's first process has exited and left orphans, this also decides whether to stop them or to wait for
+        them.
+        """
         # `_adopted_at` must list only processes that became children while the first process was still running. So list
         # the children first, and reap afterwards. If the first process turns out to be still running, it was also
         # running when the list was made. In the opposite order, it could exit between the two calls, and its orphans
@@ -388,9 +396,9 @@ class _Job:
         """
         if self._phase is _Phase.RUNNING and not was_sent_to_group:
             return {child.session for child in _children()}
-        # The signal may have reached the job before `kv-client` forwarded it here. It may already have killed some
-        # parents, and so turned their children into orphans. Such orphans did not exist before the signal, so leave out
-        # the children that were adopted most recently.
+        # The signal may have reached the job before `kv-client` forwarded it here. If it has already killed a process
+        # of the job, the supervisor has adopted that process's children. They were not the supervisor's children before
+        # the signal, so leave out all children that were adopted in the last `_CLOCK_CHECK_S`.
         pids = [pid for pid, adopted_at in self._adopted_at.items() if adopted_at < _now() - _CLOCK_CHECK_S]
         return {child.session for child in _look_up(pids)}
 
@@ -465,8 +473,8 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
 
     job = _Job(channel, first_pid=child, grace_s=grace_s)
     os.setsid()
-    # The supervisor has all signals blocked, so any signal that was sent to the process group while the supervisor was
-    # still in it is pending here. The child may not have existed yet at that time, so pass the signal on.
+    # A signal that was sent to the process group before the fork did not reach the child. The supervisor was still in
+    # that group and has all signals blocked, so the signal is pending here. Pass it on to the child.
     for number in signal.sigpending():
         os.kill(child, number)
     signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler wakes up `_supervise`
@@ -521,11 +529,13 @@ def _receive(channel: int) -> bytes:
 
 
 def _supervise(job: _Job, channel: int, stop_at: float) -> float | None:
-    """Pass on signals until the job ends, the deadline passes or `kv-client` dies.
+    """Forward signals to the job until it ends, the deadline `stop_at` passes or `kv-client` dies.
+
+    `kv-client` may send a new deadline meanwhile.
 
     Returns:
-        None if the job has ended. Otherwise the time at which the job became due to get SIGTERM. The caller must then
-        stop the job.
+        None if the job has ended. Otherwise the caller must stop the job, and the result is the time at which SIGTERM
+        became due. That is the deadline, or the time when `kv-client` was found dead if that is earlier.
     """
     wakeups, wakeup_sender = os.pipe2(os.O_NONBLOCK)
     signal.set_wakeup_fd(wakeup_sender, warn_on_full_buffer=False)

@@ -28,7 +28,10 @@ _HEADERS: Final = (
 
 @cache
 def console_responses() -> Mapping[str, HttpResponse]:
-    """Return the response for each of the console's URL paths. No request ever reaches the file system."""
+    """Return the response for each of the console's URL paths.
+
+    The console's files are read once and cached, so a path from a request is never used to open a file.
+    """
     directory = files("kvstore.api.frontend.gateway") / "ui"
     responses = {}
     for file in directory.iterdir():

@@ -138,8 +138,8 @@ class Probes:
 
     async def _check_not_corrupt(self) -> None:
         """Fail if this node, or at least half of the voters, has a CORRUPT alarm."""
-        # Unlike in etcd, healthy members keep serving while a minority is corrupt, so the healthy members count as
-        # ready.
+        # Unlike in etcd, healthy members keep serving while a minority is corrupt. So another member's alarm does not
+        # fail this check, as long as the corrupt voters are a minority.
         status = await self._status()
         corrupt_ids = {member_id for member_id, alarm in _alarms(status) if alarm == "CORRUPT"}
         if corrupt_ids:

@@ -70,6 +70,10 @@ $(STAMP): $(RUNTIME_STAMP)
 setup-fuzz: setup ## Install the atheris fuzzer; needs clang on platforms without a wheel
 	@$(INSTALL) '.[fuzz]'
 
+.PHONY: setup-uwsgi
+setup-uwsgi: setup ## Install uWSGI, for the tests of application servers
+	@$(INSTALL) '.[uwsgi]'
+
 .PHONY: setup-docs
 setup-docs: $(VENV)/.docs-set-up $(PYODIDE) ## Install MkDocs and Pyodide, for `make docs` and the tests of the site; needs npm
 

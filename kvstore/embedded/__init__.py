@@ -59,6 +59,7 @@ def open(path: str | os.PathLike[str], *, values: object = None, **settings: Any
         OpenError: If the directory belongs to another user, is locked by `kv-server`, holds unrelated files or cannot
             be written. Also if `path` looks like a network address, if a setting is invalid or conflicts with the
             directory's data, or if the program is a frozen executable, for example one built with PyInstaller.
+        RuntimeError: If uWSGI would fork this process unsafely. The message names the options that uWSGI needs.
     """
     return cast("Client[Any]", _open(path, settings | {"values": values}, is_async=False))
 
@@ -110,8 +111,12 @@ def _open(path: str | os.PathLike[str], settings: dict[str, Any], *, is_async: b
     options: dict[str, Any] = {name: settings.pop(name) for name in _CLIENT_OPTIONS if name in settings}
     with ExitStack() as on_failure:
         node = on_failure.enter_context(EmbeddedNode(path, settings))
-        from kvstore.embedded import clients  # noqa: PLC0415  # imported late, to overlap with the node's start
+        # These modules are imported late, to overlap with the node's start.
+        from kvclient._connection.process import check_uwsgi_options  # noqa: PLC0415
 
+        from kvstore.embedded import clients  # noqa: PLC0415
+
+        check_uwsgi_options()
         client_class = clients.EmbeddedAsyncClient if is_async else clients.EmbeddedClient
         client = client_class(node, options)
         node.wait_started()

@@ -23,6 +23,7 @@ class EmbeddedClient(Client):
         super().__init__(node.endpoint, **options)
         self._node = node
         self._inner._context.check_connection = node.check_connection  # noqa: SLF001
+        self._inner._context.check_process = node.check_user  # noqa: SLF001
         self._reads = _read_locally(self._inner, node, is_async=False)
         # A namespace, watch or lease may still be in use after this client object has been garbage-collected. Each of
         # them holds a reference to the client's dispatcher. So tie the release of the node to the garbage collection of
@@ -50,6 +51,7 @@ class EmbeddedAsyncClient(AsyncClient):
         super().__init__(node.endpoint, **options)
         self._node = node
         self._context.check_connection = node.check_connection
+        self._context.check_process = node.check_user
         self._reads = _read_locally(self, node, is_async=True)
         # A watch or lease may still be in use after this client object has been garbage-collected. Each of them holds a
         # reference to `_connections`. So tie the release of the node to the garbage collection of `_connections`, not

@@ -110,6 +110,7 @@ class EmbeddedNode:
         check_path(path, settings)
         self._directory = resolve(path, partial(resolve_directory, exclusive=True))
         self._given = convert(settings)
+        self._account = os.geteuid()
         # The settings from `settings.toml`, overridden by the arguments of `open`. They are read again whenever this
         # object holds `node.lock` in order to start a node or attach to it.
         self._settings: Settings = {}
@@ -212,6 +213,15 @@ class EmbeddedNode:
             self._turn.close()
         _nodes.add(self)
         self._start_supervising()
+
+    def check_user(self) -> None:
+        """Raise `OpenError` if the process has changed its Unix account since it opened the store."""
+        if os.geteuid() != self._account:
+            raise OpenError(
+                f"{self._directory} was opened as user {self._account}, but this process now runs as user "
+                f"{os.geteuid()}; give the directory to that user, and open it only after changing the user "
+                "(with gunicorn, do not combine --preload with --user)"
+            )
 
     def check_connection(self, sock: socket.socket) -> None:
         """Raise `OSError` unless the node behind `sock` runs under this Unix account and the store is still open."""
@@ -552,9 +562,12 @@ class EmbeddedNode:
 
     def _start_supervising(self) -> None:
         """Start a thread that restarts the node whenever the node dies. The thread ends after `release`."""
+        from kvclient._connection.process import signals_blocked  # noqa: PLC0415  # `open` should start its node first
+
         # Use `_thread` directly. `Thread.start` would wait until the new thread is running, and it is safer not to wait
         # in a process that has just been forked.
-        _thread.start_new_thread(self._supervise, (os.getpid(),))
+        with signals_blocked():
+            _thread.start_new_thread(self._supervise, (os.getpid(),))
 
     def _supervise(self, pid: int) -> None:
         """Poll the node, and restart it whenever it has died. Return after `release`. `pid` is this process's id."""
@@ -576,6 +589,8 @@ class EmbeddedNode:
                 # started the node, keep polling, so that the node's process is reaped when it exits.
                 if child is None or child == reaped_child:
                     return
+                continue
+            if os.geteuid() != self._account:  # this account cannot restart the node; `check_user` tells the caller
                 continue
 
             try:

@@ -109,6 +109,7 @@ class ConnectionManager:
             raise ClientClosed
         pool = self._pool
         if pool is None or pool.loop is not asyncio.get_running_loop():
+            self.context.check_process()
             with self._binding:
                 self._leave_closed_loop()
                 pool = ConnectionPool(self.context)

@@ -55,18 +55,52 @@ def start_thread(function: Callable[[], None]) -> None:
     def run() -> None:
         _background_threads.add(_get_thread_id())
         try:
-            # Block signals on this thread, so that the operating system delivers them to the main thread. Python runs
-            # signal handlers only on the main thread. If this thread received a signal, a blocked main thread would not
-            # wake up to run the handler.
-            if hasattr(signal, "pthread_sigmask"):
-                faults = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
-                signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
             function()
         finally:
             _background_threads.discard(_get_thread_id())
 
     start_new_thread = unpatched_by_gevent("_thread", "start_new_thread")
-    start_new_thread(run, ())
+    with signals_blocked():
+        start_new_thread(run, ())
+
+
+@contextmanager
+def signals_blocked() -> Iterator[None]:
+    """Block signals during the `with` block. A thread that is started there keeps them blocked for its whole life.
+
+    A background thread must not receive the application's signals. Python runs signal handlers only on the main thread,
+    and a waiting main thread would not wake up to run the handler. The handler would also run while the application has
+    blocked the signal, as Celery does with SIGTERM while it holds a lock of its pool.
+    """
+    if not hasattr(signal, "pthread_sigmask"):
+        yield
+        return
+    faults = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, [])  # read first, because a handler may raise in the next call
+    try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+
+def check_uwsgi_options() -> None:
+    """Raise `RuntimeError` if uWSGI will fork this process without running Python's fork hooks.
+
+    If a background thread holds the GIL or waits for it during such a fork, the new worker hangs forever.
+    """
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() != 0:
+        return
+    will_fork = uwsgi.masterpid() == os.getpid() if uwsgi.masterpid() else uwsgi.numproc > 1
+    hooks = uwsgi.opt.get("py-call-uwsgi-fork-hooks", False)
+    if isinstance(hooks, bytes):  # the value comes from a file or the environment
+        hooks = hooks.lower() not in (b"false", b"off", b"no", b"0")
+    if will_fork and not (hooks and uwsgi.has_threads):
+        raise RuntimeError(
+            "kvstore needs a background thread, which can make the workers hang when uWSGI forks them; "
+            "start uWSGI with --enable-threads and either --py-call-uwsgi-fork-hooks or --lazy-apps"
+        )
 
 
 async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:

@@ -192,6 +192,8 @@ class Bridge:
             coroutine.close()
             raise
         except BaseException:
+            if self._loop is None:  # the loop could not be started
+                coroutine.close()
             self._call_on_loop(self._cancel_task, waiter)
             raise
         result: T = waiter.result()
@@ -228,6 +230,9 @@ class Bridge:
         if self._is_closed or sys.is_finalizing():  # other threads no longer run during finalization
             raise ClientClosed
         if self._loop is None:
+            self._connections.context.check_process()
+            if not self._connections.context.is_in_with_block:
+                process.check_uwsgi_options()
             selector = _ForkSafeSelector(self._fork_lock, before_wait=self._chain.start)
             loop = NotifiableLoop(selector, on_notified=self._inbox.drain)
             process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))

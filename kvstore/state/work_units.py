@@ -95,7 +95,7 @@ MEASURED_POINTS_PER_UNIT: Final = 40
 
 
 def measure_index_page(keys: int) -> int:
-    """Return the cost of finding which keys of a page a command is charged for."""
+    """Return the work units for examining `keys` entries of the key index while a command is being measured."""
     return 1 + keys // 8
 
 

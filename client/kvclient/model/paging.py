@@ -30,9 +30,9 @@ class _Window:
     """A part of the scanned range. The window starts at the pager's current position, and ends before `end`.
 
     Attributes:
-        first_key: Used when many pages remain in this window, and the pager opens a narrower window inside it. The
-            narrower window is `_GROWTH` times as wide as the distance from `first_key` to the last key read. None until
-            the pager first tries to open a narrower window.
+        first_key: The key from which the pager measures how far it has read, in order to size a narrower window. It is
+            None until the pager first tries to open a narrower window, and then becomes the first key of the current
+            page. Whenever such a try gives no narrower window, it moves to the last key read.
     """
 
     end: bytes

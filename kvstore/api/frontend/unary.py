@@ -84,7 +84,7 @@ class Call(Request[Message]):
 
     def answer(self, outcome: Outcome) -> None:
         """Send the outcome, after encoding it if necessary."""
-        if not isinstance(outcome, bytes):  # tested first, because gets are answered with bytes
+        if not isinstance(outcome, bytes):  # a shortcut for gets, which are frequent and return bytes
             if isinstance(outcome, ApiError):
                 self.audit(outcome.message)
             elif not isinstance(outcome, list):

@@ -146,7 +146,10 @@ class TooExpensive(ResourceExhausted):
 
 
 class PlanConflict(RequestRejected):
-    """A `rollback` or `put_many` wrote nothing, because keys changed after it had planned its writes."""
+    """A `rollback` or `put_many` wrote nothing, because keys changed after it had planned its writes.
+
+    `rollback(changes=...)` also raises this error if a key was changed again after a revision that is to be undone.
+    """
 
 
 class PlanTooLarge(RequestRejected):

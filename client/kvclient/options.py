@@ -58,7 +58,8 @@ _QUERY_PARAMETERS: Final[_Sources] = {
     "key": ("key", str),
     "password_file": ("password", read_password),
 }
-_TIMEOUT_VARIABLE: Final[_Sources] = {"KV_TIMEOUT": ("timeout", float)}  # this one also applies beside a context
+# Unlike the other variables below, `KV_TIMEOUT` applies even if the client uses a context.
+_TIMEOUT_VARIABLE: Final[_Sources] = {"KV_TIMEOUT": ("timeout", float)}
 _VARIABLES: Final[_Sources] = {
     **_TIMEOUT_VARIABLE,
     "KV_CACERT": ("ca_cert", str),

@@ -351,8 +351,8 @@ class Archiver(Collector):
         It may do so in two cases:
 
         - No other archiver owns the archive.
-        - The owner has reported that it is *cut off*, which means that it cannot read the cluster's log. In a cluster
-          of one node, that node must also still be in the leadership term `term`.
+        - The owner has reported that it is *cut off*, which means that it cannot read the cluster's log. If the cluster
+          has one node, its current leadership term, `term`, must also equal the last term that the archive records.
         """
         if not stored.owner or self._is_owner(stored):
             return True

@@ -103,7 +103,8 @@ class BackupIdentity(NamedTuple):
 def verify_backup(backup: Path, *, only_identity: bool = False) -> BackupIdentity:
     """Check a backup's checksums and structure without restoring it, or raise `UnusableBackup` or `OSError`.
 
-    With `only_identity`, read and check only the beginning of the file, which is enough for the result.
+    With `only_identity`, read only the parts of the file that the result needs. Damage in the rest of the file then
+    goes unnoticed.
     """
     identity = None
     try:

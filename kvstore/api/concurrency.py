@@ -11,11 +11,13 @@ response's `header.revision` both increase from one holder to the next; either c
 When a call fails or is cancelled, a background task, the *cleanup*, normally deletes its key from the queue. The
 cleanup uses `INTERNAL_PRINCIPAL`, the node's own principal, because the caller may have lost access.
 
-There is an exception, because calls with the same name and lease, such as a call and its retry, share one key. When a
-call fails, an earlier call may hold the lock through the same key, and the cleanup must not delete that key. A call is
-the key's *sole user* if no earlier call wrote the key, or if all earlier calls that wrote it are known to have failed.
-If the failed call is the sole user, no earlier call can hold the lock, so deleting the key is safe. Otherwise the
-cleanup leaves the key in place if it is the oldest in its queue.
+Calls with the same name and lease, such as a call and its retry, share one key. So the cleanup must not delete a key
+that another call may be using. A call is the key's *sole user* if no earlier call wrote the key, or if all earlier
+calls that wrote it are known to have failed. The key stays in three cases:
+
+- A later call has overwritten the key.
+- The failed call is not the sole user, and the key is the oldest in its queue. An earlier call may hold the lock.
+- The failed call is not the sole user, and it ended before the put of its key was answered.
 """
 
 import asyncio
@@ -172,8 +174,8 @@ class WaitQueues(Service):
     async def wait(self, name: bytes, lease: int, value: bytes, context: Context) -> tuple[LeaderKey, ResponseHeader]:
         """Enqueue a key and wait until it is the oldest in its queue.
 
-        If the call fails or is cancelled, the key is normally deleted, as soon as the cluster accepts writes. The
-        exception is a key through which an earlier call with the same lease may be holding the lock.
+        If the call fails or is cancelled, the key is normally deleted, as soon as the cluster accepts writes. The key
+        can stay if another call with the same lease has written it too. The module's docstring lists those cases.
 
         Args:
             name: Name of the lock or election.

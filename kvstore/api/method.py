@@ -33,8 +33,9 @@ READ_ONLY_PATHS: Final = (
 )
 """RPCs that never write.
 
-When a node refuses any other RPC with `NotReady`, the error's text adds that no write was proposed. Only that text
-depends on this list, so the list need not be complete.
+When a node refuses any other RPC with `NotReady`, the error's text adds that no write was proposed. While the node is
+starting, a Go client gets a different text for such an RPC, which makes it retry on another endpoint. Only the error's
+text depends on this list, so the list need not be complete.
 """
 
 

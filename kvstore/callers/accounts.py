@@ -69,9 +69,9 @@ TASK_BYTES: Final = 6 << 10
 # passes of the asyncio event loop. One iteration of the node loop takes several passes.
 _PAUSE_PASSES: Final = 8
 _IDLE_CALLERS_MAX: Final = 256  # how many callers without a connection keep their usage totals
-# This period has two uses. A caller that had to wait because it had used up its share is reported as slowed for this
-# long. And when memory is short, a connection that has made no progress for this long can be closed. (The time allowed
-# to the connection shrinks if the shortage is severe.)
+# This period has two uses. A caller that was delayed is reported as slowed for this long (`CallerUsage.is_slowed`). And
+# when memory is short, a connection that has made no progress for this long can be closed. (The time allowed to the
+# connection shrinks if the shortage is severe.)
 _RECENT_S: Final = 5.0
 
 T = TypeVar("T")
@@ -93,7 +93,7 @@ class CallerUsage(NamedTuple):
     held_bytes: int
     cut_offs: int  # how many of its connections were closed to free memory
     # Whether the caller was recently delayed. Any wait for memory counts. A wait for a turn or for the write window
-    # counts only if the caller had already used up its share of time.
+    # counts only if it lasted longer than `TURN_S`, and the caller had already used up its share of time.
     is_slowed: bool
 
 
@@ -1014,7 +1014,8 @@ class MemoryLimit:
 
         In a deadlock, all memory is held by requests that need more memory before they can be served. This can happen
         because the limit may have been lowered after the requests were admitted. The node does not know how much more
-        memory the requests need, so it raises the limit at each poll until a waiting task can continue.
+        memory the requests need, so it raises the limit at each poll until a waiting task can continue. The limit stops
+        rising at `OVERCOMMIT` times `MemoryGauge.usable_bytes`.
         """
         step_bytes = self.gauge.precision_bytes
         is_deadlocked = self._needs_memory(blocked) and not self._will_free_memory(blocked)

@@ -455,7 +455,8 @@ def command(context: click.Context, /, **settings: Any) -> None:
 command.params += options("kvstore-etcd", ServerConfig, TlsFlags)
 for _parameter in command.params:
     if _parameter.name in _MAXIMUMS:
-        # Etcd has no upper limit for these flags, so accept any size here. `_adjust` lowers it to kvstore's maximum.
+        # Accept any size here, because etcd has no upper limit for these flags. If a value exceeds kvstore's maximum,
+        # `_adjust` lowers it.
         _parameter.type = click.IntRange(min=1)
 for _name in (*IGNORED, *REFUSED):
     # etcd's flags can appear with or without a value.

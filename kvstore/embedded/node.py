@@ -89,8 +89,8 @@ _EXPECTED_FILE: Final = re.compile(r"\..*|lost\+found|init|reserve|audit\.log")
 # The `EmbeddedNode` objects in this process that have been opened and not yet released.
 _nodes: set["EmbeddedNode"] = set()
 # Prevents a fork while a lock file is briefly open. The child would inherit the file descriptor, and keep the file
-# locked. Code that opens a lock file only briefly holds this thread lock until it has closed the file. A fork hook
-# acquires the thread lock too, so a fork waits until then.
+# locked. This thread lock is held until the file is closed again. A fork hook acquires the thread lock too, so a fork
+# waits until then.
 _fork_lock = threading.RLock()
 
 
@@ -112,8 +112,9 @@ class EmbeddedNode:
         self._directory = resolve(path, partial(resolve_directory, exclusive=True))
         self._given = convert(settings)
         self._account = os.geteuid()
-        # The settings from `settings.toml`, overridden by the arguments of `open`. They are read again whenever this
-        # object holds `node.lock` in order to start a node or attach to it.
+        # The settings with which this object starts a node. During `open`, they are the settings from `settings.toml`,
+        # overridden by the arguments of `open`. When this object restarts a dead node, it first replaces them with the
+        # current contents of `settings.toml`, if that file exists.
         self._settings: Settings = {}
         self._environment = processes.import_environment() | {JSON_START_ERROR_VARIABLE: "1"}
         self._config = self._directory / EMBEDDED_CONFIG
@@ -135,7 +136,7 @@ class EmbeddedNode:
         self._child: Process | None = None  # the last node that this object started
         self._created: list[Path] = []  # the directories that this object created, outermost first
         # What the directory was like before this object changed it: whether `owners.lock` existed, and what
-        # `embedded.toml` contained. If opening fails, `__exit__` restores both.
+        # `embedded.toml` contained. `__exit__` uses both to clean up after a failed `open`.
         self._had_lock_file = True
         self._previous_config = b""
         # The pid of the node that last accepted a connection. It is 0 if unknown, as for a node in another container.
@@ -569,7 +570,7 @@ class EmbeddedNode:
     # Supervising the node
 
     def _start_supervising(self) -> None:
-        """Start a thread that restarts the node whenever the node dies. The thread ends after `release`."""
+        """Start a thread that restarts the node whenever the node dies, until `release` is called."""
         from kvclient._connection.process import signals_blocked  # noqa: PLC0415  # `open` should start its node first
 
         # Use `_thread` directly. `Thread.start` would wait until the new thread is running, and it is safer not to wait
@@ -578,7 +579,7 @@ class EmbeddedNode:
             _thread.start_new_thread(self._supervise, (os.getpid(),))
 
     def _supervise(self, pid: int) -> None:
-        """Poll the node, and restart it whenever it has died. Return after `release`. `pid` is this process's id."""
+        """Poll the node, and restart it whenever it has died, until `release` is called. `pid` is this process's id."""
         delay_s = 0.0
         restart_at = 0.0
         reaped_child: Process | None = None  # the last child that has been reaped

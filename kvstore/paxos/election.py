@@ -16,10 +16,10 @@ from kvstore.paxos.types import ZERO_BALLOT, AcceptorId, Ballot, PaxosConfig
 class FailureDetector:
     """Counts a peer as alive for one election timeout after each sign of life.
 
-    There are two signs of life: a message between a leader and its follower in the current ballot, and the arrival of
-    any part of a large message. Other messages do not count, because they do not show that the peer still leads or
-    follows. For example, a PreVote may come from a leader that has been deposed, or from a follower that no longer
-    hears the leader.
+    There are two signs of life: a message between a leader and its follower in the current ballot, and progress in the
+    transfer of a large message to or from the peer. Other messages do not count, because they do not show that the peer
+    still leads or follows. For example, a PreVote may come from a leader that has been deposed, or from a follower that
+    no longer hears the leader.
 
     The detector uses the configured election timeout, and does not adapt it to the round-trip time. High latency delays
     all heartbeats alike, so the gaps between them stay the same.
@@ -186,8 +186,9 @@ class Election:
     def on_pre_vote_granted(self, now: float) -> None:
         """Postpone this node's own pre-vote after granting a peer's pre-vote, to give that peer time to win.
 
-        Only the first grant postpones this node's pre-vote. Otherwise a peer that keeps starting pre-votes and losing
-        them could postpone it forever, although this node may be the only one that can reach a quorum.
+        Further grants postpone nothing, until this node hears from a leader or starts a pre-vote itself. Otherwise a
+        peer that keeps starting pre-votes and losing them could postpone this node's pre-vote forever, although this
+        node may be the only one that can reach a quorum.
         """
         if not self._has_postponed_pre_vote:
             self._has_postponed_pre_vote = True

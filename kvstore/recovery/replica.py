@@ -588,8 +588,8 @@ def _mark_decided(
 ) -> dict[Slot, AcceptedValue]:
     """If the configuration `latest` makes this node the only voter, mark the values in earlier slots as chosen.
 
-    The result is `accepted`, in which each value before the slot of `latest` is marked as `learned`. For any other
-    configuration, `accepted` is returned unchanged.
+    The result is `accepted`, in which each value before the slot of `latest` is marked as `learned`. If `latest` has
+    other voters, or still lists a former voter as `leaving`, `accepted` is returned unchanged.
 
     This is needed if the cluster has shrunk to this one node, and the node is rebuilding its state from its log. The
     node must decide the earlier slots again, but it cannot run Paxos for them, because their other voters have left the

@@ -89,8 +89,8 @@ class LeaseAge:
 class LeaseAgeReply:
     """A reply to a `LeaseAge`: the time since the lease was last renewed.
 
-    `age_ms` is None if the leader no longer renews the lease in memory. The lease has then been revoked, or has a
-    deadline in the log again.
+    `age_ms` is None if the leader no longer renews the lease in memory. Unless the lease has been revoked, it then has
+    a deadline in the log again, or is about to get one.
     """
 
     message_id: int

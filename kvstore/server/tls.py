@@ -61,9 +61,9 @@ class NodeTls(Collector):
         check_names = partial(Certificate.node_mismatch_reason, node_id=config.node_id, addresses=addresses)
         credentials = TlsCredentials(config.peer_tls, check_own_names=check_names)
 
-        # `TlsCredentials` only logs a warning if `check_names` finds a mismatch. A warning is enough for a wrong host,
-        # but a wrong node id must be an error. So run the check again here, with no addresses, so that it compares only
-        # the node id.
+        # `TlsCredentials` only logs a warning if `check_names` finds a mismatch. A warning is enough for a wrong host.
+        # But a wrong node id must be an error, and so must a certificate that is not valid for a server. So run the
+        # check again here, with no addresses, so that it skips the host.
         problem = credentials.current.certificate.node_mismatch_reason(config.node_id, addresses=())
         if problem:
             raise TlsConfigError(f"{credentials.config.cert_file}: {problem}")

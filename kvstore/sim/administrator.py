@@ -131,8 +131,9 @@ class Administrator:
         if not machine.is_up or self._has_undetected_rollback():
             return False
         lost = consensus.acceptor_log_checker.acceptors_with_lost_log | self._replacing | {machine.acceptor_id}
-        # Until a majority of the new voters have synced the newest configuration to disk, a power loss can bring back
-        # the previous configuration. Until then, a quorum must remain in both configurations.
+        # A power loss can bring back the previous configuration until a majority of the new voters have durably applied
+        # all slots before the newest configuration takes effect. Until then, a quorum must remain in both
+        # configurations.
         is_settled = self._world.reconfiguration_checker.is_durably_in_effect(consensus.newest_configuration)
         needing_quorum = consensus.configurations[-1:] if is_settled else consensus.configurations[-2:]
         for entry in needing_quorum:

@@ -71,9 +71,10 @@ class MemberTable(Members):
         return [member.node_id for member in self.all()] if member_set is None else member_set.voters
 
     def reconfigure(self, members: MemberSet) -> list[int]:
-        """Store a new membership, and return the node ids of the members that it removes or replaces.
+        """Store a new membership, and delete the published names and URLs of the members that it removes or replaces.
 
-        The published names and URLs of those members are deleted.
+        Returns:
+            The node ids of those members. A member that never published its name and URLs is not included.
         """
         previous = self._member_set()
         old_generations = {} if previous is None else previous.generations

@@ -68,9 +68,8 @@ def logical_size(result: CommandResult) -> int:
     if type(result) is IncrementResponse:
         return 8 * len(result.values)
     if type(result) is Rejection and result.outcome_unknown:
-        # If a write was applied but its response was too large to keep, the cache holds a rejection with
-        # `outcome_unknown` in place of the response. Count that rejection as a response of the maximum size, so that
-        # the cache evicts the same entries as if it held the real response.
+        # A rejection with `outcome_unknown` stands for a response that is not available, so it counts as a response of
+        # the maximum size. No command caches such a rejection: it arises only when a retry is looked up.
         return RESPONSE_BYTES_MAX
     return 0
 

@@ -286,9 +286,8 @@ class RetrySessions:
         large_sessions = [session for session in self._sessions.values() if session.cached_bytes > SMALL_COMMAND_BYTES]
         total_bytes = 0
         for session in sorted(large_sessions, key=lambda session: (session.last_slot, session.id), reverse=True):
-            # A response that was too large to keep is replaced in the cache by an error, which `logical_size` counts as
-            # `RESPONSE_BYTES_MAX`. The same responses must be evicted whether a session holds the large response or the
-            # error. So count at most `RESPONSE_BYTES_MAX` per session.
+            # Each session counts at most `RESPONSE_BYTES_MAX`, the limit for one response. This cap affects which
+            # responses are evicted, so it must be the same on all replicas.
             total_bytes += min(session.cached_bytes, RESPONSE_BYTES_MAX)
             if total_bytes > RESPONSE_CACHE_BYTES_MAX:
                 session.evicted_through = max(session.evicted_through, session.sizes[-1][0])

@@ -60,9 +60,9 @@ class StageTimers:
         slow_apply_s: Log a warning if executing commands blocks the event loop for longer than this.
 
     Attributes:
-        log_sync: Syncing the replicated log to disk.
-        apply: Executing the commands that consensus has decided.
-        state_commit: Committing or checkpointing the SQLite database that holds the keys.
+        log_sync: A histogram of the time taken to sync the replicated log to disk.
+        apply: A histogram of the time taken to execute the commands that consensus has decided.
+        state_commit: A histogram of the time taken to commit or checkpoint the SQLite database that holds the keys.
     """
 
     def __init__(self, clock: Callable[[], float] = lambda: 0.0, *, slow_apply_s: float = inf) -> None:

@@ -35,7 +35,7 @@ def restart_delay_s(rng: Random) -> float:
 class DialBackoff:
     """Spaces out the dials (new connections) to an endpoint that is failing.
 
-    The interval between dials keeps doubling until the endpoint serves a request.
+    The interval doubles with each dial, up to a cap (see `is_over`). It is reset once the endpoint serves a request.
     """
 
     def __init__(self, rng: Random) -> None:

@@ -10,9 +10,10 @@ _CONTENTION_MEMORY_S: Final = 1.0  # how long an unused `Contention` is kept
 
 
 class Contention:
-    """Coordinates a client's updates of one key, from their first conflict until the key has been idle for a second.
+    """Coordinates a client's updates of one key.
 
-    The client's own updates take turns in arrival order, so that they do not conflict with each other.
+    This record is created when an update has had repeated conflicts. It can be dropped once no update has used it for a
+    second. The client's own updates take turns in arrival order, so that they do not conflict with each other.
 
     To avoid conflicts with other clients, an update waits a random time of up to `window_s` before each read. Conflicts
     increase `window_s`, and the wait is skipped while `window_s` is at its minimum. A success does not exempt the

@@ -231,8 +231,9 @@ class ClientContext:
     def stall_timeout_after(self, stalls: int, endpoint: str) -> float:
         """Return how long `endpoint` may stay silent, given that the last `stalls` attempts timed out in a row.
 
-        The timeout doubles after each full pass through the endpoints. Without the doubling, if every server were
-        slower than the timeout, the client would abandon each attempt before its answer arrived.
+        The timeout doubles after each full pass through the endpoints, up to `STALL_TIMEOUT_SINGLE_S`. Without the
+        doubling, if every server were slower than the timeout, the client would abandon each attempt before its answer
+        arrived.
 
         A client with a single endpoint waits much longer for that endpoint, because it has no other server to try. The
         longer wait does not apply to a leader's advertised address that is not in `endpoints`. If that address is

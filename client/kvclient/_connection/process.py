@@ -76,7 +76,9 @@ def signals_blocked() -> Iterator[None]:
         yield
         return
     faults = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
-    previous = signal.pthread_sigmask(signal.SIG_BLOCK, [])  # read first, because a handler may raise in the next call
+    # Save the current mask in a separate call. The call that blocks the signals would return it too, but a signal
+    # handler may raise an exception during that call, and the mask would then be lost.
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, [])
     try:
         signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals() - faults)
         yield

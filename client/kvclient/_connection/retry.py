@@ -28,8 +28,8 @@ PERMISSION_DENIED = "etcdserver: permission denied"
 INVALID_TOKEN = "etcdserver: invalid auth token"  # noqa: S105  # an error message
 STALE_TOKEN_MESSAGES = (INVALID_TOKEN, "etcdserver: user name is empty", "etcdserver: revision of auth store is old")
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
-# etcd returns this message if a transaction has an operation that etcd does not know. Its only other use is for a put
-# with `ignore_value`, an option that this client never sends.
+# etcd returns this message if a transaction has an operation that etcd does not know. etcd also uses the message for a
+# put with `ignore_value` or `ignore_lease`, but this client never sends those options.
 UNKNOWN_OPERATION = "etcdserver: key not found"
 NO_LEADER = "etcdserver: no leader"
 NO_SPACE = "etcdserver: mvcc: database space exceeded"

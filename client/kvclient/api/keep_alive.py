@@ -229,6 +229,9 @@ class KeepAlive:
         Return a new `KeepAlive` for the lease if it exists, and otherwise None. After an outage, the lease usually does
         still exist: the client counts time without a leader against the TTL, but the cluster does not.
 
+        If the client already knows that `key` was deleted or replaced, or that the cluster was replaced, return None at
+        once.
+
         Raises:
             KvError: If the cluster rejects a renewal, was replaced, or becomes unavailable again.
         """

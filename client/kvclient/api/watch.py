@@ -65,13 +65,14 @@ class WatchCursor:
     events, guarantees that everything up to the revision in its header has been sent.
 
     Attributes:
-        next_revision: The first revision not yet received; 0 until the server reports its current revision.
+        next_revision: The first revision not yet received. For a watch without a start revision, it is 0 until the
+            start is known.
         look_up_start: For a watch that starts at a given time, a function that returns the revision at that time.
         past_revision: For a watch that starts now, the cluster's revision when the watch began. Events start after this
             revision, even if the server that accepts the watch lags behind.
         is_created: Whether any server has accepted the watch. Once this is true, a server's refusal to resume the watch
-            normally just makes the client try another server. The watch fails only if access is denied, or if its next
-            events have been compacted or are too large.
+            normally just makes the client try another server. The watch fails instead if access is denied, if the
+            cluster was restored or replaced, or if the next events have been compacted or are too large.
         stream_count: How many times a server has accepted the watch.
         cluster_id: The cluster that the revisions refer to; 0 while unknown.
     """
@@ -213,7 +214,7 @@ def _probe_request(keys: KeyRange) -> bytes:
     # is a zero byte, a longer key is used, because a zero byte as the end of a range means "no upper bound".
     key = keys.key + b"\0" if keys.key == NO_END else keys.key
     # The probe must not use watch id 0, which belongs to the real watch. If the stream's auth token has expired, etcd
-    # 3.4.16 refuses the probe. If the real watch had the same id, etcd would then stop sending its events.
+    # 3.4.16 stops sending events for the watch id that the probe specifies.
     request = rpc.WatchCreateRequest(key=key, range_end=key, watch_id=1)
     return rpc.WatchRequest(create_request=request).SerializeToString()
 

@@ -221,13 +221,15 @@ class Client(Blocking[AsyncClient[V]]):
         """Create a client from the environment variables of `kv-client`. `Client()` without endpoints does the same.
 
         The variables are `KV_ENDPOINTS`, `KV_TIMEOUT`, `KV_CACERT`, `KV_CERT`, `KV_KEY` and `KV_USER`. The password
-        comes from the first of these that is set: `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`. Empty
-        variables are ignored.
+        comes from the first of these that is set: `KV_USER=name:password`, `KV_PASSWORD_FILE` or `KV_PASSWORD`.
 
         The endpoints and credentials can instead come from a *context*, which is a set of settings saved by
         `kv-client context add`. To use a context, pass its name as `context`, or set `KV_CONTEXT` to its name. If you
         do neither and `KV_ENDPOINTS` is not set, the client uses the context selected with `kv-client context use`, if
         any.
+
+        Empty variables are ignored, with two exceptions. An empty `KV_CONTEXT` is an error. An empty `KV_ENDPOINTS` is
+        an error if the client would otherwise use the context selected with `kv-client context use`.
 
         Args:
             **overrides: Arguments of `Client`, which take precedence over the environment.

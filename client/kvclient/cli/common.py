@@ -47,7 +47,9 @@ SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + 
 
 _STDERR_FD: Final = 2
 _OTHER_NAMES_FOR_ENDPOINTS: Final = ("--server", "--servers", "--host", "--port", "--address", "--url", "--endpoint")
-_MAY_WRITE: Final = "kvclient.may_write"  # a key of click's `Context.meta`, which all nested contexts share
+# A key of click's `Context.meta`, which all nested contexts share. `Settings.connect` sets it to True if the command
+# may write.
+_MAY_WRITE: Final = "kvclient.may_write"
 
 
 class ExitCode(enum.IntEnum):

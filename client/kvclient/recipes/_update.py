@@ -166,7 +166,7 @@ class UpdateState(Generic[V]):
 
     @property
     def is_contended(self) -> bool:
-        """Whether this update, or another recent update of the key by this client, has had a conflict.
+        """Whether this update has had a conflict, or the client has recorded the key as contended.
 
         If so, the update must call `wait_for_turn`, and later `end_turn`. This property can be read on any thread.
         """

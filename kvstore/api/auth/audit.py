@@ -29,8 +29,8 @@ from kvstore.system.safe_paths import open_unplanted
 
 Event = Literal["login", "login_failed", "denied", "admin"]
 
-# How many bytes of records each kind of event may write, as (bytes in a burst, bytes per second). At these rates,
-# anonymous callers need a week to fill all rotated files.
+# The size of one budget for each kind of event, as (bytes in a burst, bytes per second). Each user has separate
+# budgets, but all failed logins share one. At these rates, anonymous callers need a week to fill all rotated files.
 _BUDGETS: Final = {"login": (1 << 20, 1000), "login_failed": (64 << 10, 50), "denied": (64 << 10, 50)}
 
 _FILE_BYTES_MAX: Final = 16 << 20

@@ -64,8 +64,8 @@ class AuthInterceptor(Service):
         super().__init__(backend)
         self._tokens = tokens
         self._audit = audit
-        # Session streams get their own `ConsensusWaits`, which fails if there is no leader instead of waiting for an
-        # election. kvclient can then repeat the request on another node.
+        # Session streams get their own `ConsensusWaits`, which does not wait out an election. It fails once the node
+        # has had no leader for `NO_LEADER_DELAY_S`. kvclient can then repeat the request on another node.
         self._session_waits = ConsensusWaits(backend, leader_guard=NoLeaderMonitor(backend).fail_if_leaderless)
         # The (method name, principal, outcome) of each connection's latest recorded poll.
         self._last_polls: WeakKeyDictionary[Account, tuple[str, int, str]] = WeakKeyDictionary()
@@ -241,8 +241,8 @@ class AuthInterceptor(Service):
         """Set the context's principal, and raise `ApiError` unless it satisfies the policy."""
         if policy is Policy.PUBLIC or context.principal == INTERNAL_PRINCIPAL:  # the node's own calls
             return
-        # Recognize a peer by its certificate. Every node's certificate allows server use as well as client use, so any
-        # caller with such a certificate counts as a peer.
+        # Recognize a peer by its certificate. A caller counts as a peer if its certificate allows server use and
+        # contains a host or node id, as a node's peer certificate does.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:
             return
         if not self._backend.has_caught_up and policy is not Policy.LOCAL_USER:

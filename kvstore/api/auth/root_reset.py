@@ -104,7 +104,8 @@ async def _set_root_password(password_id: int, password_hash: str, backend: Back
     if root.password_id == password_id:
         command = AuthCommand(reset_root_password=password_hash)
         # Use the old password's id as the principal, as if root had logged in with that password. If someone changes
-        # the password before this entry is applied, that principal is no longer valid, and the entry is rejected.
+        # the password before this entry is applied, that principal is no longer valid. The entry is then rejected,
+        # provided that authentication is enabled.
         await backend.write(Entry(auth=command, principal=password_id))
     elif root.password_hash != password_hash:  # if the hashes are equal, an earlier attempt has succeeded after all
         remedy = "if the password is still lost, run kv-admin reset-root-password again, and restart this node"

@@ -48,7 +48,8 @@ from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
 STALL_CHECK_S: Final = 30.0
 """The interval between stall checks.
 
-A connection is closed if two checks in a row find the same incomplete preface, frame, header block or message.
+A connection is closed if two checks in a row find the same incomplete preface, frame, header block or message. A large
+message that is still making progress does not count (see `UPLOAD_PROGRESS_BYTES`).
 """
 ANONYMOUS_CHECK_S: Final = 10.0
 """The interval between stall checks on a connection that has not logged in.
@@ -349,6 +350,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Close the connection if the client has stalled. Otherwise schedule the next check.
 
         The client has stalled if the same message, frame or header block was incomplete at the last check and still is.
+        A large message that has made progress since that check does not count (see `UPLOAD_PROGRESS_BYTES`).
+
         For a client that has not logged in, two more things count as incomplete: unread responses, and any open call
         except a call of a streaming method.
         """

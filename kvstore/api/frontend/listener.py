@@ -38,8 +38,9 @@ from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX
 SNIFF_TIMEOUT_S: Final = 60.0
 TCP_TIMEOUT_S: Final = 60  # how long a client may leave data unacknowledged or keep its TCP window closed
 
-# When the node stops, `shed_clients` asks its clients to move to other nodes, at a rate of one client per interval. The
-# interval is about the time that a busy node needs for a new client's handshake and login.
+# When the node stops, `shed_clients` asks its clients to move to other nodes, at a rate of one client per interval. It
+# goes faster if it could not otherwise finish within its time limit. The interval is about the time that a busy node
+# needs for a new client's handshake and login.
 _SHED_INTERVAL_S: Final = 0.0125
 _SHED_POLL_S: Final = 0.05
 _DRAIN_POLL_S: Final = 0.01
@@ -265,7 +266,7 @@ class Frontend:
 
     @property
     def connections(self) -> int:
-        """The number of open connections."""
+        """The number of open connections, without the connections to ports that serve only probes."""
         return self._listener.connections
 
     @property

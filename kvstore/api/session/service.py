@@ -61,8 +61,8 @@ class SessionService(Service):
     @classmethod
     def create(cls, backend: Backend, metrics: RequestMetrics | None = None) -> Self:
         """Create the service, with a read path and a write path that share a `ConsensusWaits` and a `ReadPacer`."""
-        # While there is no leader, requests fail instead of waiting, because kvclient can safely repeat any request on
-        # another node.
+        # Once the node has had no leader for `NO_LEADER_DELAY_S`, requests that need a leader fail instead of waiting.
+        # kvclient can safely repeat any request on another node.
         leader_monitor = NoLeaderMonitor(backend)
         waits = ConsensusWaits(backend, leader_guard=leader_monitor.fail_if_leaderless)
         pacer = ReadPacer()

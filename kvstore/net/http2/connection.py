@@ -172,9 +172,9 @@ class ServerConnection:
         A message is left out if this server's flow control may be keeping the client from sending the rest.
 
         Returns:
-            An identifier for each incomplete item. The identifier changes when the item makes progress. So if two calls
-            of this method return the same identifier, the client has sent little or nothing of that item between the
-            calls.
+            An identifier for each incomplete item. A message gets a new identifier each time the connection has
+            received another `UPLOAD_PROGRESS_BYTES`. So if two calls of this method return the same identifier, the
+            client has sent little or nothing of that item between the calls.
         """
         parts: set[Hashable] = set()
         progress = self._received_bytes // UPLOAD_PROGRESS_BYTES

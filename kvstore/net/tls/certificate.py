@@ -73,7 +73,7 @@ class Certificate:
 
     @property
     def is_server_certificate(self) -> bool:
-        """Whether a node can use the certificate: it allows server authentication, and contains a host or node id."""
+        """Whether the certificate can identify a node: it allows server use, and contains a host or node id."""
         return self.allows_server_auth and bool(self.node_ids or self.dns_names or self.ip_addresses)
 
     @property

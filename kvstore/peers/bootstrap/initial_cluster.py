@@ -151,7 +151,10 @@ class ClusterBootstrap:
 
     @property
     def smaller_cluster_address(self) -> str | None:
-        """The address of a peer that recently reported a cluster that does not include this node, or None."""
+        """The address of a peer that recently reported a smaller cluster without this node, or None.
+
+        A cluster counts as smaller if it has fewer than half as many members as `peers` lists.
+        """
         for difference, address in self._smaller_cluster.items():
             if difference in self._differences:
                 return address

@@ -257,7 +257,8 @@ class Joiner:
 class ClusterContact:
     """Makes calls to the cluster's members on behalf of a node that does not receive log entries yet.
 
-    The peer addresses to try are called *seeds*. They are looked up again when a call is retried.
+    The peer addresses to try are called *seeds*. They are looked up again after a join call gets no reply, and at each
+    call of `refresh_membership`.
 
     Args:
         call: Sends a request to a peer address. Returns None if that fails or times out.

@@ -238,7 +238,8 @@ class PeerLink:
         address: The address that was dialed last.
         is_unconfirmed: Whether the peer rejected the last handshake because it has not yet reached this process at this
             node's listed address (see `confirmation`).
-        failed_connections: Number of connections that could not be opened, or that broke later.
+        failed_connections: Number of connections that could not be opened, were rejected, or broke later. A rejection
+            is not counted if it only says that this node is unconfirmed.
         round_trips: Ping times in seconds. They are measured on the consensus channel only.
     """
 

@@ -27,9 +27,9 @@ from kvstore.peers.transport.wire import EOF, KEEPALIVE_S
 logger = logging.getLogger(__name__)
 
 _FIRST_CHUNK_BYTES: Final = 4 << 10
-"""The size of the first chunk.
+"""The initial limit on the size of a chunk.
 
-Each later chunk is at most twice as large as the largest chunk before it. The receiver estimates from the recent chunks
+The limit then grows to twice the size of the largest chunk sent so far. The receiver estimates from the recent chunks
 how long to wait for the next chunk, so a sudden jump in size could look like a stalled connection.
 """
 _CHUNK_WAIT_FACTOR: Final = 3  # extra wait for a chunk, as a multiple of the recent time between chunks

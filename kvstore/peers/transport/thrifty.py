@@ -66,9 +66,9 @@ class _FastestMajority:
     def excludes(self, member: AcceptorId, preferred: Sequence[AcceptorId] = ()) -> bool:
         """Return whether `member` is outside the majority that the leader relies on for prompt answers.
 
-        That majority normally consists of the leader and the followers in `_fastest`. Each follower in `preferred` is
-        put ahead of those followers, and pushes the last of them out. For example, if `_fastest` is [2, 3] and
-        `preferred` is [4], the majority is the leader and the followers 4 and 2.
+        That majority has as many followers as `_fastest`. Its places go to the followers in `preferred` first, and then
+        to the followers in `_fastest`. For example, if `_fastest` is [2, 3] and `preferred` is [4], the majority is the
+        leader and the followers 4 and 2.
         """
         if not self._fastest:
             return False

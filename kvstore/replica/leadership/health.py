@@ -80,7 +80,8 @@ VERDICTS: Final = {
     Impairment.NO_PROGRESS:          Verdict(Fitness.STALLED,  True,  True,  False, Serves.NOTHING),
     Impairment.NO_ROOM_FOR_SNAPSHOT: Verdict(Fitness.STALLED,  False, False, False, Serves.NOTHING),
     # A node steps aside only if the other nodes can do without it. A retiring node (about to stop or pause) cannot wait
-    # for that condition, so it never steps aside. Instead, if it is not ready, the server drains its clients at once.
+    # for that condition, so it never steps aside. Instead, the server turns away the clients of a node that is corrupt,
+    # leaving or stopping, whatever the health of the other nodes.
     Impairment.COPYING_STATE:        Verdict(Fitness.RETIRING, True,  True,  True,  Serves.EVERYTHING),
     Impairment.CORRUPT_STATE:        Verdict(Fitness.RETIRING, True,  True,  False, Serves.NOTHING),
     Impairment.LEAVING:              Verdict(Fitness.RETIRING, False, True,  False, Serves.NOTHING),

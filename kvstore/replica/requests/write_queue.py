@@ -16,8 +16,8 @@ from kvstore.paxos.types import AcceptorId
 from kvstore.state.transactions.put_batch import count_requests
 
 # While earlier batches are in flight, a small batch waits for more writes. The wait ends this long after the previous
-# batch was taken from the queue, or later if round trips are long (see below). In a busy cluster within one region, the
-# queue fills up sooner than this anyway.
+# batch was taken from the queue, or later if round trips are long (see below). In a busy cluster within one region, a
+# batch becomes due sooner than this anyway (see `WriteQueue.due_at`).
 _BATCH_INTERVAL_S: Final = 0.025
 # If round trips are long, small batches wait longer than `_BATCH_INTERVAL_S`, so that at most this many of them are
 # sent per round trip. They thus use at most half of the 16 slots that a leader may have in flight by default.

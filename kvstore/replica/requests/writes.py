@@ -34,7 +34,8 @@ from kvstore.replica.storage.quota import Quota
 from kvstore.state.results import Rejection, Result, RetrySessionOpened
 from kvstore.state.transactions.put_batch import count_requests
 
-# Cancelled requests stay in the queue until it is purged. The queue is purged only if it holds more of them than this.
+# A cancelled request stays in the queue until it reaches the head or the queue is purged. A cancellation triggers a
+# purge only if the queue holds more cancelled requests than this.
 _CANCELLED_MAX = 1024
 
 
@@ -356,8 +357,8 @@ class WriteTracker:
 def _awaits_result(write: Write) -> bool:
     """Return whether someone still waits for the result of `write`.
 
-    That is not the case if the write has been answered, cancelled or submitted again (see `Write.is_wanted`). The
-    node's internal entries have no session and get no result, except for an entry that opens a session.
+    That is not the case if the write has been answered, cancelled or submitted again (see `Write.is_wanted`). Nor does
+    anyone wait for an entry without a session, unless that entry opens a session.
     """
     return write.is_wanted and (write.entry.session > 0 or write.entry.HasField("open_session"))
 

@@ -148,8 +148,8 @@ class GarbageCollectionScheduler:
         """Adjust garbage collection after a checkpoint that took `duration_s`.
 
         The limit on disk writes is adapted, so that a checkpoint takes about `_GC_CHECKPOINT_S`. Collection is also
-        paused for twice `duration_s`. Neither happens if collection is idle, or if it added fewer than `_GC_WRITES_MIN`
-        disk writes to the checkpoint.
+        paused for twice `duration_s`, although urgent collection ignores that pause. Nothing is adapted or paused if
+        collection is idle, or if it added fewer than `_GC_WRITES_MIN` disk writes to the checkpoint.
         """
         if self._writes.count >= _GC_WRITES_MIN and self.next_deadline < inf:
             factor = _GC_CHECKPOINT_S / max(duration_s, _GC_CHECKPOINT_S / 2)  # the factor is at most 2

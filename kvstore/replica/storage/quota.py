@@ -133,7 +133,8 @@ class Quota:
 
         In the database, history may take all the space that the current keys leave free under the quota. In the key
         index, history may take 3/4 of the memory that the current keys leave free. However much the current keys take,
-        each limit is at least the fraction `_HISTORY_SHARE_MIN` of its quota.
+        each limit is at least the fraction `_HISTORY_SHARE_MIN` of its quota. If `HistoryRetention.yields_to_quota` is
+        false, both limits are infinite.
 
         There are no limits while the NOSPACE alarm is active. Writes are refused anyway, and the operator may need the
         history to undo the writes that caused the alarm.

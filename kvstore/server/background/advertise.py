@@ -189,7 +189,8 @@ async def publish_peer_address(config: ServerConfig, node: Node, acceptor_id: Ac
     address = str(config.advertise_peer)
     is_wildcard_host = is_wildcard(config.peers[config.node_id].host)
     # If the member list has a different address for this node, it is updated only in these two cases:
-    # - --advertise-peer or --peer-addresses gives this node's address.
+    # - --advertise-peer or --peer-addresses gives this node's address. Without --peers, a --listen-peer that is not a
+    #   wildcard counts too.
     # - This node is the only member, and its host is a wildcard such as 0.0.0.0, or it is still listed at the default
     #   address (127.0.0.1). Without the update, nodes that join later might be unable to dial this node.
     addresses = list(node.configuration().addresses.values())

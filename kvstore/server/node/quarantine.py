@@ -29,7 +29,8 @@ async def restart_when_quarantined(node: Node, serving: Serving, config: ServerC
     """Wait until any part of the node reports a corrupt state, and then fail the node, which restarts the process.
 
     The acceptor log is still intact, so the node can keep voting for a while. Before it fails, it waits until its
-    CORRUPT alarm has been decided and it has handed over any leadership, but at most for `_QUARANTINE_TIMEOUT_S`.
+    CORRUPT alarm has been decided and it has handed over any leadership, but at most for `_QUARANTINE_TIMEOUT_S`. If
+    the node's previous CORRUPT alarm is still active, it then also waits for `_REBUILD_BACKOFF_S`.
     """
     corruption = await asyncio.shield(supervisor.corruption)
     state_db = config.data_dir / "state.db"

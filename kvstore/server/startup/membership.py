@@ -152,9 +152,9 @@ async def join_cluster(
 
 def _answer_call_back(config: ServerConfig, start_id: int, request: pb.HelloRequest) -> pb.HelloReply:
     """Answer `Hello` while the node asks to join a cluster."""
-    # A request with `settings` comes from a peer that has no data and is trying to found a cluster. Refuse the request.
-    # If this node answered, the peers could use its answer to found a new, empty cluster (see the invariant *Never
-    # empty* in docs/internals/protocol.md).
+    # A request with `settings` comes from a peer that is trying to found a cluster. Refuse the request. If this node
+    # answered, peers without data could use its answer to found a new, empty cluster (see the invariant *Never empty*
+    # in docs/internals/protocol.md).
     if request.HasField("settings"):
         raise CallRejected(Code.UNAVAILABLE, "the node is joining a cluster")
     return pb.HelloReply(node_id=config.node_id, start_id=start_id)

@@ -44,8 +44,9 @@ _SHED_MAX_S: Final = 8.0
 _CLIENT_GRACE_S: Final = 1.5  # how long the remaining calls may then take to finish
 # How long a starting node waits to compare its history with a peer that neither answers nor refuses the connection.
 _COMPARISON_TIMEOUT_S: Final = 3.0
-# A starting node expires the leases that ran out during its downtime before it serves clients. If that takes longer
-# than this, the node serves anyway, so that clients can renew the leases that are still valid.
+# A starting node that is the only voter expires the leases that ran out during its downtime before it serves clients.
+# If that takes longer than this limit, the node serves anyway, so that clients can renew the leases that are still
+# valid.
 _EXPIRY_TIMEOUT_S: Final = 3.0
 _START_POLL_S: Final = 0.005
 

@@ -50,8 +50,8 @@ class MessageKind(enum.Enum):
     CLIENT = "clients"
 
 
-# Message types that are not listed here get the kind `FORWARD`. Those unlisted messages pass a client's request on to
-# the leader, or carry the leader's answer.
+# Message types that are not listed here get the kind `FORWARD`. Most of the unlisted types pass a client's request on
+# to the leader, or carry the leader's answer.
 _MESSAGE_KINDS: Final[Mapping[type, MessageKind]] = {
     Prepare: MessageKind.PREPARE,
     Promise: MessageKind.PROMISE,

@@ -118,9 +118,9 @@ class Connection:
     up: bool = False
     resets: int = 0
     last_arrival: float = 0.0
-    """The arrival time of the last message that was scheduled on this connection.
+    """The latest arrival time of the messages that were scheduled in order on this connection.
 
-    A new message arrives no earlier than this time, so that the messages stay in order.
+    A new message arrives no earlier than this time, unless a fault reorders the message.
     """
     next_partial_report_at: float = 0.0
     stalled: bool = False

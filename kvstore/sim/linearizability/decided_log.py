@@ -6,7 +6,7 @@ id. The history records each attempt at a write separately, and a `Request` comb
 The logs are compared slot by slot and replayed on the reference model. Each command is then matched to a request:
 
 1. A command with a write id is matched to the request with the same write id.
-2. Otherwise, if the command created revision r, it is matched to the request whose response reports revision r.
+2. Otherwise, it is matched to the write whose response shows that it created the same revision as the command.
 3. Otherwise, it is matched to a request that has the same action and an unknown outcome.
 
 In the third case, several requests may have the same action. The earliest such command is then matched to the request

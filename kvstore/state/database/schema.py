@@ -294,8 +294,7 @@ def _create_table(
 ) -> None:
     """Create a table.
 
-    The schema's fingerprint is a checksum of the text of the `CREATE` statements, so that text must never change. This
-    function therefore builds the statement by hand.
+    The `CREATE` statement is built by hand, because the schema's fingerprint is a checksum of its exact text.
     """
     definitions = []
     for column, kind in columns.items():

@@ -270,11 +270,12 @@ class CostBudget:
     def _charge_scan(self, request: RangeRequest, *, matches_max: int = 0) -> Resumable[list[int]]:
         """Charge for reading a range.
 
-        If `matches_max` is positive, the scan stops reading keys once that many keys have passed the range's filters.
-        The remaining keys of the range are only counted, which is much cheaper than reading them.
+        A *match* is a key that passes the range's filters. If `matches_max` is positive, the scan stops reading keys at
+        the first match beyond that number. The remaining keys of the range are only counted, which is much cheaper than
+        reading them.
 
         Returns:
-            The response size in bytes of each key that passes the range's filters.
+            The response size in bytes of each match, without the matches beyond a positive `matches_max`.
         """
         keyspace = self._keyspace
         is_historical = 0 < request.revision < keyspace.revision

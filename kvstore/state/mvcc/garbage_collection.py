@@ -28,8 +28,9 @@ class _Pass:
     next_row: int
     first_row_of_revision: int  # the id of the first row of `revision`; only earlier tombstones are deleted
     row_id_end: int
-    # The rows of the revision at which the previous pass ended. That pass kept their tombstones, so this pass visits
-    # them again. They no longer count against the quota, so deleting them must not lower the counted size again.
+    # The rows of the revision at which the previous pass ended. That pass kept the tombstones among them, so this pass
+    # visits them again. `KeyIndex.history_in_database` stopped counting those tombstones when the previous pass ended,
+    # so deleting them must not lower its size again.
     uncounted_rows: range
     # The state of the current round:
     searched_rows: int = 0
@@ -269,10 +270,9 @@ class GarbageCollector:
         deleted = []
         freed_bytes = 0
         counted_bytes = 0
-        # A step has two possible callers. Background collection never starts a step once the limit on disk writes is
-        # reached. But a command that scans many compacted tombstones forces a step at any time (see
-        # `CostBudget._assist_gc`). So if the limit is already reached here, this step was forced, and it ignores the
-        # limit.
+        # If the limit on disk writes is already reached here, the step ignores the limit. This lets a command that
+        # scans many compacted tombstones force a step at any time (see `CostBudget._assist_gc`). Other callers do not
+        # start a step while the limit is reached.
         is_forced = writes.is_at_limit
         for row in candidates:
             if freed_bytes >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):

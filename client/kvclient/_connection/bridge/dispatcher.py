@@ -103,8 +103,8 @@ class Bridge:
         self._main_thread = threading.main_thread().ident
         self._lock = _new_reentrant_lock()  # a signal handler or finalizer may re-enter while the lock is held
         self._loop: NotifiableLoop | None = None
-        # A fork waits for this lock, which the event loop's thread releases only while it waits for I/O. The process
-        # therefore never forks while that thread is in the middle of its work. See `_ForkSafeSelector`.
+        # A fork waits up to a second for this lock, which the event loop's thread releases only while it waits for I/O.
+        # That keeps the process from forking while the thread is in the middle of its work. See `_ForkSafeSelector`.
         self._fork_lock = _new_reentrant_lock()
 
         # Calls in progress.

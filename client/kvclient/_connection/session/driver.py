@@ -64,7 +64,8 @@ class SessionDriver:
         )
 
         self._stream: _SessionStream | None = None  # active, or still opening
-        # A stream to the leader. It replaces `_stream` once the calls in flight on `_stream` have been answered.
+        # A stream to the leader. It replaces `_stream` once the calls in flight on `_stream` have been answered, or the
+        # wait for them has timed out.
         self._leader_stream: _SessionStream | None = None
         # Attempts to open a new session that have timed out but are still running, by endpoint.
         self._slow_opens: dict[str, _SessionStream] = {}
@@ -174,7 +175,7 @@ class SessionDriver:
         self._advance()
 
     def on_batch(self, stream: "_SessionStream", batch: ServerBatch) -> None:
-        """Handle a batch of responses. If the batch says which node leads, start switching to that node."""
+        """Handle a batch of responses. If the batch says that another node leads, try to switch to that node."""
         if stream is not self._stream:
             return
         self._engine.on_batch(batch, self.loop.time())

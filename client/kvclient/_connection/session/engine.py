@@ -494,7 +494,7 @@ class SessionEngine:
             self._on_session_expired(call, rejection.message, now)
         elif self._can_log_in and is_stale_token(failure):
             # Log in again and retry. If the call is a write, none of its attempts was applied, because the server would
-            # otherwise have returned the cached result. The server has now cached this rejection under the write's
+            # otherwise have returned the cached result. The server may have cached this rejection under the write's
             # sequence number, so the retry needs a new number.
             self._finish(call)
             call.sequence = 0

@@ -215,7 +215,9 @@ def bench(
       kv-client bench put --inflight 256
       kv-client -o json bench mixed --conns 4 --value-size 1024 --duration 30
     """
-    settings.connect(writes=True)  # called only so that any password prompt comes before the progress bars
+    # This client is not used. Creating it makes any password prompt come before the progress bars, and records that the
+    # command may write.
+    settings.connect(writes=True)
     workload = Workload(
         kind=kind,
         conns=conns,

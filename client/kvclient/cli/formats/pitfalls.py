@@ -39,7 +39,8 @@ def warn_of_blank_overrides(bases: Sequence[Layer], layer: Layer) -> Iterator[st
 def warn_of_losses(trees: Mapping[str, Table]) -> str | None:
     """Return a warning about the names that would be lost by importing `trees` and exporting them to a new file.
 
-    These are names whose value is null, and names that contain a slash. Return None if nothing would be lost.
+    These are names that contain a slash, and names whose value is null in the first file. A null in a later file does
+    not count, because its purpose is to remove an earlier setting. Return None if nothing would be lost.
 
     A value can also lose its type. For example, the string `"1.2"` would be exported to a new file as the number 1.2.
     That causes no warning, because otherwise every import of a correctly quoted version number would warn.

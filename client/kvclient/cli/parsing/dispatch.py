@@ -110,8 +110,8 @@ def _check_arguments_before_program(command: click.Command, position: int, rest:
     no program.
     """
     names = _argument_names(command)[position:]
-    # If `--` comes before all positional arguments (`position` is 0), it does not introduce a program. It only keeps
-    # arguments that begin with a dash from being read as options.
+    # Check nothing if `--` comes before all positional arguments (`position` is 0). In `lock -- -name ./job`, for
+    # example, the `--` only keeps NAME from being read as an option.
     if "command" not in names or position == 0:
         return
     missing_names = names[: names.index("command")]

@@ -10,8 +10,9 @@ from kvclient._secrets import is_surely_path
 
 _DELETE: Final = ("del", "delete", "remove", "revoke")
 _LIST: Final = ("list", "get --prefix --keys-only", "get --prefix --keys-only ''", "status")
-# Maps a command name from another tool to the commands that may replace it. The suggestion is the first of these
-# commands that exists in the click group and that accepts the user's other arguments.
+# Maps a command name from another tool to the commands that may replace it. Only the commands that exist in the click
+# group are considered. The suggestion is the first command that accepts the user's other arguments. If no command
+# accepts them, the first command is suggested anyway.
 _REPLACEMENTS: Final = {
     **dict.fromkeys(("set", "write", "store", "insert"), ("put",)),
     **dict.fromkeys(("read", "cat", "show"), ("get",)),

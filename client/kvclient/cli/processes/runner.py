@@ -199,9 +199,9 @@ def postpone_termination() -> Iterator[None]:
 
 
 class _StopSchedule:
-    """Decides when a command gets SIGTERM because its lease is running out.
+    """Decides when a command gets SIGTERM because its lease is running out, or because what it holds has been lost.
 
-    SIGKILL follows `notice_s` later, which is still before the lease can expire.
+    SIGKILL follows `notice_s` later. If the lease is running out, that is still before the lease can expire.
     """
 
     def __init__(self, holder: LeaseHolder) -> None:

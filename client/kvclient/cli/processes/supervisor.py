@@ -97,6 +97,7 @@ class _Phase(Enum):
     """A short pause before the remaining processes are waited for or stopped.
 
     The pause gives a newly started daemon time to call setsid(2), and lets a process such as `tee` finish its output.
+    This phase is skipped if the first process died of a signal.
     """
     HANDLING_ORPHANS = auto()
     """The remaining processes are waited for or stopped."""
@@ -249,8 +250,8 @@ class _Job:
     """The command's processes. The table in the module's docstring shows which of them are stopped, and when.
 
     While the first process runs, signals are forwarded only to that process, so that a server can stop its workers in
-    its own way. After the first process has exited, signals are forwarded to the orphans. So the workers get a signal
-    from the supervisor only if the server exits without stopping them.
+    its own way. After the first process has exited, signals are forwarded to the orphans, such as workers that the
+    server has left behind.
     """
 
     def __init__(self, channel: int, *, first_pid: int, grace_s: float) -> None:

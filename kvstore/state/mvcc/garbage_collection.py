@@ -182,6 +182,10 @@ class GarbageCollector:
         # `paused_by` holds the snapshot transfers that have asked collection to pause. This step may delete rows, which
         # makes those transfers fail, so there is no point in pausing for them any longer.
         self.paused_by.clear()
+        # If the limit on disk writes is already reached here, the step ignores the limit. This lets a command that
+        # scans many compacted tombstones force a step at any time (see `CostBudget._assist_gc`). Other callers do not
+        # start a step while the limit is reached.
+        is_forced = self._writes.is_at_limit
 
         if not current.is_deleting:
             self._search(current, rows_max)
@@ -196,7 +200,7 @@ class GarbageCollector:
         # Each searched row reveals up to two rows of garbage: the key's previous row, and the row itself if it is a
         # tombstone. So allow twice as many deletions as searched rows. A round that has searched for only one step, as
         # the first round after a start does, can then finish in that same step.
-        self._delete(current, 2 * rows_max)
+        self._delete(current, 2 * rows_max, is_forced=is_forced)
         if not current.garbage:
             self._end_round(current)
 
@@ -258,7 +262,7 @@ class GarbageCollector:
         # the entries for the rows that the search has passed.
         index.discard_journal_before(current.next_row)
 
-    def _delete(self, current: _Pass, rows_max: int) -> None:
+    def _delete(self, current: _Pass, rows_max: int, *, is_forced: bool) -> None:
         """Delete up to `rows_max` rows of `current.garbage`, starting with the lowest id."""
         rows = self._keyspace.rows
         writes = self._writes
@@ -270,10 +274,6 @@ class GarbageCollector:
         deleted = []
         freed_bytes = 0
         counted_bytes = 0
-        # If the limit on disk writes is already reached here, the step ignores the limit. This lets a command that
-        # scans many compacted tombstones force a step at any time (see `CostBudget._assist_gc`). Other callers do not
-        # start a step while the limit is reached.
-        is_forced = writes.is_at_limit
         for row in candidates:
             if freed_bytes >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
                 heappush(current.garbage, row)

@@ -207,3 +207,14 @@ def test_tombstones_that_the_previous_pass_kept_do_not_hide_new_garbage() -> Non
         store.collect_garbage(rows_max=10)
 
     assert history.garbage_bytes(store.compacted_revision) == garbage_bytes > 0
+
+
+def test_step_respects_the_limit_on_writes_once_its_search_has_paid_what_was_owed() -> None:
+    store = store_with_rewrites(new_store(), keys=100, rewrites=5)
+    writes = store.scattered_writes
+    writes.limit, writes.owed_bytes = 0, 1
+
+    store.collect_garbage(rows_max=200)
+
+    assert writes.owed_bytes < 0
+    assert len(row_ids(store)) == 500

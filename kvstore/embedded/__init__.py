@@ -59,7 +59,6 @@ def open(path: str | os.PathLike[str], *, values: object = None, **settings: Any
         OpenError: If the directory belongs to another user, is locked by `kv-server`, holds unrelated files or cannot
             be written. Also if `path` looks like a network address, if a setting is invalid or conflicts with the
             directory's data, or if the program is a frozen executable, for example one built with PyInstaller.
-        RuntimeError: If uWSGI would fork this process unsafely. The message names the options that uWSGI needs.
     """
     return cast("Client[Any]", _open(path, settings | {"values": values}, is_async=False))
 
@@ -116,7 +115,7 @@ def _open(path: str | os.PathLike[str], settings: dict[str, Any], *, is_async: b
 
         from kvstore.embedded import clients  # noqa: PLC0415
 
-        check_uwsgi_options()
+        check_uwsgi_options(lambda: not node.is_released)
         client_class = clients.EmbeddedAsyncClient if is_async else clients.EmbeddedClient
         client = client_class(node, options)
         node.wait_started()

@@ -128,7 +128,7 @@ class EmbeddedNode:
         # one item, so that it can be taken out with an atomic `pop` and is closed only once. A thread lock would not
         # do, because a finalizer may close the descriptor, and a finalizer cannot safely take a thread lock.
         self._owner_fds: list[int] = []
-        self._is_released = False
+        self.is_released = False
 
         # Holds `node.lock`, the lock that gives the right to start or replace the node. If `open` starts a node, the
         # lock is kept until the node has started.
@@ -232,7 +232,7 @@ class EmbeddedNode:
         deleted or moved.
         """
         _check_peer(sock)
-        if self._is_released or self._is_deleted():
+        if self.is_released or self._is_deleted():
             raise OSError(f"the store in {self._directory} was deleted or moved while it was open")
         self._pid = peer_process_id(sock)
 
@@ -265,7 +265,7 @@ class EmbeddedNode:
 
     def release(self) -> None:
         """Stop using the node, without waiting for anything. Idempotent."""
-        self._is_released = True
+        self.is_released = True
         _nodes.discard(self)
         self._unlock()
 
@@ -403,9 +403,9 @@ class EmbeddedNode:
         self._unlock()
         self._lock_identity = status
         self._owner_fds.append(fd)
-        if self._is_released:  # another thread may have called `release` during this call
+        if self.is_released:  # another thread may have called `release` during this call
             self.release()
-        return not self._is_released
+        return not self.is_released
 
     def _unlock(self) -> None:
         with suppress(IndexError):
@@ -593,7 +593,7 @@ class EmbeddedNode:
                 reaped_child = child
                 delay_s = self._on_exit(child, last_delay_s=delay_s)
                 restart_at = monotonic_clock() + delay_s
-            if self._is_released:
+            if self.is_released:
                 # This object no longer uses the node, but other clients may keep the node running. If this object
                 # started the node, keep polling, so that the node's process is reaped when it exits.
                 if child is None or child == reaped_child:
@@ -621,7 +621,7 @@ class EmbeddedNode:
     def _on_exit(self, child: Process, *, last_delay_s: float) -> float:
         """Reap a node that has exited, and return the seconds to wait before starting another node."""
         code = processes.reap(child)
-        if code != 0 and not self._is_released:
+        if code != 0 and not self.is_released:
             logger.warning("restarting the node of %s: %s", self._directory, _explain_exit(child))
         # A node that exited with an error may fail again, so back off. A node that was killed is restarted at once.
         has_failed = code is not None and code > 0

@@ -124,7 +124,7 @@ class StoreReader:
         self.auth = Auth(self._connection, self._hash, self._keyspace)
         self._stamps = Stamper(self._database, self._hash, self._keyspace, progress.time_ms)
 
-        # Callers get these parts through their read-only types.
+        # The public attributes hold the same objects, but their types expose only the methods that read.
         self.leases: Leases = self._leases
         self.members: Members = self._members
         self.alarms: Alarms = self._alarms

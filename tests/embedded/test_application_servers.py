@@ -17,21 +17,18 @@ pytestmark = [pytest.mark.slow, pytest.mark.e2e]
 
 WEB = """
 import kvclient, kvstore
-try:
-    {start}
-    refusal = None
-except RuntimeError as error:
-    refusal = str(error)
+{start}
 
 def application(environ, start_response):
     try:
-        body = refusal or str(kv.incr("count"))
+        body = str(kv.incr("count"))
     except Exception as error:
         body = repr(error)
     start_response("200 OK", [("Content-Length", str(len(body)))])
     return [body.encode()]
 """
 OPEN = "kv = kvstore.open('data', timeout=20)"
+CALL = "kv = kvclient.Client('127.0.0.1:1', timeout=1); kv.status()"
 UWSGI = ["-c", "import pyuwsgi; pyuwsgi.run()", "--http-socket", "fd://{fd}", "--wsgi-file", "app.py", "--need-app"]
 TASKS = """
 import os, pathlib, signal, celery, kvstore
@@ -78,10 +75,19 @@ def serving(directory, source, arguments):
 
 @pytest.mark.needs(module="pyuwsgi")
 @pytest.mark.parametrize("options", ["--master", "-p 2"])
-@pytest.mark.parametrize("start", [OPEN, "kvclient.Client('127.0.0.1:1').get('key')"], ids=["store", "client"])
+@pytest.mark.parametrize("start", [OPEN, CALL], ids=["store", "client"])
 def test_uwsgi_without_fork_hooks_is_refused(tmp_path, options, start):
-    with serving(tmp_path, WEB.format(start=start), [*UWSGI, *options.split()]) as get:
-        assert "--py-call-uwsgi-fork-hooks" in get()
+    with serving(tmp_path, WEB.format(start=start), [*UWSGI, *options.split()]):
+        block_until(lambda: "GAME OVER" in (tmp_path / "output").read_text())  # how uWSGI reports a failed import
+    assert "--py-call-uwsgi-fork-hooks" in (tmp_path / "output").read_text()
+
+
+@pytest.mark.needs(module="pyuwsgi")
+@pytest.mark.parametrize("start", [OPEN + "; kv.incr('count')", CALL], ids=["store", "client"])
+def test_uwsgi_needs_no_options_if_the_import_closes_its_client(tmp_path, start):
+    source = WEB.format(start=f"{start}; import this; kv.close()")  # a nested import must not count as the end
+    with serving(tmp_path, source, [*UWSGI, "--master", "-p", "2"]) as get:
+        assert get().startswith("ClientClosed")
 
 
 @pytest.mark.needs(module="pyuwsgi")

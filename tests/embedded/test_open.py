@@ -382,7 +382,7 @@ def test_deleted_store_acknowledges_nothing_and_is_not_opened_again(data, how):
         node.resume()
         with pytest.raises(KvError):
             old.put("key", "lost", timeout=0.5)
-        block_until(lambda: old._node._is_released)
+        block_until(lambda: old._node.is_released)
         with kvstore.open(data, timeout=WAIT_S) as new:
             with pytest.raises(KvError):
                 old.put("key", "astray", timeout=0.5)

@@ -105,7 +105,6 @@ class ClientContext:
             the connection.
         check_process: A hook that is called before the client starts to work in a process or on an event loop. If the
             hook raises an exception, the call fails at once with that exception.
-        is_in_with_block: Whether a `with` block will close the blocking client, and so end its background thread.
         on_lock_wait: A hook that is called once while a caller waits for a lock. It receives a line of text that says
             who holds the lock.
         lock_wait_quiet_s: How long a caller must have waited for a lock before `on_lock_wait` is called.
@@ -150,7 +149,6 @@ class ClientContext:
         self.slash_hints: set[tuple[str, bytes]] = set()
         self.check_connection: Callable[[socket.socket], None] | None = None
         self.check_process: Callable[[], None] = lambda: None
-        self.is_in_with_block = False
         self.on_lock_wait: Callable[[str], None] | None = None
         self.lock_wait_quiet_s = 0.0
         self.first_contact_s = DEFAULT_TIMEOUT_S

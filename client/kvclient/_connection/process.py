@@ -10,6 +10,7 @@ application's asyncio code would mistake the client's event loop for its own run
 
 import asyncio
 import importlib
+import inspect
 import os
 import signal
 import socket
@@ -17,11 +18,18 @@ import sys
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
+from types import FrameType
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 T = TypeVar("T")
 
 _PAUSE_TIMEOUT_S: Final = 1.0  # after this time, a fork goes ahead even if a background thread is stuck
+_UWSGI_ADVICE: Final = (
+    "an open kvstore client or store has a background thread, which can make the workers hang when uWSGI forks them; "
+    "start uWSGI with --enable-threads and either --py-call-uwsgi-fork-hooks or --lazy-apps, or close the client "
+    "before the application's import ends"
+)
+_threads_before_fork: list[Callable[[], bool]] = []  # the arguments of `check_uwsgi_options`
 
 
 def unpatched_by_gevent(module: str, name: str) -> Any:
@@ -86,23 +94,55 @@ def signals_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
-def check_uwsgi_options() -> None:
-    """Raise `RuntimeError` if uWSGI will fork this process without running Python's fork hooks.
+def check_uwsgi_options(keeps_thread: Callable[[], bool]) -> None:
+    """Make the application's import fail if uWSGI would then fork a background thread without Python's fork hooks.
 
-    If a background thread holds the GIL or waits for it during such a fork, the new worker hangs forever.
+    If a background thread holds the GIL or waits for it during such a fork, the new worker hangs forever. A client that
+    is closed again before the import ends is harmless, so the decision waits until the end of the import.
+
+    Args:
+        keeps_thread: Returns whether the caller's background thread is still needed.
+
+    Raises:
+        RuntimeError: Normally from the import, and not from this call. It is raised here if this thread is not
+            importing a module, or if a profiler is running.
     """
+    if not _is_before_unsafe_fork():
+        return
+    _threads_before_fork.append(keeps_thread)
+    if sys.getprofile() not in (None, _check_at_end_of_import) or not _is_importing(inspect.currentframe()):
+        raise RuntimeError(_UWSGI_ADVICE)
+    # uWSGI calls no Python code between the import and the fork, so only a profile function can see the import end.
+    sys.setprofile(_check_at_end_of_import)
+
+
+def _is_before_unsafe_fork() -> bool:
+    """Return whether this process is a uWSGI master that will fork its workers without Python's fork hooks."""
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() != 0:
-        return
+        return False
     will_fork = uwsgi.masterpid() == os.getpid() if uwsgi.masterpid() else uwsgi.numproc > 1
     hooks = uwsgi.opt.get("py-call-uwsgi-fork-hooks", False)
     if isinstance(hooks, bytes):  # the value comes from a file or the environment
         hooks = hooks.lower() not in (b"false", b"off", b"no", b"0")
-    if will_fork and not (hooks and uwsgi.has_threads):
-        raise RuntimeError(
-            "kvstore needs a background thread, which can make the workers hang when uWSGI forks them; "
-            "start uWSGI with --enable-threads and either --py-call-uwsgi-fork-hooks or --lazy-apps"
-        )
+    return bool(will_fork and not (hooks and uwsgi.has_threads))
+
+
+def _is_importing(frame: FrameType | None) -> bool:
+    """Return whether `frame` or one of its callers is the top-level code of an imported module."""
+    while frame is not None:
+        if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") != "__main__":
+            return True
+        frame = frame.f_back
+    return False
+
+
+def _check_at_end_of_import(frame: FrameType, event: str, _argument: object) -> None:
+    """Raise `RuntimeError` if the outermost import ends while a background thread is still needed."""
+    if event == "return" and frame.f_code.co_name == "<module>" and not _is_importing(frame.f_back):
+        sys.setprofile(None)
+        if any(keeps_thread() for keeps_thread in _threads_before_fork):
+            raise RuntimeError(_UWSGI_ADVICE)
 
 
 async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:

@@ -270,7 +270,6 @@ class Client(Blocking[AsyncClient[V]]):
         return describe_client(self, self.endpoints, self.prefix)
 
     def __enter__(self) -> Self:
-        self._inner._context.is_in_with_block = True
         return self
 
     def __exit__(self, *exc_info: object) -> None:

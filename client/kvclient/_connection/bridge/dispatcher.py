@@ -234,8 +234,7 @@ class Bridge:
             raise ClientClosed
         if self._loop is None:
             self._connections.context.check_process()
-            if not self._connections.context.is_in_with_block:
-                process.check_uwsgi_options()
+            process.check_uwsgi_options(lambda: not self._is_closed)
             selector = _ForkSafeSelector(self._fork_lock, before_wait=self._chain.start)
             loop = NotifiableLoop(selector, on_notified=self._inbox.drain)
             process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))

@@ -56,8 +56,9 @@ class _Directory:
 def resolve_directory(path: Path, *, exclusive: bool = False, created: list[Path] | None = None) -> Path:
     """Return the absolute path of a directory, without symbolic links. The directory need not exist.
 
-    By default, group permissions are ignored, and the path may lead through another user's directory unless everyone
-    can write to that directory's parent. This lets root work in the directory of a service account.
+    By default, group permissions are ignored, and the owner of each directory along the path is trusted too. This lets
+    root work in the directory of a service account. The exception is a directory whose parent everyone can write to,
+    such as `/tmp/data`. Any user could have created that directory, so owning it does not make a user trusted.
 
     Args:
         exclusive: Apply two stricter rules. Refuse a path that leads through another user's directory, such as that

@@ -240,9 +240,8 @@ class Quota:
         auth = self._store.auth
         index = self._store.key_index
         entries: Iterable[Entry] = (entry for pending in unapplied for entry in pending.entries)
-        # Leave out the denied entries only if no unapplied batch may change permissions. A follower can apply a new
-        # permission, and accept a write that needs it, before the leader has applied the permission. The leader would
-        # wrongly expect that write to be denied.
+        # If an unapplied batch may change permissions, count every entry. That batch may grant a permission that a
+        # later entry needs, so an entry that the current permissions deny could still succeed.
         if auth.is_enabled and not any(map(_may_change_permissions, unapplied)):
             entries = _without_denied(entries, auth)
         return sum(added_bytes(entry, index) for entry in entries)

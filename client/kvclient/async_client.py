@@ -592,7 +592,8 @@ class AsyncClient(Generic[V]):
         A key is not written if it has a lease, or if it already has the given value.
 
         If you pass neither `prune` nor `unchanged_since`, the call overwrites a value that another client writes at the
-        same time, as `put` would. Concurrent calls of `put_many` take effect as if one ran after the other.
+        same time, as `put` would. Concurrent calls of `put_many` take effect as if one ran after the other, unless they
+        use `atomic=False`.
 
         For `dry_run`, `unchanged_since`, `atomic`, `timeout` and the other errors, see `rollback`.
 
@@ -889,7 +890,7 @@ class AsyncClient(Generic[V]):
                 permission.
             unchanged_since: To apply a plan that you have reviewed, pass the `base_revision` of the plan that the dry
                 run returned. The call writes either exactly that plan or nothing. With `atomic=False`, it leaves out
-                the writes that another client has made already.
+                the writes that another client has made already, and can fail partway with `PartlyApplied`.
             atomic: If False, the call may split its writes into several transactions. Each transaction checks only its
                 own keys for concurrent changes. The writes are split if they do not fit in one transaction, which
                 on a default server holds 1.5 MiB (more than 10,000 small keys). They are also split if the single

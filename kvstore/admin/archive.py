@@ -282,7 +282,8 @@ class Planner:
         """
         if not self.spans:
             raise AdminError(
-                f"{self._url} has no usable *.base file; is it an archive, and has the archiver saved a base yet?"
+                f"{self._url} has no usable full backup (*.base file); check that it is an archive, and that "
+                "`kv-admin archive` has finished its first full backup"
             )
         return "; ".join(f"from {span.files[0].moment} to {span.files[-1].moment}" for span in self.spans)
 
@@ -619,8 +620,9 @@ class Archive:
                         self._warn(
                             f"access control changed after the write of revision {revision}, first at "
                             f"{format_time(batch_time_ms(encoded))} ({change}). The restored store lacks these "
-                            "changes. Repeat them in the restored store or, if they were made before the next write, "
-                            "restore again with a time instead of a revision as --to"
+                            "changes, so repeat them there. If they were made before the write of revision "
+                            f"{revision + 1}, you can instead restore again, with --to set to a time between the last "
+                            "of these changes and that write"
                         )
                         return
             if files_end < needed_end:

@@ -126,7 +126,10 @@ def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, LogMetadata | Ad
             except OSError as error:
                 if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                     raise
-                problem = "not enough disk space for a copy of the acceptor log; free some space there, or set TMPDIR"
+                problem = (
+                    "not enough disk space in the temporary directory for a copy of the acceptor log; free some "
+                    "space, or set TMPDIR to another directory"
+                )
                 raise OSError(error.errno, problem, tempfile.gettempdir()) from error
             if isinstance(meta_or_error, LogMetadata) or not _is_running(data_dir):
                 break

@@ -244,7 +244,7 @@ def _find_copies(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
     samples = [sample for node in nodes for sample in node.samples if sample.name == "kvstore_peer_unconfirmed"]
     for peer, address, origin in sorted({itemgetter("peer", "address", "origin")(each.labels) for each in samples}):
         yield Finding(
-            f"a process at {origin} calls as node {peer}, but does not answer at that node's address, {address}",
+            f"a process at {origin} claims to be node {peer}, but does not answer at that node's address, {address}",
             f"if the process is a clone of node {peer}, stop it; if node {peer} has moved, see "
             "docs/guides/membership.md#move-a-node; otherwise let the other nodes reach its peer port",
         )
@@ -330,7 +330,10 @@ def _list_by_node(values: Mapping[int, str]) -> str:
 
 def _diagnose_node(node: NodeReport) -> Iterator[Finding]:
     if node.error:
-        remedy = "unless the error says what to do, check that the node runs, its address, and the TLS and user options"
+        remedy = (
+            "unless the error says what to do, check that the node runs, that its address is correct, and that you "
+            "passed the right TLS and user options"
+        )
         yield Finding(node.error, remedy)
         return
     if not node.leader:

@@ -58,7 +58,12 @@ def refuse_folder_of_backups(directory: Path) -> None:
 
     hints = []
     if newest:
-        which = "the newest is" if len(newest) == 1 else "they are from different histories, and the newest of each are"
+        which = (
+            "the newest is"
+            if len(newest) == 1
+            else "the backups are from different clusters, or from diverged copies of one cluster. To choose, compare "
+            "the cluster and revision that `kv-admin check FILE` prints for the newest backup of each:"
+        )
         hints.append(f"{which} {', '.join(map(str, newest))}")
     if hints or problems:
         raise AdminError(

@@ -461,8 +461,8 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
     "--keep-hours",
     type=click.FloatRange(min=0),
     callback=_refuse_nan,
-    help="How many hours back a restore must be possible. The value is stored in the archive.  [default: the stored "
-    "value, or 48 for a new archive]",
+    help="Retention period in hours. With 48, the archive keeps the files needed to restore any point in the last two "
+    "days. The value is stored in the archive.  [default: the stored value, or 48 for a new archive]",
 )
 @click.option("--base-hours", type=click.FloatRange(min=0.001), default=6, help="Time between two full backups.")
 @click.option(
@@ -536,7 +536,9 @@ def archive(
 @click.argument("url")
 @click.option("--verify", is_flag=True, help="Also replay the archive in a temporary directory, checking every file.")
 def spans(*, url: str, verify: bool) -> None:
-    """List the times that the archive at URL can restore.
+    """List the time ranges that an archive covers.
+
+    URL is the archive. `kv-admin restore URL --to MOMENT` can restore any point in time within these ranges.
 
     The exit status is 1 if a file of the archive is missing. With --verify, it is also 1 if a file is damaged, or if
     this release cannot replay it.
@@ -650,9 +652,9 @@ def restore_command(
     Run this once per node with the same SOURCE and options, then start the nodes with --peers. They form a new cluster.
     If a restore fails or is interrupted, run it again. No node starts on DIR until the restore has succeeded.
 
-    By default, the new cluster jumps to a higher revision, which is derived from the time of its first start, and all
-    earlier history is marked as compacted. The compaction makes watchers read their keys again. The jump ensures that
-    revisions that clients use as fencing tokens keep rising, even if the same backup is restored twice.
+    By default, the new cluster jumps to a higher revision, which is derived from the time at which the new cluster
+    first starts. Clients use revisions as fencing tokens, and the jump keeps these tokens rising, even if the same
+    backup is restored twice. All earlier history is marked as compacted, which makes watchers read their keys again.
     """
     if skip_existing and any((data_dir / name).exists() for name in ("state.db", "acceptor.db")):
         click.echo(f"{data_dir} already has a database; nothing was restored")
@@ -692,7 +694,7 @@ def restore_command(
         click.echo(f"bumped the revision to {summary.revision + bump_revision} and marked history compacted")
     else:
         click.echo(
-            "warning: the revision was not bumped. Unless nothing was written after the backup, etcd clients can "
+            "warning: the revision was not bumped. If anything was written after the backup, etcd clients can "
             "miss watch events and fencing tokens can decrease",
             err=True,
         )
@@ -717,13 +719,13 @@ def _reading(backup: Path, progress: object_store.Progress) -> Callable[[int], N
 
 @cli.command(epilog="\b\nExample:\n  kv-admin rebuild kv-data/2")
 @_directory
-@click.option("--log", is_flag=True, help="Also set aside the acceptor log, and start an empty one.")
+@click.option("--log", is_flag=True, help="Also replace the acceptor log with an empty log.")
 def rebuild(*, directory: Path, log: bool) -> None:
-    """Set aside a stopped node's state database in DIR.
+    """Make a stopped node rebuild its state database.
 
-    At its next start, the node rebuilds the database from its acceptor log or from a peer's snapshot. The old database
-    is kept as state.db.damaged until you delete it. For a node without peers, the command is refused unless the
-    acceptor log still has every write.
+    The command renames the state database in DIR to state.db.damaged, which stays until you delete it. At its next
+    start, the node rebuilds the database from its acceptor log or from a peer's snapshot. For a node without peers, the
+    command is refused unless the acceptor log still has every write.
 
     Use --log if DIR was restored from an old copy, or if its history has diverged. The node then joins again under the
     same id, which needs a quorum of the other nodes. Never reset the logs of two nodes at once.

@@ -242,8 +242,8 @@ class _InitialCluster:
             state = "was restored from a backup" if is_restored else "has no data"
             flag = "--listen-peer-urls" if has_default_address else "--initial-advertise-peer-urls"
             raise ConfigError(
-                f"{directory} {state}, and a member with {flag} may belong to a cluster of several members; pass "
-                "--initial-cluster with the NAME=URL of all members, even if there is only one"
+                f"{directory} {state}, and {flag} suggests that this node belongs to a cluster of several members; "
+                "pass --initial-cluster with the NAME=URL of all members, even if there is only one"
             )
         return 1 + list(self._members).index(self._name)
 
@@ -407,8 +407,8 @@ _list_option = partial(click.option, cls=ListOption)
 def command(context: click.Context, /, **settings: Any) -> None:
     """Run a kvstore node with etcd's command-line flags.
 
-    A flag of etcd that is not listed here is ignored, with a warning in the log, if ignoring it is harmless. Otherwise
-    the node refuses to start.
+    etcd has more flags than are listed here. If such a flag is safe to ignore, the node ignores it and logs a warning.
+    If the flag is not safe to ignore, the node refuses to start.
     """
     if settings["version"]:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")

@@ -46,7 +46,7 @@ IGNORED: Final = _reason_by_flag(
         "there is no v2 API": """
             enable-v2 enable-v2v3 proxy-dial-timeout proxy-failure-wait proxy-read-timeout proxy-refresh-interval
             proxy-write-timeout v2-deprecation""",
-        "leases always keep their remaining TTL through elections and restarts": """
+        "leases keep their remaining TTL through elections and restarts, unless the leader renews them in memory": """
             enable-lease-checkpoint enable-lease-checkpoint-persist""",
         "the JSON gateway needs no certificate of its own": "client-cert-file client-key-file",
         "certificates are matched with peer URLs, not source addresses": "peer-skip-client-san-verification",

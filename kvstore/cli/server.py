@@ -107,8 +107,9 @@ Examples:
 Every flag has an environment variable: --data-dir is KV_DATA_DIR. Flags override the environment, which overrides the
 configuration file. Repeating a flag that takes a list extends the list.
 
-An empty value is refused for the TLS flags, --data-dir, --config, --audit-log and --auto-compaction-retention. Any
-other empty setting causes a warning or an error. An unknown KV_ variable causes a warning.
+The node ignores an empty setting or an unknown KV_ variable, and logs a warning. An empty value is an error, however,
+for the TLS settings, --data-dir, --config, --audit-log and --auto-compaction-retention. Some other flags, such as --id
+and --join, also refuse an empty value on the command line.
 
 The exit status is 0 after SIGTERM, SIGINT or removal from the cluster, and 1 after a fatal error. It is 2 if the node
 cannot start because of its settings, its data directory or an earlier removal from the cluster."""

@@ -50,7 +50,8 @@ def open(path: str | os.PathLike[str], *, values: object = None, **settings: Any
         path: A data directory, as for `kv-server --data-dir`. With `auto_join` or `replace`, it must be absolute.
         values: The format of values, as for `Client`.
         **settings: The flags of `kv-server`, with underscores: `id=1, peers={1: "db1:2380", 2: "db2:2380"}`. They are
-            saved in the directory, and still apply when a later call omits them. Pass None to restore a setting's
+            saved in the directory, and still apply when a later call omits them. However, passing `peers` or `join`
+            discards the saved `peers`, `join`, `auto_join`, `replace` and `learner`. Pass None to restore a setting's
             default. If the node is already running with different settings or an earlier release, it is stopped and
             started anew. The keywords `timeout`, `exactly_once`, `user` and `password` configure the client instead of
             the node.

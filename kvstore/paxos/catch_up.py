@@ -15,7 +15,8 @@ from kvstore.paxos.types import AcceptorId, PaxosConfig, Slot
 class CatchUpScheduler:
     """Chooses when and from which peer to fetch missing slots, one request at a time.
 
-    A request is repeated only if it times out. It does not time out while parts of its response are still arriving.
+    An unanswered request is repeated only if it times out. It does not time out while parts of its response are still
+    arriving.
 
     Requests start at `learned_end`, the first slot whose chosen value this node does not know. That is usually the
     node's `decided_end`. It is higher while a chosen value is known but cannot be decided yet, because the value is

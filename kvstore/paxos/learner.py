@@ -136,7 +136,8 @@ class Learner:
         The leader reports only that the slots are decided, and not their values, so this node takes each value from its
         own vote. A vote in `ballot` or higher is certain to hold the chosen value ("Paxos Made Simple", §2.2, P2b). A
         vote in a lower ballot may be for a value that was never chosen. This method therefore stops at the first slot
-        in which this node has no vote, or only a vote in a lower ballot. Catch-up later fetches that slot from a peer.
+        in which this node has no vote, or only a vote in a lower ballot, unless it has already learned that slot's
+        value. Catch-up later fetches that slot from a peer.
         """
         slot = self.decided_end
         while slot < end:

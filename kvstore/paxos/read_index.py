@@ -29,7 +29,7 @@ class WaitingRead:
     heartbeat_number: int  # the number of the first heartbeat whose replies can confirm the read
     index: Slot  # the read must see all slots below this one
     # A node that counts towards the read's quorum without answering a heartbeat. This is the follower that asked for
-    # the read index, or else the leader itself.
+    # the read index, if it had promised no higher ballot. Otherwise it is the leader itself.
     voucher: AcceptorId
 
 
@@ -109,7 +109,7 @@ class PendingReads:
         """Return the number of the latest heartbeat that a quorum has answered.
 
         The leader and `voucher` count as having answered every heartbeat, because both are already known to have
-        promised no higher ballot. `voucher` is the follower that asked for the read index, or else the leader itself.
+        promised no higher ballot. `voucher` is the follower that vouched in its request, or else the leader itself.
         """
         leader = self._phase_one.ballot.acceptor_id
         return self._configurations.highest_reached_by_quorum(decided_end, {**acked, leader: inf, voucher: inf})

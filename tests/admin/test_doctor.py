@@ -168,7 +168,7 @@ def test_wrong_address_is_not_taken_for_quorum_loss():
     result = runner.invoke(cli, ["doctor", "--timeout=0.1"], catch_exceptions=False)
     assert "127.0.0.1:2" in result.output
     assert result.exit_code == 1
-    assert "check that the node runs, its address" in result.output
+    assert "check that the node runs, that its address" in result.output
     assert "quorum" not in result.output
 
 

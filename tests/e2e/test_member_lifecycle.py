@@ -280,7 +280,7 @@ def test_copy_is_reported_and_becomes_a_separate_cluster(nodes: Nodes) -> None:
     def doctor() -> str:
         return CliRunner().invoke(admin.cli, ["doctor", f"{one.client_address},{two.client_address}"]).output
 
-    finding = f"calls as node 2, but does not answer at that node's address, {two.peer_address}"
+    finding = f"claims to be node 2, but does not answer at that node's address, {two.peer_address}"
     block_until(lambda: finding in doctor())
     copy.wait_for_output("kv-admin force-new-cluster")
     copy.kill()

@@ -527,8 +527,11 @@ class ConnectionPool:
     def _on_outdated_password(self, refusal: Failure, sent_at: float) -> Failure:
         """Note that the servers now refuse a password that came from a file. Return the failure to report to calls."""
         credentials = self.context.credentials
-        advice = f"write the current password of the user {credentials.user} to {credentials.password_file}"
-        failure = replace(refusal, message=f"{refusal.message}; unless the user was deleted, {advice}")
+        advice = (
+            f"either the user {credentials.user} was deleted or, more likely, the password was changed; "
+            f"write the current password to {credentials.password_file}"
+        )
+        failure = replace(refusal, message=f"{refusal.message}; {advice}")
 
         # The password may become valid again, for example if a script deletes the user and adds it again. So the client
         # keeps sending the password. But all of the user's clients do the same, and each attempt is expensive for the

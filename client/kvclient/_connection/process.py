@@ -25,9 +25,9 @@ T = TypeVar("T")
 
 _PAUSE_TIMEOUT_S: Final = 1.0  # after this time, a fork goes ahead even if a background thread is stuck
 _UWSGI_ADVICE: Final = (
-    "an open kvstore client or store has a background thread, which can make the workers hang when uWSGI forks them; "
-    "start uWSGI with --enable-threads and either --py-call-uwsgi-fork-hooks or --lazy-apps, or close the client "
-    "before the application's import ends"
+    "an open kvstore client or store has a background thread, which can make the workers hang when uWSGI forks them. "
+    "Start uWSGI with '--enable-threads --py-call-uwsgi-fork-hooks' or with '--enable-threads --lazy-apps'. "
+    "Alternatively, close the client before uWSGI has finished importing the application"
 )
 _threads_before_fork: list[Callable[[], bool]] = []  # the arguments of `check_uwsgi_options`
 

@@ -157,7 +157,7 @@ class Change(Event[V]):
 
     Attributes:
         time: When the leader proposed the change, in UTC. None if the time is unknown, which it always is on etcd.
-        author: The user who made the change, or a cause such as `(lease expiry)`. Empty without authentication.
+        author: The user who made the change (empty without authentication), or a cause such as `(lease expiry)`.
     """
 
     time: datetime | None = None

@@ -1,8 +1,8 @@
 """`AsyncLease`, a lease that is renewed until it is released, and the base class it shares with locks and groups.
 
 A *holder* is the object that the application acquires and releases. Each acquisition has its own `KeepAlive`, which
-renews the lease. Several threads or tasks may be inside `with` blocks of one holder: they share the acquisition, and
-the last to leave releases it.
+renews the lease. Several threads or tasks may use one holder. If they are inside `with` blocks of a lease or a group
+member, they share the acquisition, and the last to leave releases it. With a lock, they take turns instead.
 """
 
 import asyncio

@@ -231,8 +231,9 @@ class Planner:
 
     The transaction has *guards*: comparisons that reject it if the data has changed since the planner read it. If a
     guard fails, the planner reads the keys again and makes a new plan. Unless `overwrites` is set, it retries only if
-    the new plan has the same writes as the first plan. If another client has made the same change meanwhile, the
-    planner succeeds without writing.
+    the new plan has the same writes as the first plan. With `atomic=False`, the new plan may lack writes that another
+    client has made already. If another client has made the whole change meanwhile, the planner succeeds without
+    writing.
 
     Args:
         compare: Given a revision, yields each key with its stored entry as `old` and its wanted entry as `new`.

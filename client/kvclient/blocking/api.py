@@ -422,8 +422,8 @@ class Maintenance(Blocking[AsyncMaintenance]):
     def callers(self, *, timeout: Duration | None = None) -> tuple[EndpointCallers, ...]:
         """List how much time and memory each caller uses on each endpoint.
 
-        A caller is a user, or a host while authentication is off. This call needs the root role, and is not available
-        on etcd.
+        A caller is a user, a host while authentication is off, or all clients on one port that have not logged in. This
+        call needs the root role, and is not available on etcd.
 
         Returns:
             One entry per endpoint. A failure sets that entry's `error` instead of raising.

@@ -106,8 +106,8 @@ class Leadership(Lock, Generic[V]):
     def proclaim(self, value: V | str) -> None:
         """Show observers a new value, without a new election.
 
-        If several calls overlap, they are merged: only the newest value is written, and the calls share the outcome of
-        that write. A call that overlaps an earlier call can take up to twice the client's timeout.
+        Calls that are waiting for an earlier call are merged: only the newest value is written, and they all return
+        once that write succeeds. A call that overlaps an earlier call can take up to twice the client's timeout.
 
         Raises:
             LeaseLost: If this client is no longer the leader.

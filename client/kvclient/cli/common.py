@@ -320,8 +320,11 @@ def refuse_other_user(ctx: click.Context, _parameter: click.Parameter, command: 
         return command
     credentials: CredentialOptions = ctx.obj.credentials
     if credentials.context_name and credentials.on_command_line & {"user", "cert"}:
-        problem = f"COMMAND would inherit the context {credentials.context_name}, but not this --user or --cert"
-        raise click.UsageError(f"{problem}; add a context for that user, and run the command with that context")
+        problem = (
+            "COMMAND does not inherit --user or --cert, so it would act as the user of the context "
+            f"{credentials.context_name}"
+        )
+        raise click.UsageError(f"{problem}; add a context for the user that you want, and select it with --context")
     return command
 
 

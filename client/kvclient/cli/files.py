@@ -216,7 +216,7 @@ def _resolve_unplanted(path: str | Path) -> tuple[Path, os.stat_result | None]:
             if not stat.S_ISDIR(status.st_mode) or not names:
                 reason = (
                     f"{entry} belongs to another user or is a hard link, so it may have been planted in a shared "
-                    "directory to read the export; choose another name, or export as that user"
+                    "directory to read the export; choose another name or, if another user owns it, export as that user"
                 )
                 raise PermissionError(errno.EPERM, reason)
             planted_directories.append(entry)

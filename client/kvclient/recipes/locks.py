@@ -10,10 +10,10 @@ ahead of its own key, so a release wakes one waiter. An election is a lock whose
 Unrelated keys can lie under NAME/ too, such as the keys of the lock NAME/part. etcd's clients treat such keys as part
 of the queue and wait for them, but this client skips them.
 
-A contender stores a *description* of itself, such as its host and process id, as the value of its key. Two kinds of
-contender need that value for another purpose: the *reader* of a read-write lock, and the *permit* of a semaphore. Their
-keys hold the constant `READER` or `PERMIT`, by which other clients recognize them. They store the description in a
-second key on the same lease: `<key>/reader/<lease id>` or `<key>/one-of-<limit>/<lease id>`.
+Except in an election, a contender stores a *description* of itself, such as its host and process id, as the value of
+its key. Two kinds of contender need that value for another purpose: the *reader* of a read-write lock, and the *permit*
+of a semaphore. Their keys hold the constant `READER` or `PERMIT`, by which other clients recognize them. They store the
+description in a second key on the same lease: `<key>/reader/<lease id>` or `<key>/one-of-<limit>/<lease id>`.
 
 These second keys end in the lease id, like the first keys. `decode_value` recognizes a lock's keys by that ending, and
 does not raise an error for their values, which need not be in the client's format. The web console's `leases.js` also
@@ -785,8 +785,8 @@ class AsyncLeadership(AsyncLock, Generic[V]):
     async def proclaim(self, value: V | str) -> None:
         """Show observers a new value, without a new election.
 
-        If several calls overlap, they are merged: only the newest value is written, and the calls share the outcome of
-        that write. A call that overlaps an earlier call can take up to twice the client's timeout.
+        Calls that are waiting for an earlier call are merged: only the newest value is written, and they all return
+        once that write succeeds. A call that overlaps an earlier call can take up to twice the client's timeout.
 
         Raises:
             LeaseLost: If this client is no longer the leader.

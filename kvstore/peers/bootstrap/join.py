@@ -390,8 +390,8 @@ def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, addres
     new_address = "HOST:PORT" if request.join.address == address else request.join.address
     return Refusal(
         RefusalReason.IN_PROGRESS,
-        f"this node does not answer at {address}, the address of node {node_id}. If node {node_id} has moved to this "
-        f"machine, run 'kv-client member update {node_id} {new_address}'. {copy_advice}",
+        f"the cluster cannot reach this node at {address}, the address of node {node_id} in the member list. If node "
+        f"{node_id} has moved to this machine, run 'kv-client member update {node_id} {new_address}'. {copy_advice}",
     )
 
 

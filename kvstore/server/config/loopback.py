@@ -42,8 +42,8 @@ def advise_on_listed_loopback(config: ServerConfig, listed: Sequence[str]) -> st
         return ""
     port = listed[0].rpartition(":")[2]
     return (
-        f"the cluster lists its peer port as {listed[0]}, a loopback address that other hosts cannot reach: "
-        f"restart the node that --join names with --listen-peer 0.0.0.0:{port}"
+        f"a member of the cluster has the peer address {listed[0]}, a loopback address that other hosts cannot reach: "
+        f"on the host given in --join, restart that member with --listen-peer 0.0.0.0:{port}"
     )
 
 

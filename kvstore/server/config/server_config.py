@@ -120,18 +120,19 @@ class ServerConfig:
     )
     peers: dict[NodeId, Address] = setting(  # holds only this node if --peers is omitted
         None,
-        "Addresses at which the initial members of a new cluster reach each other. Give every node the same list. If "
-        "you leave out the ids, the entries are numbered from 1, but a list of one node must have its id. The list "
-        "may omit this node if --listen-peer gives its address. After the first start, the node uses the stored "
-        "addresses of the other members. It still needs this flag, or --listen-peer, for its own ports.  [default: "
-        "1=127.0.0.1:2380, unless another flag gives this node a peer address]",
+        "Addresses at which the initial members of a new cluster reach each other. Give every node the same list. "
+        "Entries without ids are numbered from 1. For a one-node cluster, the id is required, as in 1=db1:2380. The "
+        "list may omit this node if --listen-peer gives its address. After the first start, the node uses the stored "
+        "addresses of the other members. The node always takes its own ports from its flags, so keep passing --peers "
+        "or --listen-peer.  [default: 1=127.0.0.1:2380, unless another flag gives this node a peer address]",
         metavar="[ID=]HOST:PORT,...",
     )
     join: tuple[Address, ...] = setting(
         None,
         "Client endpoints of a running cluster to join. The node fetches a snapshot, and votes once it has caught "
-        "up. You can restart the node with the same command. If the cluster has authentication but no TLS, also pass "
-        "--peer-addresses with the id and peer address of a running member.",
+        "up. You can restart the node with the same command. If the cluster has authentication but no TLS, the node "
+        "is not allowed to read the member list from these endpoints. In that case, also pass --peer-addresses with "
+        "the id and peer address of a running member.",
         metavar="HOST:PORT,...",
     )
     learner: bool = setting(False, "Join as a read replica, which does not vote until it is promoted.")
@@ -144,16 +145,17 @@ class ServerConfig:
         False,
         "Choose automatically between founding and joining a cluster, for orchestrators such as Kubernetes. If no "
         "node in --peers has data, the nodes form a new cluster. Otherwise a node without data joins the existing "
-        "cluster, or replaces the failed member with its --id. To replace a member, the node must have that member's "
-        "peer address; if it has another, run 'kv-client member update'. Keep --peers complete: an outdated list can "
-        "create a second cluster. A node that is removed or replaced idles instead of exiting, and joins again at its "
-        "next start. Needs an absolute --data-dir.",
+        "cluster. If a failed member has the same --id, the node replaces that member. A replacement must run at the "
+        "member's peer address, which you can change with 'kv-client member update'. Keep --peers complete: an "
+        "outdated list can create a second cluster. A node that is removed or replaced idles instead of exiting. At "
+        "its next start it joins again, even if you removed it on purpose. Needs an absolute --data-dir.",
     )
     listen_client: Address = setting(
         None,
-        "Addresses to listen on for clients: HOST:PORT, or unix://PATH for a socket that only this user can open. If "
-        "--peers has consecutive ports on one host, the default port is 2379 for node 1, 2389 for node 2 and so on. "
-        "Without --id, the default host is 127.0.0.1.  [default: this node's peer address, with the port minus 1]",
+        "Addresses to listen on for clients: HOST:PORT, or unix://PATH for a socket that only this user can open. The "
+        "default is this node's peer address with the port minus 1, so db1:2380 gives db1:2379. If two nodes on one "
+        "host have consecutive peer ports, such as 5001 and 5002, the default port is instead 2379 for node 1, 2389 "
+        "for node 2 and so on. Without --id, the default host is 127.0.0.1.",
         metavar="ADDRESS,...",
     )
     listen_peer: Address | None = setting(
@@ -171,8 +173,8 @@ class ServerConfig:
     )
     peer_addresses: dict[NodeId, Address] = setting(
         None,
-        "New peer addresses of members that have moved. They override the member list, and are needed only until "
-        "that list has been updated. An entry for this node acts as --advertise-peer.",
+        "Peer addresses that override the member list. Use this flag for members that have moved, until the list has "
+        "been updated, or if --join cannot read the list. An entry for this node acts as --advertise-peer.",
         metavar="ID=HOST:PORT,...",
     )
     advertise_client: str = setting(
@@ -191,8 +193,8 @@ class ServerConfig:
     data_dir: Path = setting(None, "Data directory, created with mode 0700.  [default: kv-data/ID]", metavar="DIR")
     require_init: bool = setting(
         False,
-        "Do not take an empty data directory for a new disk, because its volume may not be mounted yet. The node waits "
-        "until the directory has data, or until you create a file named init in it. The node deletes that file once "
+        "Make the node wait if its data directory is empty, in case the volume is not mounted yet. The node starts "
+        "when the directory has data, or when you create a file named init in it. The node deletes that file once "
         "it is a member. The directory itself must exist. With --auto-join, the node needs the file only to form a "
         "new cluster, and not to join a running cluster.",
     )
@@ -225,8 +227,8 @@ class ServerConfig:
     )
     auto_compaction: HistoryRetention = setting(
         None,
-        f"{RETENTION_HELP} Without this flag, older history is kept too as long as all history fits in "
-        f"{_QUIET_HISTORY_MIB} MiB, and less is kept when a quota runs out.  [default: "
+        f"{RETENTION_HELP} Without this flag, the node keeps the default amount or the last {_QUIET_HISTORY_MIB} MiB "
+        "of history, whichever is more, but compacts early if a quota is about to run out.  [default: "
         f"{_DEFAULT_RETENTION_BY_MODE['periodic']}, or {_DEFAULT_RETENTION_BY_MODE['revision']} revisions]",
         name="auto_compaction_retention",
         metavar="DURATION|N",
@@ -248,9 +250,9 @@ class ServerConfig:
     )
     disk_free_min_bytes: int = setting(
         64,
-        "Minimum free disk space in MiB. With less, the node hands over its leadership and reports that it is not "
-        "ready, if the other nodes can do without it. The NOSPACE alarm is raised while no majority of the voters "
-        "has this much.",
+        "Minimum free disk space in MiB. A leader with less space hands the leadership to a healthier voter, if "
+        "there is one. A follower with less space reports that it is not ready, if a majority of the voters is "
+        "healthy. The NOSPACE alarm is raised while the voters with enough space are not a majority.",
         name="disk_free_min_mib",
         parse=lambda mib, **_: max(0, mib) << 20,
     )

@@ -120,10 +120,10 @@ def membership_error(
 def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
     """Return the error for an empty data directory on a node that may have belonged to a cluster."""
     return ClusterMismatch(
-        f"{config.data_dir} holds no data. Since this node has a peer address, it may have belonged to a cluster, so "
-        "it does not start empty. If it has lost its data, add --replace, and --join with a client endpoint of that "
-        "cluster. To create a new cluster, give each node its own --id, and the same --peers with the ID=HOST:PORT "
-        "of all nodes, even if there is only one"
+        f"{config.data_dir} holds no data. This node refuses to create a new cluster, because its peer address "
+        "suggests that it already belongs to a cluster. If the node has lost its data, add --replace, and --join with "
+        "a client endpoint of that cluster. To create a new cluster, give each node its own --id, and the same --peers "
+        "with the ID=HOST:PORT of all nodes, even if there is only one"
     )
 
 
@@ -166,9 +166,9 @@ def check_may_found(config: ServerConfig) -> None:
     flag = "--initial-cluster" if config.uses_etcd_flags else "--peers"
     hosts = ", ".join(address.host for address in shared_addresses)
     raise ClusterMismatch(
-        f"{flag} lists only {entry}, but this node does not listen on all of its addresses, {hosts}. If other nodes "
-        "run at those addresses, each would found its own cluster. Give all nodes the same list, in which each node "
-        "has an address of its own",
+        f"{flag} lists only {entry}, but that name resolves to several addresses ({hosts}), and this node does not "
+        "listen on all of them. If other nodes run at those addresses, each node would create a separate cluster. "
+        "Give all nodes the same list, in which each node has an address of its own",
         *remedies,
     )
 

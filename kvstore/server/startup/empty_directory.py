@@ -71,12 +71,15 @@ def describe_empty_directory(config: ServerConfig) -> str:
     if not config.may_bootstrap:
         advice = f"To let this node join its cluster without data, create the file {marker}"
         if not config.replace:
-            advice += ". If this node is a member that has lost its data, set --replace first"
+            advice += ". If this node is a member that lost its data, restart it with --replace, then create the file"
     else:
         if config.auto_join:
             advice = "If this node's cluster exists, the node joins it as soon as another node in --peers answers"
         else:
-            advice = "If this node has lost its data and its cluster still runs, set --join and --replace first"
+            advice = (
+                "If this node has lost its data and its cluster still runs, restart the node with --join and "
+                f"--replace, then create the file {marker}"
+            )
         advice += f". To create a new, empty cluster, create the file {marker} on each of its nodes"
     return f"{directory} has no data. Check --data-dir, mount the volume, or restore a backup there. {advice}"
 

@@ -148,7 +148,7 @@ Examples:
     cls=ListOption,
     callback=partial(_parse_numbers, maximum=1_000_000),
     metavar="LIST",
-    help="Of the faults that the seed draws, inject only those with these comma-separated ids. "
+    help="Inject only the faults with these ids, such as 2,5,11. The faults that a seed generates are numbered from 1. "
     "--minimize prints such a list.",
 )
 @click.option(

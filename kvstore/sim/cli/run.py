@@ -121,7 +121,7 @@ Examples:
   kv-sim --scenario adoption                # run a tutorial scenario"""
 )
 @click.option("--nodes", type=click.IntRange(1, common.NODES_MAX), default=3, show_default=True, help="Cluster size.")
-@click.option("--rounds", type=click.IntRange(1, 1000), default=10, show_default=True, help="Writes per proposer.")
+@click.option("--rounds", type=click.IntRange(1, 1000), default=10, show_default=True, help="Rounds of writes.")
 @click.option("--seed", type=int, help="Random seed. Defaults to 1, or to the scenario's own seed.")
 @click.option(
     "--proposers",
@@ -161,11 +161,12 @@ def run(
     quiet: bool,
     output: str,
 ) -> None:
-    """Simulate Paxos rounds and trace every message.
+    """Simulate a Paxos cluster and trace every message.
+
+    The simulation runs in rounds. In each round, every proposer submits one write.
 
     Prints each message with its effect, then the decided log and a summary. The same options, seed and version always
-    produce the same output. A ballot is written as its round number and its node: 2.3 is the ballot of node 3 with
-    round number 2.
+    produce the same output. A ballot is written as a counter and a node id: 2.3 is node 3's ballot with the counter 2.
     """
     if proposers > nodes:
         raise click.BadParameter(f"{proposers} proposers exceed the cluster size of {nodes}", param_hint="--proposers")

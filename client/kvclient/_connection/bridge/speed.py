@@ -161,7 +161,7 @@ class WakeupChain:
             self._inbox.schedule_drain()
 
     def skip_interrupted_call(self) -> bool:
-        """If this thread is already inside a call, take that outer call out of the chain, and return True.
+        """If this thread is already inside a call that has `wakes_next` set, take it out of the chain and return True.
 
         This happens when a finalizer interrupts a call and uses the client itself. The outer call cannot wake the next
         caller until the finalizer returns, so the chain must continue without it.

@@ -92,7 +92,8 @@ class SessionEngine:
         self._writes = InFlightWrites()
         self._resume_token = b""  # a secret from the server, which proves that the session is this client's
         self._reads = InFlightReads()
-        self._earliest_deadline = math.inf  # lower bound on the deadlines of all calls
+        # When `tick` next looks for expired calls. No call's deadline is more than `DEADLINE_RESOLUTION_S` earlier.
+        self._earliest_deadline = math.inf
 
         # Finished calls, until `take_results` and `take_errors` collect them.
         self._results: list[tuple[PendingCall, Any]] = []

@@ -21,7 +21,7 @@ from kvclient.model.results import EndpointCallers
 )
 @click.pass_obj
 def callers(settings: Settings, *, sort: str, seconds: float) -> None:
-    """Show who uses the most time and memory, and who is slowed.
+    """Show the load that each user or host puts on the nodes.
 
     Prints a row for each caller of each endpoint. A caller is a user or, while authentication is disabled, a host. The
     connections to one port that have not logged in count together as one anonymous caller.

@@ -132,7 +132,8 @@ def update(settings: Settings, member_id: int, peer_address: str) -> None:
 def remove(settings: Settings, member_id: int) -> None:
     """Remove member ID.
 
-    Its node exits, and its data directory cannot be used again.
+    The member's node exits, and its data directory cannot be used again. A node that runs with --auto-join idles
+    instead, and adds itself to the cluster again if it is restarted.
 
     \b
     Example:

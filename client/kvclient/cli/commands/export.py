@@ -93,9 +93,8 @@ def export(
     can hold any amount of any data. Each line has one full key and its value, such as {"key": "user/1", "value":
     "Ada"}. A key or value that is not valid UTF-8 goes in the field "key_base64" or "value_base64".
 
-    FILE is not touched until all keys have been read. A new FILE can be read only by its owner. If FILE exists, no
-    other user gains or loses access to it. If there are no keys to export, an existing FILE is left unchanged, and the
-    exit code is 1.
+    FILE is not touched until all keys have been read. A new FILE can be read only by its owner. An existing FILE
+    keeps its permissions. If there are no keys to export, an existing FILE is left unchanged, and the exit code is 1.
 
     In an existing YAML or JSON file, only the settings that differ are changed. Comments, order and types are kept. If
     the file is malformed or cannot be edited in this way, it is left unchanged, and the exit code is 3.
@@ -314,8 +313,10 @@ def import_(
     are merged, and a null removes the setting of an earlier file.
 
     In JSON Lines, each line has a full key, which must begin with FOLDER. If a key appears twice, its last line wins.
-    If you import a single JSON Lines file without --prune, the file may have any size. It is then written in steps,
-    each a transaction of up to a few thousand keys, and the changes are listed only with --dry-run or -o json.
+
+    A single JSON Lines file without --prune is always imported in steps, even without --in-steps. Each step is a
+    transaction of up to a few thousand keys, so the file may have any size. The changes of such an import are listed
+    only with --dry-run or -o json.
 
     Exits with 1 if you decline the confirmation, and with 2 if FILE is malformed. Exits with 3 if someone else made a
     different change to the keys in the meantime, or if the transaction would be too large. Exits with 4 if an import in

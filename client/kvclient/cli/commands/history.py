@@ -224,10 +224,10 @@ def rollback(
 
     With --to or --change, the command also succeeds if the keys already have the requested values.
 
-    Exits with 1 if you decline the confirmation, if KEY has no change to undo, or if KEY has not existed at any time
-    since the MOMENT of --to. Exits with 3 if someone else made a different change to the keys in the meantime, or if
-    the transaction would be too large. Exits with 4 if a rollback with --in-steps failed after some of its transactions
-    were written.
+    Exits with 1 if you decline the confirmation, or if KEY has no change to undo. With --to, also exits with 1 if KEY
+    did not exist at MOMENT and was never created afterwards, which suggests a typo. Exits with 3 if someone else made a
+    different change to the keys in the meantime, or if the transaction would be too large. Exits with 4 if a rollback
+    with --in-steps failed after some of its transactions were written.
 
     \b
     Examples:

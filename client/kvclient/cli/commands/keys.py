@@ -152,9 +152,12 @@ def _folder_hint(key: bytes) -> str:
 def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) -> None:
     """Delete KEY and print the number of deleted keys.
 
-    As in etcd, --prefix app deletes every key that begins with "app", including app2/port. In contrast, "rollback
-    --prefix app" would restore only the folder app/. So if the prefix is not a folder, kv-client prints on standard
-    error the exact command that undoes the delete.
+    As in etcd, --prefix app deletes every key that begins with "app", including app2/port. To delete only the folder,
+    write --prefix app/.
+
+    You can undo a delete with kv-client rollback. After a delete with a prefix such as app, which does not end in "/",
+    kv-client prints the exact rollback command on standard error. Use that command, because "rollback --prefix app"
+    would restore only the folder app/.
 
     \b
     Examples:

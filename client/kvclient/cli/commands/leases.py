@@ -50,8 +50,8 @@ TTL_OPTION: Final = click.option(
     default=DEFAULT_TTL_S,
     show_default=True,
     metavar="S",
-    help="Lease TTL in seconds. If this process dies, its lock, leadership or group membership expires within "
-    "this time.",
+    help="Lease TTL in seconds. If this process dies, its lock, leadership or group membership normally "
+    "expires after about this time.",
 )
 WAIT_OPTION: Final = click.option(
     "--wait",
@@ -199,16 +199,17 @@ def lock(
     COMMAND may leave processes behind. If COMMAND exits with 0, the lock is held until these processes have exited too.
     If COMMAND fails or was told to stop, they get SIGTERM, and SIGKILL 30 s later.
 
-    Daemons, which are processes that have started a session of their own, are an exception: kv-client lists them and
-    leaves them running without the lock. But if COMMAND dies of a signal that was not also sent to kv-client, such as
-    SIGSEGV, its daemons are stopped as well.
+    Daemons, which are processes that have started a session of their own, follow different rules. If COMMAND exits,
+    with any status, kv-client lists the daemons and leaves them running without the lock. If COMMAND dies of a signal
+    that kv-client also received, as with Ctrl-C, only the daemons whose parent was still running are stopped. If
+    COMMAND dies of any other signal, such as SIGSEGV, all daemons are stopped.
 
     If the lock is lost or cannot be renewed, all of COMMAND's processes get SIGTERM, and then SIGKILL before the lease
     can expire. The exit code is then 3. The processes are also stopped if kv-client is killed.
 
-    This timing relies on the machine's clock. If all of its clocks stop, as in a paused virtual machine, COMMAND can
-    still be running after the lease has expired and the next holder has started. Use the fencing token to protect
-    against that.
+    kv-client uses this machine's clock to stop COMMAND in time. If the clock stands still, as in a paused virtual
+    machine, COMMAND can still be running after the lease has expired and the next holder has started. Use the fencing
+    token to protect against that.
 
     On systems other than Linux, kv-client waits for and stops only the process that it started itself. If kv-client is
     killed there, that process keeps running.
@@ -259,8 +260,8 @@ def elect(
     Waits to become the leader, then publishes VALUE until COMMAND exits or kv-client is interrupted. The environment
     variables and exit codes are the same as for kv-client lock.
 
-    If a candidate loses its lease in an outage while it waits to become the leader, it campaigns again. Without --wait,
-    a waiting candidate also campaigns again if it loses its lease for any other reason.
+    If a candidate loses its lease before it becomes the leader, it campaigns again. If you set a time limit with
+    --wait, the candidate campaigns again only after an outage, and not if its lease was revoked, for example.
 
     \b
     Examples:

@@ -149,7 +149,8 @@ def _check_round_trip(wanted: dict[bytes, bytes], imported: dict[bytes, bytes]) 
     for key in differing_keys:
         if not _means_the_same(wanted.get(key), imported.get(key)):
             raise FormatError(
-                f"{preview(key)} conflicts with the names that the file already has; export to a new file"
+                f"{preview(key)} would differ from the store after the export, perhaps because one name is used for "
+                "both a value and a folder, as in db and db/host; export to a new file"
             )
     filled_mappings = folders_of(imported) - imported.keys() if differing_keys else set()
     # An empty mapping `a` is stored as the key `a` with the value `{}`. That key stays in the store when someone adds

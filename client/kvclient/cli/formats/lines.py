@@ -48,8 +48,8 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
             raise FormatError(f"line {number}: the key is empty")
         if not key.startswith(prefix):
             raise FormatError(
-                f"line {number}: {preview(key)} is not under {preview(prefix)}; JSON Lines has whole keys, "
-                "so --prefix is not added to them"
+                f"line {number}: {preview(key)} is not under {preview(prefix)}; --prefix is not added to the keys in "
+                "JSON Lines, so each key must already begin with the prefix"
             )
         yield key, value
 

@@ -131,7 +131,8 @@ def warn_of_ambiguous_lists(root: Table) -> Iterator[str]:
         if item is not None:
             yield (
                 f"{describe(path, item.line)} has an unquoted item that is stored as a string, though some YAML "
-                "parsers read it as another type; quote it, or spell it as in JSON"
+                "parsers read it as another type; quote the item if you mean a string, or else write true, false or a "
+                "plain decimal number"
             )
 
 

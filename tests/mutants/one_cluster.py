@@ -25,8 +25,8 @@ _EDITS: Final = {
     "tells every node without --peers to found a cluster": (
         Edit(
             bootstrap_or_join.refusal_to_start_empty,
-            '"cluster. To create a new cluster, give each node its own --id,',
-            'f"cluster. To create a new cluster, give --id 1 --peers 1={config.listen_peer} ',
+            '"a client endpoint of that cluster. To create a new cluster, give each node its own --id,',
+            'f"a client endpoint of that cluster. To create a new cluster, give --id 1 --peers 1={config.listen_peer} ',
         ),
     ),
     "founds a cluster on each member without --initial-cluster": (

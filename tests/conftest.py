@@ -23,6 +23,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from tests.environment import standard_environment
+from tests.faults import faults_without_effect, forget_faults
 from tests.seeds import SEED, SEED_VARIABLE
 from tests.virtual import clock
 
@@ -164,6 +165,17 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
 def pytest_runtest_setup() -> None:
     random.seed(SEED)
+    forget_faults()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
+    """Fail a test that has passed although one of its faults had no effect. See `tests/faults.py`."""
+    result = yield
+    # A search on fresh seeds is exempt, because some seeds draw only harmless faults.
+    if (lines := faults_without_effect()) and not item.get_closest_marker("search"):
+        pytest.fail(f"these lines inject a fault that had no effect: {', '.join(lines)}", pytrace=False)
+    return result
 
 
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:

@@ -1,6 +1,8 @@
 """The network and the clock of a scripted cluster, in which nothing happens unless the test asks for it.
 
 `tests.paxos.cluster` puts bare `Paxos` instances on them, and `tests.replica.cluster` whole replicas.
+
+A test fails if it blocks links, holds messages or drops messages without affecting any message. See `tests/faults.py`.
 """
 
 from abc import ABC, abstractmethod
@@ -10,6 +12,7 @@ from typing import TypeVar
 
 from kvstore.paxos.messages import Message
 from kvstore.replica.messages import ReplicaMessage
+from tests.faults import Fault
 
 T = TypeVar("T")
 
@@ -29,8 +32,7 @@ class ScriptedCluster(ABC):
     Attributes:
         in_flight: The messages that wait, oldest first. A test may edit the list.
         sent: Every message sent so far.
-        blocked_links: The (sender, receiver) pairs whose messages `deliver` drops.
-        hold_if: Selects the messages that `deliver` keeps in `held` until `release_held_messages`.
+        held: The messages that `hold_if` has selected, oldest first.
     """
 
     now: float
@@ -39,9 +41,9 @@ class ScriptedCluster(ABC):
         self._node_ids = tuple(node_ids)
         self.in_flight: list[Packet] = []
         self.sent: list[Packet] = []
-        self.blocked_links: set[tuple[int, int]] = set()
-        self.hold_if: Callable[[Packet], bool] = lambda _: False
         self.held: list[Packet] = []
+        self._blocked_links: dict[tuple[int, int], Fault] = {}
+        self.stop_holding()
 
     # Messages
 
@@ -55,16 +57,40 @@ class ScriptedCluster(ABC):
         packet = self.in_flight.pop(index)
         if self.hold_if(packet):
             self.held.append(packet)
-        elif (packet.sender, packet.to) not in self.blocked_links:
+            self._hold.record_effect()
+        elif partition := self._blocked_links.get((packet.sender, packet.to)):
+            partition.record_effect()
+        else:
             self._arrive(packet)
 
     def deliver_all(self) -> None:
         while self.in_flight:
             self.deliver()
 
+    def drop_in_flight(self, kind: type = object) -> None:
+        """Drop the messages in flight, or only those of one type."""
+        loss = Fault()
+        kept = [packet for packet in self.in_flight if not isinstance(packet.message, kind)]
+        if len(kept) < len(self.in_flight):
+            loss.record_effect()
+        self.in_flight = kept
+
+    @property
+    def hold_if(self) -> Callable[[Packet], bool]:
+        """Selects the messages that `deliver` keeps in `held` until `release_held_messages`."""
+        return self._hold_if
+
+    @hold_if.setter
+    def hold_if(self, condition: Callable[[Packet], bool]) -> None:
+        self._hold_if, self._hold = condition, Fault()
+
+    def stop_holding(self) -> None:
+        """Hold no further messages. The messages in `held` stay there."""
+        self._hold_if = lambda _: False
+
     def release_held_messages(self) -> None:
         """Put the held messages back in flight, in order, and stop holding."""
-        self.hold_if = lambda _: False
+        self.stop_holding()
         self.in_flight, self.held = self.held + self.in_flight, []
 
     def sent_messages(self, kind: type) -> list[Packet]:
@@ -75,12 +101,17 @@ class ScriptedCluster(ABC):
 
     # Partitions
 
+    def block_links(self, links: Iterable[tuple[int, int]]) -> None:
+        """Drop all messages of these (sender, receiver) pairs."""
+        for link in links:
+            self._blocked_links.setdefault(link, Fault())
+
     def block(self, one: int, other: int) -> None:
         """Drop all messages between two nodes."""
-        self.blocked_links |= {(one, other), (other, one)}
+        self.block_links([(one, other), (other, one)])
 
     def unblock(self, one: int, other: int) -> None:
-        self.blocked_links -= {(one, other), (other, one)}
+        del self._blocked_links[one, other], self._blocked_links[other, one]
 
     def isolate(self, node_id: int) -> None:
         for other in self._node_ids:
@@ -88,7 +119,7 @@ class ScriptedCluster(ABC):
                 self.block(node_id, other)
 
     def heal(self) -> None:
-        self.blocked_links.clear()
+        self._blocked_links.clear()
 
     # Time
 

@@ -127,6 +127,7 @@ def test_unreachable_file_is_not_reported_as_missing(tmp_path: Path) -> None:
     with closing(open_sqlite_acceptor_log(tmp_path)) as log, pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "stat", Mock(side_effect=OSError(errno.ETIMEDOUT, "timed out", log.directory.acceptor_db)))
         missing = log.directory.find_missing()
+        os.stat.assert_called()
     assert missing is None
 
 

@@ -145,6 +145,7 @@ def test_reset_believes_a_mark_that_shows_a_membership(directory: Path) -> None:
     reset_and_open(directory)
     before_joining = (directory / "acceptor.db").read_bytes()
     join(directory)
+    assert (directory / "acceptor.db").read_bytes() != before_joining
     (directory / "acceptor.db").write_bytes(before_joining)
     assert reset_log(directory)
     with closing(open_sqlite_acceptor_log(directory)) as log:

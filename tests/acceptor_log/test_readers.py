@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -73,6 +73,14 @@ def fill(log: SqliteAcceptorLog, count: int) -> None:
         log.append(write(accept(slot=log.slot_range[1], round_=1, data=bytes(VALUE_BYTES))))
 
 
+@contextmanager
+def expect_move_to_new_file(log: SqliteAcceptorLog) -> Iterator[None]:
+    """Check that another program blocks the log within the `with` block, so that the log continues in a copy."""
+    inode = log.directory.acceptor_db.stat().st_ino
+    yield
+    assert log.directory.acceptor_db.stat().st_ino != inode
+
+
 def slots_after_restart(directory: Path) -> tuple[int, int]:
     with closing(open_sqlite_acceptor_log(directory)) as log:  # verifies all records
         return log.slot_range
@@ -110,6 +118,7 @@ def test_endless_transaction_is_left_behind(tmp_path: Path, open_reader, begin: 
         fill(log, 10)
         log.truncate(first_slot=Slot(log.slot_range[1] - 5))
         assert log.directory.acceptor_db_wal.stat().st_size < 2 << 20
+    assert log._replaced_connections
     assert reader.run(COUNT) == seen
     assert open_reader().run("SELECT max(slot) FROM accepts") == [[102]]
     if closes == "while the node runs":
@@ -131,7 +140,8 @@ def test_closing_reader_leaves_the_wal_of_a_running_node(tmp_path: Path, open_re
             fill(log, 1)
             assert open_reader().run("SELECT max(slot) + 1 FROM accepts") == [[log.slot_range[1]]]
             open_reader().run("BEGIN IMMEDIATE")
-            fill(log, 1)
+            with expect_move_to_new_file(log):
+                fill(log, 1)
 
 
 @pytest.mark.slow
@@ -140,7 +150,7 @@ def test_connection_first_used_after_a_swap_cannot_checkpoint(tmp_path: Path, op
     log = open_sqlite_acceptor_log(tmp_path)
     late = open_reader()
     late.run("PRAGMA busy_timeout")  # the file is open, but not yet its WAL
-    with closing(open_reader()) as blocker:
+    with closing(open_reader()) as blocker, expect_move_to_new_file(log):
         blocker.run("BEGIN IMMEDIATE")
         fill(log, 1)
     if then == "checkpoint":
@@ -162,6 +172,7 @@ def test_log_stays_in_its_file_if_a_reader_blocks_checkpoints_only_briefly(tmp_p
         with closing(open_reader()) as reader:
             reader.run("BEGIN", COUNT)
             fill(log, schema.CHECKPOINT_BYTES // VALUE_BYTES)
+            assert log._blocked_wal_bytes, "the reader must have blocked a checkpoint"
         for _ in range(schema.BLOCKED_WAL_BYTES_MAX // VALUE_BYTES):
             fill(log, 1)
             assert log.directory.acceptor_db.stat().st_ino == inode
@@ -176,7 +187,8 @@ def test_endless_checkpoint_of_another_program_is_left_behind(tmp_path: Path) ->
         log._connection.execute("PRAGMA wal_checkpoint").fetchall()  # frees the lock, as each checkpoint briefly does
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as holder:
             assert holder.stdout.readline()
-            fill(log, 60)
+            with expect_move_to_new_file(log):
+                fill(log, 60)
             assert log.directory.acceptor_db_wal.stat().st_size < 2 << 20
 
 

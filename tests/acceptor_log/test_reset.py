@@ -14,6 +14,7 @@ from tests.acceptor_log.helpers import (
     accept,
     ballot,
     contents,
+    copy_directory,
     edit_log_row,
     open_sqlite_acceptor_log,
     promise,
@@ -129,6 +130,7 @@ def test_identity_survives_failure_of_each_rename(
     before = log.identity
     log.abandon()  # closes the log as a crash would, leaving its WAL file behind
     corrupt(directory)
+    assert_corrupt(copy_directory(directory, directory.with_name("copy")))  # opening the original could change its WAL
     rename, failures, renames_left = Path.rename, 0, 0
 
     def failing_rename(old: Path, new: Path) -> Path:

@@ -70,6 +70,7 @@ def test_node_on_a_full_disk_starts_on_its_reserve() -> None:
         if has_failed:
             space.on_write_failed(0.0)
         assert space.reason_not_to_start(0.0) is None
+        assert volume.usage().reserve_bytes == 0
 
 
 def test_lack_of_inodes_counts_as_a_full_disk() -> None:

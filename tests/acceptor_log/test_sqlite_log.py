@@ -49,6 +49,7 @@ from tests.acceptor_log.helpers import (
     promise,
     write,
 )
+from tests.faults import Fault
 from tests.seeds import fresh, seeds
 
 
@@ -219,6 +220,7 @@ def append_beyond_mark(directory: Path) -> None:
     log.append(write(accept(slot=4, round_=2, data=b"tail")))
     log.close()
     (directory / "high-water").write_bytes(mark)
+    assert read_mark(directory / "high-water").sequence == 5
 
 
 def test_records_beyond_mark_are_kept(directory: Path) -> None:
@@ -480,17 +482,19 @@ def test_flipped_bit_in_the_structure_is_corruption_or_harmless(
     skipped = {offset for match in texts_and_values for offset in range(match.start() + 4, match.end() - 4)}
     skipped |= {18, 60, 61, 62, 63}  # SQLite's format version and ours: a newer format is refused, never discarded
     used = [at for at in range(len(content)) if at not in skipped and any(content[max(0, at - 2) : at + 3])]
-    other_errors = {}
+    detected, other_errors = 0, {}
     for offset, bit in list(product(used, range(8)))[seed % stride :: stride]:
         victim = copy_directory(directory, tmp_path / "victim")
         flip_bit(victim / "acceptor.db", offset, bit)
         try:
             use_every_table(victim)
         except StorageError as error:
+            detected += 1
             if not error.is_corruption:
                 other_errors[offset, bit] = str(error)
         shutil.rmtree(victim)
     assert not other_errors
+    assert detected
 
 
 def test_corrupt_index_is_detected(directory: Path) -> None:
@@ -546,10 +550,11 @@ def sqlite_error(code: int) -> sqlite3.Error:
 
 def failing_once(connection: sqlite3.Connection, statement: str, code: int) -> Mock:
     """Return a connection on which the first statement that starts with `statement` fails."""
-    errors = [sqlite_error(code)]
+    errors, fault = [sqlite_error(code)], Fault()
 
     def execute(sql: str, *parameters: object) -> sqlite3.Cursor:
         if errors and sql.startswith(statement):
+            fault.record_effect()
             raise errors.pop()
         return connection.execute(sql, *parameters)
 

@@ -40,12 +40,15 @@ def read_during_swaps(state: Path) -> None:
         pass
     swap_thread = threading.Thread(target=swap_repeatedly, args=(state,))
     swap_thread.start()
+    seen = set()
     while swap_thread.is_alive():
         with closing(open_state_read_only(state)) as connection:
             versions = connection.execute("SELECT DISTINCT version FROM versions").fetchall()
             assert len(versions) <= 1, versions
+            seen.update(version % 1000 for (version,) in versions)
             assert connection.execute("PRAGMA quick_check(1)").fetchone() == ("ok",)
     swap_thread.join()
+    assert len(seen) > 1, "no swap happened between two reads"
 
 
 @pytest.mark.slow

@@ -318,6 +318,15 @@ MUTANTS: Final = (
         test="tests/sim/test_slow_links.py::test_slow_link_does_not_keep_a_deaf_leader_in_place",
     ),
     Mutant(
+        "campaigns without a pre-vote",
+        Edit(
+            Follower.start_pre_vote,
+            "pre_vote_id = self._election",
+            "self._proposer.campaign(now); return True; pre_vote_id = self._election",
+        ),
+        test="tests/paxos/test_partitions.py::test_flapping_link_costs_at_most_one_round_per_flap",
+    ),
+    Mutant(
         "leaves a pre-vote rejected after losing the leader too",
         Edit(Follower.on_leader_disconnected, "self.on_pre_vote(sender, PreVote(pre_vote_id), now)", "pass"),
         test="tests/paxos/test_election.py::test_first_follower_to_lose_the_leader_wins_once_the_second_does",

@@ -112,7 +112,8 @@ def test_log_serves_chosen_value_after_crash_right_after_apply() -> None:
     cluster.isolate(3)
     cluster.propose(3, b"old")
     cluster.complete_log_write(node(3))
-    cluster.in_flight.clear()  # drop the messages in flight
+    assert cluster.nodes[node(3)].log.recover(from_slot=slot(0)).accepted[slot(0)].value == payload("old")
+    cluster.drop_in_flight()
     cluster.run_until(lambda: any(n != 3 for n in cluster.leaders()), within_s=5.0)
     cluster.propose(cluster.leader(), b"new")
     cluster.run(0.1)
@@ -122,7 +123,6 @@ def test_log_serves_chosen_value_after_crash_right_after_apply() -> None:
             cluster.pass_time(0.1)
     cluster.persist_applied_state(node(3))
     cluster.crash(node(3))
-    cluster.in_flight.clear()
     cluster.restart(node(3))
     served = cluster.nodes[node(3)].log.read_decided(slot(0), slot(1), bytes_max=1)  # one entry always fits
     assert [e.value for e in served] == [payload("new")]

@@ -18,6 +18,7 @@ from kvstore.paxos.messages import (
     DecidedEntry,
     Envelope,
     Prepare,
+    PreVote,
     PreVoteReply,
     Promise,
     SnapshotOffer,
@@ -49,6 +50,7 @@ def lagging_cluster(missed_slots: int, **settings: float) -> Cluster:
     for count in range(missed_slots):
         cluster.propose(1, b"%d" % count)
         cluster.run(0.02)
+    assert (cluster.paxos(3).decided_end, cluster.paxos(1).decided_end) == (0, missed_slots)
     cluster.heal()
     return cluster
 
@@ -85,8 +87,9 @@ def test_catch_up_from_snapshot() -> None:
 
 def test_catch_up_from_follower_if_leader_is_unreachable() -> None:
     cluster = lagging_cluster(10)
-    cluster.blocked_links.add((node(3), node(1)))  # One-way: node 3 still receives heartbeats.
+    cluster.block_links([(node(3), node(1))])  # One-way: node 3 still receives heartbeats.
     cluster.run(1.5)
+    assert {packet.sender for packet in cluster.sent_messages(Decided)} == {2}
     assert cluster.applied_values(3) == cluster.applied_values(2)
     assert cluster.applied_values(3) != []
 
@@ -100,6 +103,8 @@ def test_learner_replicates_but_never_campaigns() -> None:
     cluster.isolate(1)
     cluster.isolate(2)
     cluster.run(5.0)
+    assert cluster.paxos(3).status().leader is None, "its election timer must have fired"
+    assert not cluster.sent_by(3, PreVote)
     assert cluster.paxos(3).status().role is Role.FOLLOWER
     assert cluster.paxos(3).status().promised == ballot(1, by=1)
 
@@ -140,11 +145,13 @@ def test_unavailable_slots_cause_no_message_loop() -> None:
     cluster.propose(1, b"v")
     while not cluster.checker.decided:
         assert cluster.step()
-    cluster.in_flight.clear()  # drops the messages in flight
+    cluster.drop_in_flight()
     # This unsolicited message from node 3 to node 2 serves only to carry `decided_end`.
     cluster.receive(3, 2, pre_vote_grant(pre_vote_id=99, decided_end=9))
     cluster.crash(node(1))
     cluster.run_until_idle(steps_max=50)  # fails unless the network becomes idle
+    assert cluster.sent_by(2, CatchUp)
+    assert cluster.paxos(2).status().is_catching_up
 
 
 def test_snapshot_reports_decided_but_unapplied_proposal_as_lost() -> None:
@@ -298,6 +305,7 @@ def test_lagging_leader_learns_the_slots_that_a_promise_reports_as_decided() -> 
         assert cluster.complete_one_log_write_per_node() or cluster.in_flight
         if cluster.in_flight:
             cluster.deliver()
+    assert cluster.applied_values(3) == []
     cluster.propose(3, b"next")
     cluster.run(0.5)
     assert cluster.applied_values(3) == [Payload(b"decided"), Payload(b"next")]

@@ -43,6 +43,15 @@ from tests.paxos.harness import (
 
 CONFIG = PaxosConfig(acceptor_id=node(1), heartbeat_s=0.1, election_timeout_s=1.0)
 
+
+def delay_heartbeats_until_election_attempt(cluster: Cluster, node_id: int) -> None:
+    """Let a follower's short election timer fire. The leader's next heartbeat could otherwise arrive first."""
+    cluster.sent.clear()
+    cluster.hold_if = lambda packet: packet.to == node_id and isinstance(packet.message, Heartbeat)
+    cluster.run_until(lambda: bool(cluster.sent_by(node_id, PreVote | Prepare)), within_s=ELECTION_TIMEOUT_S / 2)
+    cluster.release_held_messages()
+
+
 # Failover and pre-vote
 
 
@@ -75,6 +84,7 @@ def test_restarted_node_does_not_depose_leader() -> None:
     cluster.crash(node(3))
     cluster.run(0.5)
     cluster.restart(node(3))
+    delay_heartbeats_until_election_attempt(cluster, 3)
     cluster.run(3.0)
     assert cluster.paxos(3).status().leader == 1
     assert cluster.paxos(1).status().ballot == before
@@ -122,6 +132,7 @@ def test_rejected_pre_vote_is_forgotten_when_the_leader_is_heard() -> None:
 def test_one_lost_connection_does_not_depose_leader() -> None:
     cluster = start_cluster()
     cluster.link_lost(2, peer=1)
+    delay_heartbeats_until_election_attempt(cluster, 2)
     cluster.run(2.0)
     assert cluster.leaders() == [1]
     assert cluster.paxos(1).status().ballot.round == 1
@@ -156,6 +167,7 @@ def test_leader_survives_loss_of_minority() -> None:
     cluster.isolate(4)
     cluster.isolate(5)
     cluster.run(5.0)
+    assert [cluster.paxos(n).status().leader for n in (4, 5)] == [None, None]
     assert cluster.paxos(1).status().role is Role.LEADER
 
 
@@ -199,6 +211,7 @@ def test_simultaneous_candidates_converge(seed: int) -> None:
     for node_id in (1, 2, 3):
         cluster.tick(node_id)
     cluster.run_until_idle()
+    assert len({packet.sender for packet in cluster.sent_messages(Prepare)}) > 1
     cluster.run_until(lambda: len(cluster.leaders()) == 1, within_s=4 * ELECTION_TIMEOUT_S)
     winner = cluster.leader()
     cluster.run(3.0)
@@ -275,13 +288,15 @@ def test_large_promise_is_paged() -> None:
         cluster.deliver()
     cluster.complete_log_write(node(2))
     cluster.crash(node(1))
-    cluster.in_flight.clear()
+    cluster.drop_in_flight()
     cluster.heal()
     cluster.sent.clear()
     cluster.run_until(lambda: bool(cluster.leaders()), within_s=4.0)
     pages, prepares = cluster.sent_by(2, Promise), cluster.sent_by(3, Prepare)
-    # Only node 2 still has the ten values. If node 3 won, it must have fetched them in five pages of two.
-    assert cluster.leader() == 2 or ([p.next_page_start for p in pages] == [2, 4, 6, 8, None] and len(prepares) >= 5)
+    # Only node 2 still has the ten values. Node 3 must have fetched them in five pages of two.
+    assert cluster.leader() == 3
+    assert [p.next_page_start for p in pages] == [2, 4, 6, 8, None]
+    assert len(prepares) >= 5
     cluster.run(0.5)
     assert cluster.applied_values(2)[:10] == cluster.applied_values(3)[:10] == [payload(str(n)) for n in range(10)]
 
@@ -367,7 +382,7 @@ def test_paged_phase_1_may_outlast_election_timeout() -> None:
         cluster.deliver()
     while cluster.complete_one_log_write_per_node():
         pass
-    cluster.in_flight.clear()
+    cluster.drop_in_flight()
     for node_id in cluster.up:
         cluster.crash(node_id)
         cluster.restart(node_id)

@@ -51,7 +51,10 @@ def test_leader_steps_down_when_transfer_times_out() -> None:
     cluster = start_cluster()
     cluster.block(1, 3)  # cuts the link to the target
     cluster.transfer_leadership(1, target=3)
-    cluster.run_until(lambda: cluster.paxos(1).status().role is Role.FOLLOWER, within_s=ELECTION_TIMEOUT_S + 0.1)
+    elapsed_s = cluster.run_until(
+        lambda: cluster.paxos(1).status().role is Role.FOLLOWER, within_s=ELECTION_TIMEOUT_S + 0.1
+    )
+    assert elapsed_s > 0.9 * ELECTION_TIMEOUT_S
     cluster.heal()
     cluster.run_until(lambda: any(cluster.paxos(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
 
@@ -71,6 +74,7 @@ def test_transfer_from_deposed_leader_is_ignored() -> None:
 
 def test_best_successor_is_live_voter() -> None:
     cluster = start_cluster()
+    assert best_successor(cluster.paxos(1)) == 2
     cluster.isolate(2)
     cluster.run(ELECTION_TIMEOUT_S + 0.1)
     assert best_successor(cluster.paxos(1)) == 3

@@ -235,7 +235,6 @@ def test_replace_all_voters_under_load() -> None:
         write_slots(10)
     for old_voter in (1, 2, 3):
         cluster.crash(node(old_voter))
-    cluster.in_flight.clear()
     cluster.run_until(lambda: any(cluster.paxos(n).proposal_capacity for n in cluster.leaders()), within_s=4.0)
     write_slots(3)
     assert cluster.leader() in {4, 5, 6}
@@ -318,6 +317,7 @@ def test_non_voter_discovers_its_promotion_without_leader() -> None:
     cluster.persist_applied_state(node(1))  # its applied state survives the crash
     cluster.crash(node(1))
     cluster.restart(node(1))
+    assert (cluster.paxos(1).decided_end, cluster.paxos(4).decided_end) == (2, 0)
     cluster.heal()
     cluster.run_until(lambda: cluster.leaders() == [4], within_s=6.0)
     cluster.propose(4, b"first")

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from kvstore.paxos.messages import Prepare, PreVote, PreVoteReply
 from kvstore.paxos.types import AcceptorId
 from tests.paxos.cluster import ELECTION_TIMEOUT_S, Cluster
 
@@ -19,7 +20,8 @@ def hubs(nodes: list[AcceptorId], up: Links) -> list[AcceptorId]:
 def assert_progress(cluster: Cluster, up: Links, *, within_s: float) -> None:
     """Block every link that is not `up`, and check that a new slot is decided in time."""
     nodes = list(cluster.nodes)
-    cluster.blocked_links = {(a, b) for a in nodes for b in nodes if a != b and (a, b) not in up}
+    cluster.heal()
+    cluster.block_links(link for link in itertools.permutations(nodes, 2) if link not in up)
     start = cluster.now
     tries = 0
     # The checker observes all nodes. Its `decided_end` is the first slot that none of them has decided.
@@ -31,6 +33,7 @@ def assert_progress(cluster: Cluster, up: Links, *, within_s: float) -> None:
             if cluster.paxos(node_id).proposal_capacity:  # how many more values the leader may propose now
                 cluster.propose(node_id, b"%d.%d" % (node_id, tries))
         cluster.run(0.05)
+    assert set(cluster.leaders()) & set(hubs(nodes, up)), "only a leader that reaches a quorum can have decided it"
 
 
 def three_node_topologies() -> list[Links]:
@@ -76,6 +79,7 @@ def test_star_topology_with_lagging_hub() -> None:
         for number in range(3):
             cluster.propose(1, b"%d" % number)
         cluster.run(0.3)
+        assert (cluster.paxos(2).decided_end, cluster.checker.decided_end) == (0, 3)
         star = frozenset(
             (AcceptorId(a), AcceptorId(b)) for a, b in itertools.permutations(range(1, 6), 2) if 2 in (a, b)
         )
@@ -93,9 +97,11 @@ def test_chain_topology_keeps_leader() -> None:
     cluster.run(0.5)
     ballot = cluster.paxos(1).status().ballot
     cluster.block(1, 3)
+    cluster.sent.clear()
     for number in range(10):
         cluster.propose(1, b"%d" % number)
         cluster.run(1.0)
+    assert {reply.has_live_leader for reply in cluster.sent_by(2, PreVoteReply)} == {True}
     assert cluster.paxos(1).status().ballot == ballot
     assert cluster.leaders() == [1]
     assert cluster.paxos(3).status().decided_end == cluster.checker.decided_end  # caught up from node 2
@@ -116,11 +122,16 @@ def test_random_five_node_partitions() -> None:
 
 
 def test_flapping_link_costs_at_most_one_round_per_flap() -> None:
+    """Each flap cuts off the leader. Without pre-vote, that node would use up a round at each election timeout."""
     cluster = Cluster((1, 2, 3), seed=3)
     cluster.elect(1)
     for flap in range(1, 11):
-        cluster.isolate(1)
-        cluster.run(0.6)
+        cut_off = cluster.leader()
+        cluster.isolate(cut_off)
+        cluster.sent.clear()
+        cluster.run(4 * ELECTION_TIMEOUT_S)
+        assert cluster.leader() != cut_off
+        assert cluster.sent_by(cut_off, PreVote | Prepare), "the node must have tried to be elected again"
         cluster.heal()
         cluster.run(0.6)
         assert max(cluster.paxos(n).status().promised.round for n in cluster.up) <= 1 + flap

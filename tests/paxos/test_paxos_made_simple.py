@@ -105,8 +105,8 @@ def test_p2_later_proposals_have_chosen_value() -> None:
     cluster.isolate(1)
     cluster.run_until(lambda: any(n != 1 for n in cluster.leaders()), within_s=4.0)
     cluster.run(0.2)
-    proposed = {value for (in_slot, _ballot), value in cluster.checker.proposals.items() if in_slot == 0}
-    assert proposed == {payload("v")}
+    proposed = [value for (in_slot, _ballot), value in cluster.checker.proposals.items() if in_slot == 0]
+    assert proposed == [payload("v")] * 2, "once by each leader"
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_new_leader_discovers_value_chosen_but_never_learned() -> None:
     cluster.complete_log_write(node(2))
     cluster.complete_log_write(node(3))
     cluster.crash(node(1))
-    cluster.in_flight.clear()
+    cluster.drop_in_flight()
     assert cluster.checker.chosen == {slot(0): payload("v")}
     assert cluster.checker.decided == {}
     cluster.run_until(lambda: cluster.applied_values(2) == cluster.applied_values(3) == [payload("v")], within_s=4.0)
@@ -245,7 +245,6 @@ def test_proposal_numbers_increase_across_restarts() -> None:
         seen.add(own_ballot)
         for node_id in (1, 2, 3):
             cluster.crash(node(node_id))
-        cluster.in_flight.clear()
         for node_id in (1, 2, 3):
             cluster.restart(node(node_id))
 

@@ -48,7 +48,7 @@ def take_step(cluster: Cluster, rng: Random, weights: dict[str, float]) -> None:
         case "sync followers":
             cluster.complete_one_log_write_per_node(among=set(cluster.up) - set(cluster.leaders()))
         case "lose accepts":
-            cluster.in_flight = [packet for packet in cluster.in_flight if not isinstance(packet.message, Accept)]
+            cluster.drop_in_flight(Accept)
         case "cut off leader" if cluster.leaders():
             cut_off = cluster.leader()
             cluster.release_held_messages()

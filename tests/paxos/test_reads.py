@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 
 from kvstore.paxos.effects import ReadReady
-from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, Nack, Prepare
+from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, Heartbeat, Nack, Prepare, Promise
 from kvstore.paxos.types import NotLeader
 from tests.paxos.cluster import Cluster
 from tests.paxos.harness import (
@@ -132,9 +132,9 @@ def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
         cluster.complete_log_write(node(1))
         index = next(i for i, p in enumerate(cluster.in_flight) if isinstance(p.message, Accept | Accepted))
         cluster.deliver(index)
-    cluster.in_flight.clear()
-    cluster.isolate(2)
-    cluster.isolate(3)
+    cluster.drop_in_flight()
+    for old_voter in (2, 3):
+        cluster.isolate(old_voter)
     cluster.run_until(lambda: cluster.paxos(1).proposal_capacity > 0, within_s=0.9)
     cluster.propose(1, b"two")
     cluster.run_until_idle()
@@ -148,7 +148,6 @@ def test_read_waits_for_configuration_recovered_in_phase_1() -> None:
     cluster.run(0.3)
     assert cluster.nodes[leader].reads_ready == {}, "the new voters are unreachable"
     cluster.heal()
-    cluster.isolate(1)
     cluster.run_until(
         lambda: read in (*cluster.nodes[leader].reads_ready, *cluster.nodes[leader].reads_failed), within_s=5.0
     )
@@ -178,18 +177,18 @@ def test_read_index_covers_slots_of_retired_configuration() -> None:
     assert cluster.nodes[node(2)].applied_end == 3
     cluster.crash(node(1))
     cluster.restart(node(1))
+    cluster.sent.clear()
     while cluster.nodes[node(1)].applied_end < 2:
         cluster.pass_time(0.1)
         cluster.complete_log_write(node(1))
-    # Drop the Prepares, so that node 1 cannot learn of slot 2 from a promise.
-    cluster.in_flight[:] = [p for p in cluster.in_flight if not isinstance(p.message, Prepare)]
+    assert cluster.paxos(1).decided_end == 2, "the crash must have lost slot 2"
     read = cluster.read(1)
     while cluster.nodes[node(1)].applied_end < 3:
-        cluster.in_flight[:] = [p for p in cluster.in_flight if not isinstance(p.message, Prepare)]
         if cluster.in_flight:
             cluster.deliver()
         else:
             cluster.pass_time(0.1)
+    assert not cluster.sent_messages(Promise), "node 1 must not learn of slot 2 from a promise"
     assert cluster.nodes[node(1)].reads_ready[read] == 3
 
 

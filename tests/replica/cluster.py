@@ -55,6 +55,7 @@ from kvstore.sim.engine.state_file import StateFile
 from kvstore.sim.events import Trace
 from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import Rejection, Result
+from tests.faults import Fault
 from tests.scripted import Packet, ScriptedCluster
 
 REQUEST_TO_LEADER_RETRY_S = 0.3
@@ -250,8 +251,7 @@ class Cluster(ScriptedCluster):
         """
         self.rng = Random(seed)
         self.scheduler = Scheduler()
-        self.stalled_disks: set[NodeId] = set()
-        """Nodes whose disk writes do not complete."""
+        self._stalled_disks: dict[int, Fault] = {}
         self.paused: set[NodeId] = set()
         """Nodes that run no iterations, and so fire no timers. They do not count as `up`."""
         nodes = tuple(NodeId(n) for n in range(1, size + 1))
@@ -306,14 +306,26 @@ class Cluster(ScriptedCluster):
     def crash(self, node_id: int, *, replace_database_with: bytes | None = None) -> None:
         """Kill a node, losing its pending log writes. Its database reverts to the last SQLite commit."""
         member = self[node_id]
+        assert member.is_up, f"node {node_id} is down already"
         member.disk.lose_unsynced_commits()
         member.kill("scripted crash", power_lost=replace_database_with is not None)
         if replace_database_with is not None:
             member.state_file.overwrite(replace_database_with)
 
+    def stall_disk(self, node_id: int) -> None:
+        """Complete none of the node's disk writes until `resume_disks`. The test fails if no write has to wait."""
+        self._stalled_disks[node_id] = Fault()
+
+    def resume_disks(self) -> None:
+        self._stalled_disks.clear()
+
     def run_loop_iteration(self, node_id: int) -> list[Step]:
         """Report completed log writes to a node and run one iteration."""
-        return self[node_id].run_loop_iteration(stalled=node_id in self.stalled_disks)
+        stall = self._stalled_disks.get(node_id)
+        steps = self[node_id].run_loop_iteration(stalled=stall is not None)
+        if stall and self[node_id].is_disk_busy:
+            stall.record_effect()
+        return steps
 
     def _arrive(self, packet: Packet) -> None:
         if self[packet.to].is_up:
@@ -351,7 +363,7 @@ class Cluster(ScriptedCluster):
             self.deliver_all()
             progressed = False
             for member in self.up:
-                has_disk_writes = member.is_disk_busy and member.node_id not in self.stalled_disks
+                has_disk_writes = member.is_disk_busy and member.node_id not in self._stalled_disks
                 steps = self.run_loop_iteration(member.node_id)
                 progressed = progressed or has_disk_writes or bool(steps) or member.replica.next_deadline() <= self.now
             if not progressed and not self.in_flight:
@@ -428,7 +440,7 @@ def forwards_of(cluster: Cluster, key: str) -> list[Packet]:
 def lose_forwards(cluster: Cluster, member: Member) -> None:
     """Let `member` forward its queued writes, and drop those messages."""
     cluster.run_loop_iteration(member.node_id)
-    cluster.in_flight = [packet for packet in cluster.in_flight if not isinstance(packet.message, Forward)]
+    cluster.drop_in_flight(Forward)
 
 
 def _count_puts(batch: CommandBatch, key: str) -> int:

@@ -33,19 +33,18 @@ def test_single_node_responds_as_soon_as_its_log_is_synced() -> None:
 def test_single_node_does_not_respond_before_its_log_write() -> None:
     cluster = Cluster(1)
     (node,) = cluster.elect_and_put_via_each_member()
-    cluster.stalled_disks.add(node.node_id)
+    cluster.stall_disk(node.node_id)
     request_id = node.replica.writes.add(put("k", "v"))
     cluster.run_until_idle()
     assert (node.value("k"), request_id in node.results) == (None, False)
-    cluster.stalled_disks.clear()
+    cluster.resume_disks()
     cluster.run_until_idle()
     assert (node.value("k"), request_id in node.results) == ("v", True)
 
 
 def test_follower_starts_its_sync_before_applying(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     leader, follower, _ = cluster.elect_and_put_via_each_member()
-    # Hold back heartbeats, so that the follower learns that "a" is decided only from the Accept for "b".
-    cluster.hold_if = lambda packet: isinstance(packet.message, Heartbeat)
+    # No time passes, so no heartbeat is sent. The follower learns that "a" is decided only from the Accept for "b".
     leader.replica.writes.add(put("a"))
     cluster.run_until_idle()
     leader.replica.writes.add(put("b"))
@@ -70,7 +69,7 @@ def test_leader_sends_before_writing_its_log(cluster: Cluster) -> None:
 
 def test_response_does_not_wait_for_leader_disk(cluster: Cluster) -> None:
     leader, *_ = cluster.elect()
-    cluster.stalled_disks.add(leader.node_id)
+    cluster.stall_disk(leader.node_id)
     request_id = leader.replica.writes.add(put("k", "v"))
     cluster.run_until_idle()
     assert request_id in leader.results
@@ -142,11 +141,11 @@ def test_iteration_is_due_once_node_session_opens() -> None:
     """A node's first write waits until the session that deduplicates its writes has been opened through the log."""
     cluster = Cluster(1)
     (node,) = cluster.elect()
-    cluster.stalled_disks.add(node.node_id)
+    cluster.stall_disk(node.node_id)
     node.replica.writes.add(put("k"))
     cluster.run_loop_iteration(node.node_id)
     assert node.replica.next_deadline() > cluster.now, "the log write is pending"
-    cluster.stalled_disks.clear()
+    cluster.resume_disks()
     cluster.run_loop_iteration(node.node_id)
     assert node.replica.next_deadline() <= cluster.now
 
@@ -161,7 +160,7 @@ def test_iteration_is_due_once_forward_completes(cluster: Cluster) -> None:
     cluster.hold_if = lambda packet: packet.to == follower.node_id
     cluster.run_until_idle()
     assert follower.replica.next_deadline() > cluster.now
-    cluster.hold_if = lambda _: False
+    cluster.stop_holding()
     for packet in cluster.held:
         cluster.receive(packet)
     while follower.value("a3") is None:

@@ -11,6 +11,7 @@ import pytest
 from kvstore.acceptor_log.records import decode_value
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import EffectiveConfiguration
+from kvstore.paxos.effects import Role
 from kvstore.paxos.messages import Accept, CatchUp
 from kvstore.paxos.types import NodeId, Noop, Slot
 from kvstore.replica.steps import ReadLog
@@ -40,8 +41,11 @@ def test_transfer_needs_leadership_and_a_live_successor(cluster: Cluster) -> Non
     assert follower.replica.transfer_leadership(cluster.now) is None
     cluster.crash(follower.node_id)
     cluster.crash(other.node_id)
-    cluster.run(0.9)
-    cluster.run_until(lambda: leader.replica.transfer_leadership(cluster.now) is None)
+    # Let an election timeout pass without an iteration, in which the leader would step down.
+    cluster.scheduler.now += cluster.settings.paxos.election_timeout_s + 0.1
+    leader.replica.link_lost(other.node_id, cluster.now)  # tells it the time
+    assert leader.replica.status().role is Role.LEADER
+    assert leader.replica.transfer_leadership(cluster.now) is None
     single = Cluster(1)
     (node,) = single.elect()
     assert node.replica.transfer_leadership(single.now) is None
@@ -98,8 +102,9 @@ def test_configuration_decided_before_restart_takes_effect_after_it() -> None:
     second = replace(cluster.initial_configuration, epoch=2, voters=(NodeId(1), NodeId(2)), learners=(NodeId(3),))
     # Hold back the no-ops that would advance the log to where the configuration takes effect.
     cluster.hold_if = lambda packet: isinstance(packet.message, Accept) and packet.message.value == Noop()
-    reconfigure(cluster, leader, second)
-    cluster.hold_if = lambda _: False
+    slot = reconfigure(cluster, leader, second)
+    assert {member.store.applied_end for member in cluster.up} == {slot + 1}
+    cluster.stop_holding()
     for node_id in (1, 2, 3):
         cluster.crash(node_id)
     for node_id in (1, 2, 3):
@@ -169,7 +174,7 @@ def test_restart_with_state_behind_log(size: int) -> None:
 def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     """The followers' votes decide a slot, and the leader crashes before its own log write completes."""
     leader, *_ = cluster.elect()
-    cluster.stalled_disks.add(leader.node_id)
+    cluster.stall_disk(leader.node_id)
     request_id = leader.replica.writes.add(put("k", "v"))
     cluster.run_until_idle()
     assert request_id in leader.results
@@ -179,7 +184,7 @@ def test_restart_with_state_ahead_of_log(cluster: Cluster) -> None:
     assert leader.disk.unsynced_write, "its log lacks the last slot"
     leader.replica.commit_state()
     cluster.crash(leader.node_id)
-    cluster.stalled_disks.clear()
+    cluster.resume_disks()
     cluster.start(leader.node_id)
     assert leader.store.applied_end == end
     assert leader.replica.status().decided_end == end

@@ -4,6 +4,7 @@ import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest
 
+from kvstore.replica.messages import Forward
 from kvstore.replica.steps import CheckpointState, Respond
 from kvstore.state.errors import StateCorrupt
 from tests.replica.cluster import Cluster, proposed_batches, put
@@ -56,6 +57,8 @@ def test_alarm_that_is_lost_with_the_leader_goes_to_the_next_one(cluster: Cluste
     cluster.isolate(leader.node_id)
     victim.replica.quarantine(StateCorrupt("injected"))
     cluster.run_until(lambda: any(report.alarm_decided for report in victim.quarantine_reports))
+    alarms = [packet for packet in cluster.sent_messages(Forward) if packet.message.batch.entries[0].HasField("alarm")]
+    assert alarms[0].to == leader.node_id
 
 
 def test_alarm_that_waits_for_a_leader_is_proposed_once(cluster: Cluster) -> None:

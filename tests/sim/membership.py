@@ -5,6 +5,7 @@ Node n runs on machine n, at the address "node<n>:2380", unless a test puts it o
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from kvproto import paxos_pb2 as pb
@@ -24,6 +25,7 @@ from kvstore.sim.engine.machine import Machine
 from kvstore.sim.engine.network import Network
 from kvstore.sim.engine.peer_calls import JoinOptions
 from kvstore.sim.events import Call, Reply
+from tests.faults import Fault
 from tests.sim.helpers import wait
 
 
@@ -51,7 +53,7 @@ def world_with_spares(size: int = 3, *, start: bool = True) -> World:
         state_checkpoint_chance=0.0,  # SQLite never syncs the state database of its own accord
     )
     world = World(seed=1, config=config)
-    drop_if(world, lambda *_: False)
+    drop_nothing(world)
     if start:
         world.start()
         transfer_leadership(world, to=world.machines[1])
@@ -59,14 +61,29 @@ def world_with_spares(size: int = 3, *, start: bool = True) -> World:
 
 
 def drop_if(world: World, is_lost: Callable[[int, int, PeerMessage], bool]) -> None:
-    """From now on, lose exactly the messages for which `is_lost(sender, to, message)`. Encode and decode the rest."""
+    """From now on, lose exactly the messages for which `is_lost(sender, to, message)`. Encode and decode the rest.
+
+    The test fails if no message is lost.
+    """
+    loss = Fault()
 
     def send(sender: int, to: int, message: PeerMessage, **options: Any) -> None:
-        if not is_lost(sender, to, message):
-            (decoded,) = decode_messages(parse_frame(encode_frame([encode(message)])))
-            Network.send(world.network, sender, to, decoded, **options)
+        if is_lost(sender, to, message):
+            loss.record_effect()
+        else:
+            _send_through_codec(world, sender, to, message, **options)
 
     world.network.send = send
+
+
+def drop_nothing(world: World) -> None:
+    """From now on, lose no message. Encode and decode all of them."""
+    world.network.send = partial(_send_through_codec, world)
+
+
+def _send_through_codec(world: World, sender: int, to: int, message: PeerMessage, **options: Any) -> None:
+    (decoded,) = decode_messages(parse_frame(encode_frame([encode(message)])))
+    Network.send(world.network, sender, to, decoded, **options)
 
 
 # Nodes

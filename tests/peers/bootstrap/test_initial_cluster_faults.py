@@ -15,6 +15,7 @@ from kvproto import paxos_pb2 as pb
 
 from kvstore.paxos.types import NodeId
 from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIdentity, HelloQuery, derive_cluster_id
+from tests.faults import Fault
 from tests.peers.bootstrap.helpers import failure_reason, make_storage_id, peers
 from tests.peers.transport.messages import HYPOTHESIS_SETTINGS
 
@@ -87,9 +88,11 @@ class World:
             case "persist":
                 self.persist_outcome(node_id)
             case "lose":
+                loss = Fault()
                 in_flight = self.rng.choice((self.requests, self.replies))
                 if in_flight:
                     in_flight.pop(self.rng.randrange(len(in_flight)))
+                    loss.record_effect()
             case "restart":
                 self.restart(node_id)
             case "wipe" if wipes:
@@ -134,6 +137,7 @@ def test_bootstrap_completes_despite_loss_and_restarts(seed: int, size: int) -> 
 @given(seed=st.integers(0, 2**32), size=st.integers(2, 4))
 def test_wiped_disks_never_cause_a_second_cluster(seed: int, size: int) -> None:
     rng = Random(seed)
+    late_wipe = Fault()  # some example must wipe a disk that the cluster's identity already names
     for _ in range(4):  # several short runs, because the races occur before the first node finishes
         world = World(rng, size)
         for _ in range(80):
@@ -147,3 +151,4 @@ def test_wiped_disks_never_cause_a_second_cluster(seed: int, size: int) -> None:
                 if other.identity is not None and other.identity.storage_ids[node_id] != disk.storage_id:
                     assert disk.identity is None
                     assert "was wiped or replaced" in failure_reason(world.running[node_id])
+                    late_wipe.record_effect()

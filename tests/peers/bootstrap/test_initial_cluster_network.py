@@ -24,6 +24,7 @@ from kvstore.peers.bootstrap.initial_cluster import (
 )
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.wire import SERVICE
+from tests.faults import Fault
 from tests.peers.bootstrap.helpers import make_storage_id
 from tests.peers.transport.peers import port_of, running_listener
 from tests.waiting import WAIT_S, until
@@ -122,10 +123,11 @@ async def test_malformed_replies_and_errors_are_retried(addresses, caplog: pytes
 
 async def test_bootstrap_waits_for_the_replies_of_distant_peers(addresses, monkeypatch: pytest.MonkeyPatch) -> None:
     del addresses[THREE]
-    connect = Connector.connect
+    connect, delay = Connector.connect, Fault()
 
     async def connect_slowly(*arguments) -> None:
         await asyncio.sleep(1.4)  # the handshakes of TCP and TLS, at 350 ms each way
+        delay.record_effect()
         await connect(*arguments)
 
     monkeypatch.setattr(Connector, "connect", connect_slowly)

@@ -202,8 +202,10 @@ def test_lagging_node_follows_a_leader_that_it_has_never_heard_of() -> None:
     put_key(world)
     world.partition([3], [1, 2])  # only the unknown leader can tell node 3 of the change
     node.start()
+    assert 4 not in configuration_of(node).members
     wait(world, lambda: node.store.get(b"key").value)
     assert node.replica.status().leader == 4
+    assert not any(world.network.is_connected(3, other) for other in (1, 2))
 
 
 def test_membership_survives_the_loss_of_the_state() -> None:
@@ -212,6 +214,7 @@ def test_membership_survives_the_loss_of_the_state() -> None:
     put_key(world)
     power_off(world, 1, erase_state_db=True)
     world.machines[1].start()
+    assert world.machines[1].store.applied_end == 0
     assert world.machines[1].replica.membership.configuration.voters == (1, 2)
     world.run_for(3.0)
     assert put_key(world).header.revision == 3

@@ -103,6 +103,7 @@ def test_snapshot_of_an_empty_store(path: Path) -> None:
 
 def test_resumed_snapshot_is_the_state_at_the_resumption(store: Store, path: Path) -> None:
     first = read_frames(store, path)[:4]
+    assert first[-1].kind is not FrameKind.END
     writer = SnapshotWriter(sqlite3.connect(":memory:", isolation_level=None), StateLimits())
     for frame in first:
         writer.write(frame)
@@ -122,6 +123,7 @@ def test_snapshot_resumes_after_a_table_has_changed_its_size(
     if change == "shrinks":
         run_in_one_slot(store, *map(grant, leases))
     first = read_frames(store, path)[:frames_before_break]
+    assert first[-1].kind is not FrameKind.END
     writer = SnapshotWriter(sqlite3.connect(":memory:", isolation_level=None), StateLimits())
     for frame in first:
         writer.write(frame)

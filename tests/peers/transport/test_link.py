@@ -318,8 +318,10 @@ async def test_close_times_out_when_peer_does_not_read() -> None:
     async with fake_peer(never_read) as address, running_link(address) as dialer:
         await until(lambda: dialer.link.is_up)
         dialer.link.send([encode(forwarded_put(b"x" * 10_000_000))])
+        started_at = asyncio.get_running_loop().time()
         async with asyncio.timeout(10):
             await dialer.link.close(grace_s=0.1)
+        assert asyncio.get_running_loop().time() - started_at > 0.09
         assert not dialer.link.is_up
         assert dialer.events == [("up", LISTENER_ID)]
         stop.set()

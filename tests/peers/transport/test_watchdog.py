@@ -18,6 +18,7 @@ from kvstore.peers.transport import snapshots, watchdog
 from kvstore.peers.transport.codec import encode
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.snapshots import SnapshotTransferError
+from tests.faults import Fault
 from tests.net.tls.certificates import logged_reasons
 from tests.peers.transport.peers import (
     DIALER_ID,
@@ -66,6 +67,7 @@ async def test_link_is_closed_eventually_when_probes_fail_too(monkeypatch: pytes
         proxy.new_connections_to_black_hole = 1000  # counts down with each new connection
         proxy.connections[0].black_hole()
         await until(lambda: ("lost", LISTENER_ID) in dialer.events)
+        assert proxy.new_connections_to_black_hole < 1000, "a probe must have failed"
 
 
 async def test_only_an_incomplete_message_is_reported_as_arriving() -> None:
@@ -106,14 +108,17 @@ async def test_link_survives_idleness_a_paused_peer_and_a_slow_message() -> None
         for connection in proxy.connections:
             connection.resume()
 
+        sent_at = asyncio.get_running_loop().time()
         dialer.link.send([encode(forwarded_put(bytes(150_000)))])
         await until(lambda: receiver.messages or len(dialer.events) > 1)
         assert dialer.events == [("up", LISTENER_ID)]
+        assert asyncio.get_running_loop().time() - sent_at > _LONG_PAUSE_S
 
 
 @pytest.mark.slow
 async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> None:
     content = SNAPSHOT_CONTENT[: 380 << 10]
+    slow_write, started_at = Fault(), asyncio.get_running_loop().time()
 
     async def create_slowly(_request: object) -> AsyncIterator[bytes]:
         await asyncio.sleep(_LONG_PAUSE_S)
@@ -123,12 +128,14 @@ async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> 
         async def write(self, data: bytes) -> None:
             await super().write(data)
             if self.content == data:  # only the first write is slow
+                slow_write.record_effect()
                 await asyncio.sleep(_LONG_PAUSE_S)
 
     destination = SlowDisk()
     async with proxied_listener(bytes_per_s=100_000, open_snapshot=create_slowly) as (_, _, address):
         await destination.fetch(Connector(tls=None), address, make_handshake())
     assert destination.content == content
+    assert asyncio.get_running_loop().time() - started_at > _LONG_PAUSE_S + len(content) / 100_000
 
 
 async def test_keepalives_alone_do_not_keep_a_snapshot_transfer_open(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -159,7 +166,9 @@ async def test_black_holed_snapshot_is_abandoned() -> None:
     assert destination.content == b"delivered"
 
 
-async def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sender_releases_the_snapshot_of_a_black_holed_transfer(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     released = asyncio.Event()
 
     async def provide(_request: object) -> AsyncIterator[bytes]:
@@ -175,3 +184,4 @@ async def test_sender_releases_the_snapshot_of_a_black_holed_transfer(monkeypatc
         with pytest.raises(SnapshotTransferError):
             await MemoryDestination().fetch(Connector(tls=None), address, make_handshake())
         await until(released.is_set)
+    assert "snapshot receiver stopped reading" in caplog.text

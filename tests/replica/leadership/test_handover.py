@@ -16,6 +16,7 @@ def test_two_retiring_nodes_do_not_hand_leadership_back_and_forth(retiring: tupl
     if leader is not first:
         leader.replica.transfer_leadership(cluster.now, to=first.node_id)
         cluster.run(0.5)
+    assert cluster.leader() is first
     round_before = first.replica.status().ballot.round
 
     for member in (first, second):  # the leader has yet to hear of the other's impairment

@@ -38,6 +38,7 @@ from tests.sim.membership import (
     add_node,
     configuration_of,
     drop_if,
+    drop_nothing,
     power_off,
     put_key,
     request_change,
@@ -79,7 +80,7 @@ def test_next_leader_finishes_a_removal() -> None:
     )  # demoted to a learner, which is the first step of a removal
     assert not replies
     power_off(world, 1)
-    drop_if(world, lambda *_: False)
+    drop_nothing(world)
     outcome = wait_for_reply(world, replies)
     assert (outcome.refusal, outcome.configuration.members) == (None, (1, 2, 3, 4))
 
@@ -162,6 +163,8 @@ def test_cluster_that_is_short_of_space_everywhere_can_grow() -> None:
     world = world_with_spares()
     for node in (2, 3, 1):
         impair(world, node, Impairment.LOW_DISK_SPACE)
+    progress = request_change(world, ListMembers()).progress
+    assert [member.impairment for member in progress] == [Impairment.LOW_DISK_SPACE] * 3
     add_node(world, 4, is_learner=True)
     assert request_change(world, PromoteMember(4)).refusal is None
 
@@ -173,10 +176,13 @@ def test_stalled_learner_is_not_promoted() -> None:
     assert request_change(world, PromoteMember(4)).refusal.reason is RefusalReason.LEARNER_NOT_READY
 
 
-def test_second_change_in_flight_is_refused() -> None:
+@pytest.mark.parametrize("is_decided", [False, True])
+def test_second_change_in_flight_is_refused(is_decided: bool) -> None:
     world = world_with_spares()
-    drop_if(world, is_padding)
+    drop_if(world, is_padding if is_decided else lambda _sender, _to, message: isinstance(message, Accept))
     world.change_membership(1, AddMember("first:2380"))
+    world.run_for(0.2)
+    assert configuration_of(world.machines[1]).epoch == (2 if is_decided else 1)
     assert request_change(world, AddMember("second:2380"), via=2).refusal.reason is RefusalReason.IN_PROGRESS
 
 
@@ -192,7 +198,7 @@ def test_lagging_learner_is_listed_as_such_and_not_promoted() -> None:
     progress = request_change(world, ListMembers(), via=2).progress
     assert [member.is_reachable for member in progress] == [True, True, False, True]
     assert [member.lag_slots > 0 for member in progress] == [False, False, True, True]
-    drop_if(world, lambda *_: False)
+    drop_nothing(world)
     world.run_for(1.0)
     assert request_change(world, PromoteMember(4)).configuration.voters == (1, 2, 3, 4)
 
@@ -202,6 +208,7 @@ def test_retry_after_a_lost_reply_succeeds_without_a_second_change() -> None:
     drop_if(world, lambda sender, _to, message: sender == 1 and isinstance(message, ChangeReply))
     replies = world.change_membership(3, AddMember("new:2380"))
     world.run_for(1.0)
+    assert (replies, configuration_of(world.machines[1]).epoch) == ([], 2)
     transfer_leadership(world, to=world.machines[2])
     outcome = wait_for_reply(world, replies)
     assert (outcome.refusal, outcome.configuration.epoch) == (None, 2)
@@ -243,7 +250,7 @@ def test_delayed_copy_of_a_refused_request_is_ignored_by_a_later_leader() -> Non
     held = hold_messages(world, ChangeRequest, to=1)
     replies = world.change_membership(3, UpdateMember(4, "moved:2380"))
     transfer_leadership(world, to=world.machines[2])
-    drop_if(world, lambda *_: False)
+    drop_nothing(world)
     assert wait_for_reply(world, replies).refusal.reason is RefusalReason.NOT_FOUND
     request_change(world, AddMember("new:2380", is_learner=True))
     transfer_leadership(world, to=world.machines[1])
@@ -261,7 +268,7 @@ def test_refused_change_is_not_recovered_from_an_earlier_leader() -> None:
     assert world.machines[1].paxos.pending_configuration is not None
     power_off(world, 1)
     power_off(world, 5)
-    drop_if(world, lambda *_: False)
+    drop_nothing(world)
     assert wait_for_reply(world, replies).refusal.reason is RefusalReason.NO_QUORUM
     power_off(world, wait_for_leader(world).id)
     world.machines[1].start()
@@ -302,7 +309,7 @@ def test_recovered_proposal_of_a_deposed_leader_does_not_undo_a_change() -> None
     world.change_membership(leader.id, AddMember("kept:2380"))
     world.run_for(0.5)
     power_off(world, leader.id)
-    drop_if(world, lambda *_: False)
+    drop_nothing(world)
     world.machines[1].start()
     put_key(world)
     world.run_for(1.0)
@@ -361,6 +368,7 @@ def test_last_voter_rebuilds_its_state_from_the_log() -> None:
     request_change(world, RemoveMember(2))
     power_off(world, 1, erase_state_db=True)
     world.machines[1].start()
+    assert world.machines[1].store.applied_end == 0
     assert put_key(world).header.revision == 3
 
 
@@ -378,6 +386,7 @@ def test_replacement_does_not_inherit_alarms() -> None:
     """Node 3 rejoins with an empty disk, under the same node id."""
     world = world_with_spares()
     raise_alarm(world, 3, NOSPACE)
+    assert world.machines[1].store.alarms.all()
     power_off(world, 3)
     assert add_node(world, 3, replace=True).store.alarms.all() == []
 
@@ -386,6 +395,7 @@ def test_only_corrupt_voters_block_writes() -> None:
     world = world_with_spares(1)
     request_change(world, AddMember("learner:2380", is_learner=True))
     raise_alarm(world, 2, CORRUPT)
+    assert world.machines[1].store.alarms.all()
     assert isinstance(put_key(world), PutResponse)
 
 

@@ -91,10 +91,12 @@ def test_renewals_take_no_slot_and_the_lease_ends_on_time(cluster: Cluster, inde
 @pytest.mark.parametrize("stalled", [(1, 2), (0, 1, 2)], ids=["followers", "all"])
 def test_renewals_pass_a_write_that_waits_for_stalled_disks(cluster: Cluster, stalled: tuple[int, ...]) -> None:
     members = delegate(cluster)
-    cluster.stalled_disks |= {members[index].node_id for index in stalled}
-    members[1].replica.writes.add(put("a"))
+    for index in stalled:
+        cluster.stall_disk(members[index].node_id)
+    write = members[1].replica.writes.add(put("a"))
     renew_for_two_ttls(cluster, members[1])
-    cluster.stalled_disks.clear()
+    assert write not in members[1].results
+    cluster.resume_disks()
     cluster.run(2)
     assert keep_alive(cluster, members[1], LEASE_ID) == TTL_S
 
@@ -203,7 +205,7 @@ def test_renewal_is_logged_once_a_recall_is_proposed(cluster: Cluster) -> None:
     request_id = leader.replica.keep_alive([LEASE_ID])
     cluster.run(0.1)
     assert proposed_updates(cluster)[-1].recall == [LEASE_ID]
-    cluster.hold_if = lambda packet: isinstance(packet.message, Accepted)
+    cluster.stop_holding()  # the next heartbeat confirms the renewal, while the votes for the recall stay held
     cluster.run(0.2)
     assert request_id not in leader.lease_ttls
     cluster.release_held_messages()
@@ -241,6 +243,7 @@ def test_leader_forgets_its_leases_when_it_steps_down(cluster: Cluster) -> None:
     first, second, _ = delegate(cluster)
     first.replica.transfer_leadership(cluster.now, to=second.node_id)
     renew_for_two_ttls(cluster, second)
+    assert cluster.leader() is second
     second.replica.transfer_leadership(cluster.now, to=first.node_id)
     assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= TTL_S
     assert cluster.leader() is first
@@ -309,7 +312,8 @@ def test_revived_renewal_does_not_start_a_lifetime_in_the_past(cluster: Cluster)
     writes = fill_slots(cluster, old)
     renewal = old.replica.keep_alive([LEASE_ID], is_urgent=True)
     cluster.run(0.01)
-    revived_end = max(packet.message.slot for packet in cluster.sent if isinstance(packet.message, Accept)) + 1
+    last_accept = max(cluster.sent_by(old.node_id, Accept), key=lambda accept: accept.slot)
+    revived_end = last_accept.slot + 1
     for write in writes:
         old.replica.writes.cancel(write)
     old.replica.cancel_keep_alive(renewal)
@@ -328,10 +332,11 @@ def test_revived_renewal_does_not_start_a_lifetime_in_the_past(cluster: Cluster)
     )
     cluster.crash(successor.node_id)
     cluster.run_until(lambda: old.store.applied_end == revived_end)
+    assert cluster.consensus.decided[last_accept.slot] == last_accept.value
     cluster.crash(cluster.leader().node_id)
     cluster.start(successor.node_id)
     cluster.held.clear()
-    cluster.hold_if = lambda packet: isinstance(packet.message, PreVote) and packet.sender == successor.node_id
+    cluster.stop_holding()
     cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20)
     assert cluster.leader() is old
     assert cluster.now - renewed_at >= SHORT_TTL_S
@@ -372,9 +377,11 @@ def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced(cluster
     fill_slots(cluster, late)
     fill_slots(cluster, late)
     assert proposed_updates(cluster)[0].inherit == [LEASE_ID]
+    stale_batch = next(batch for batch in proposed_batches(cluster) if batch.entries[0].update_leases.inherit)
     renew_for_two_ttls(cluster, leader, SHORT_TTL_S)
     revive_batches(cluster, late, successor=leader)
     assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= SHORT_TTL_S
+    assert stale_batch in proposed_batches(cluster), "it must have been revived"
 
 
 @pytest.mark.parametrize("has_backlog", [False, True])
@@ -418,6 +425,7 @@ def test_leader_takes_a_ballot_that_its_state_does_not_fence() -> None:
     cluster.crash(member.node_id)
     cluster.start(member.node_id)
     assert keep_alive(cluster, member, LEASE_ID) == 2
+    assert member.replica.status().ballot.round >= 99
     cluster.run_until(is_removed(cluster, LEASE_ID), within_s=2.5)
 
 

@@ -55,7 +55,7 @@ def test_follower_responds_to_write_learned_by_catch_up(cluster: Cluster) -> Non
     request_id = follower.replica.writes.add(put("k", "v"))
     cluster.run_loop_iteration(follower.node_id)
     cluster.deliver()
-    cluster.blocked_links.add((leader.node_id, follower.node_id))
+    cluster.block_links([(leader.node_id, follower.node_id)])
     cluster.run_until(lambda: other.value("k") == "v")
     assert request_id not in follower.results
     accept = [packet.message for packet in cluster.sent_messages(Accept) if isinstance(packet.message.value, Payload)][

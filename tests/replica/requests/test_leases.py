@@ -57,7 +57,9 @@ def expiries(packet: Packet) -> list[int]:
 
 
 def transfer(cluster: Cluster) -> None:
-    cluster.leader().replica.transfer_leadership(cluster.now)
+    successor = cluster.leader().replica.transfer_leadership(cluster.now)
+    cluster.run_until_idle()
+    assert cluster.leader().node_id == successor
 
 
 def restart_leader(cluster: Cluster) -> None:
@@ -301,10 +303,10 @@ def test_only_one_batch_of_lease_updates_is_in_flight(cluster: Cluster) -> None:
     grant(cluster, leader, LEASE_ID, ttl_s=2)
     cluster.hold_if = lambda packet: expiries(packet) == [LEASE_ID]
     cluster.run_until(lambda: cluster.held)
-    cluster.hold_if = lambda packet: isinstance(packet.message, Accept)
+    (expiry_slot,) = {packet.message.slot for packet in cluster.held}
     leader.replica.keep_alive([OTHER_ID])
     cluster.run(0.2)
-    assert len({packet.message.slot for packet in cluster.held}) == 1
+    assert max(accept.slot for accept in cluster.sent_by(leader.node_id, Accept)) == expiry_slot
 
 
 def test_deposed_leader_does_not_renew(cluster: Cluster) -> None:
@@ -326,6 +328,7 @@ def test_renewal_queued_in_an_earlier_term_does_not_extend_the_lease(cluster: Cl
     old.replica.transfer_leadership(cluster.now, to=new.node_id)  # so that it can only queue the renewal
     keep_alive(cluster, old, LEASE_ID)
     cluster.run(2.5)
+    assert cluster.leader() is new
     new.replica.transfer_leadership(cluster.now, to=old.node_id)
     cluster.run_until(is_removed(cluster, LEASE_ID), within_s=2.5)
     assert cluster.leader() is old
@@ -397,6 +400,7 @@ def test_pending_lease_requests_are_bounded() -> None:
     cluster.isolate(node.node_id)
     request_id = node.replica.keep_alive([1, 2])
     node.replica.keep_alive([3])
+    cluster.run(0.2)
     with pytest.raises(Overloaded):
         node.replica.keep_alive([4])
     node.replica.cancel_keep_alive(request_id)
@@ -476,11 +480,11 @@ def test_retries_during_a_slow_slot_do_not_crowd_out_new_renewals(cluster: Clust
     cluster.run_until_idle()
     follower.replica.keep_alive(range(100, 5000))
     cluster.run(5 * REQUEST_TO_LEADER_RETRY_S)
+    assert len(cluster.sent_by(follower.node_id, RenewLeases)) >= 5, "the follower must have retried"
     request_id = follower.replica.keep_alive([LEASE_ID])
     cluster.run(RENEWAL_INTERVAL_S)
     slots_before = leader.store.applied_end
 
-    cluster.hold_if = lambda _packet: False
     cluster.release_held_messages()
     cluster.run_until_idle()
 

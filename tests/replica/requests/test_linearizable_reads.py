@@ -139,7 +139,7 @@ def test_non_leader_rejects_read_index_and_sender_backs_off(cluster: Cluster) ->
     request_id = follower.replica.read()
     cluster.run_loop_iteration(follower.node_id)
     (request,) = cluster.sent_messages(ReadIndex)
-    cluster.in_flight.clear()
+    cluster.drop_in_flight()
     rejection = ReadIndexReply(request.message.message_id, confirmed=False, index=Slot(0))
     follower.replica.receive(leader.node_id, rejection, cluster.now)
     cluster.run_until_idle()
@@ -185,12 +185,10 @@ def test_deposed_leader_forwards_its_reads() -> None:
 def test_new_leader_decides_recovered_slots_before_reading(cluster: Cluster) -> None:
     old, follower, other = cluster.elect()
     write_id = old.replica.writes.add(put("k", "v"))
-    cluster.hold_if = lambda packet: packet.sender == old.node_id and isinstance(packet.message, Heartbeat)
-    cluster.run_until_idle()
+    cluster.run_until_idle()  # no time passes, so no heartbeat announces the decision
     assert write_id in old.results
     assert follower.value("k") is None
     cluster.crash(old.node_id)
-    cluster.held.clear()
     request_id = follower.replica.read()
     cluster.run_until(lambda: request_id in follower.allowed_reads)
     assert follower.value("k") == "v"
@@ -203,6 +201,7 @@ def test_pending_reads_are_bounded() -> None:
     cluster.crash(3)
     replica = cluster[1].replica
     request_ids = [replica.read() for _ in range(3)]
+    cluster.run(1.0)
     with pytest.raises(Overloaded):
         replica.read()
     replica.cancel_read(request_ids[1])

@@ -83,6 +83,7 @@ def test_expired_node_session_is_replaced_transparently(cluster: Cluster) -> Non
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     expire_all_sessions(leader)
     cluster.run_until_idle()
+    assert not leader.stored_sessions()
     request_ids = [follower.replica.writes.add(put(f"k{number}", "v")) for number in range(3)]
     started_at = cluster.now
     cluster.run_until(lambda: set(request_ids) <= set(follower.results))
@@ -156,6 +157,7 @@ def test_put_batch_moves_from_expired_session_to_new_one(cluster: Cluster) -> No
     leader, follower, _ = cluster.elect_and_put_via_each_member()
     expire_all_sessions(leader)
     cluster.run_until_idle()
+    assert not leader.stored_sessions()
     result = cluster.write(follower, put_batch("a", "b", "c"))
     assert isinstance(result, PutBatchResult)
     assert not result.rejections

@@ -13,7 +13,7 @@ from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.steps import Respond, SessionResults
 from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import Rejection
-from tests.replica.cluster import Cluster, Member, put, replica_config, session_put
+from tests.replica.cluster import Cluster, Member, put, replica_config, session_put, times_proposed
 from tests.replica.requests.test_writes import take_forwards
 
 SESSION = 5
@@ -97,6 +97,7 @@ def test_resubmission_after_reattach_is_applied_once(cluster: Cluster) -> None:
     cluster.release_held_messages()
     cluster.run_until_idle()
     assert [revision(follower, session, n) for n in (1, 2, 3)] == [2, 3, 4]
+    assert times_proposed(cluster, "s1") == 2
     assert [leader.times_put(f"s{n}") for n in (1, 2, 3)] == [1, 1, 1]
     assert follower.pending_writes == 0
 

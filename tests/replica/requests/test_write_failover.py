@@ -59,7 +59,6 @@ def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: 
     cluster.run_until(lambda: cluster.has_leader_other_than(old), within_s=0.5)
     result = cluster.write(follower, put("k", "new"))
     assert isinstance(result, PutResponse)
-    cluster.hold_if = lambda packet: packet.to == old.node_id
     slot = Slot(old.store.applied_end)
     entries = follower.log.read_decided(slot, Slot(follower.store.applied_end), bytes_max=1 << 20)
     assert isinstance(entries[0], DecidedEntry)
@@ -68,7 +67,6 @@ def test_proposal_is_resent_when_slot_and_leadership_are_lost_together(cluster: 
     catch_up = Decided(entries, Slot(follower.store.applied_end))
     old.replica.receive(other.node_id, catch_up, cluster.now)
     cluster.run_until_idle()
-    cluster.release_held_messages()
     cluster.run_until(lambda: request_id in old.results)
     assert isinstance(old.results[request_id], PutResponse)
     assert old.value("k") == "old"
@@ -81,14 +79,16 @@ def test_forwarded_write_that_lost_its_slot_is_resent(cluster: Cluster) -> None:
     cluster.hold_if = lambda packet: packet.sender == old.node_id
     cluster.isolate(other.node_id)
     cluster.run_until_idle()
+    assert times_proposed(cluster, "k") == 1
     cluster.isolate(old.node_id)
     cluster.held.clear()
-    cluster.blocked_links -= {(follower.node_id, other.node_id), (other.node_id, follower.node_id)}
+    cluster.unblock(follower.node_id, other.node_id)
     cluster.run_until(lambda: cluster.has_leader_other_than(old))
     cluster.run_until(lambda: request_id in follower.results)
     cluster.release_held_messages()
     cluster.heal()
     cluster.run_until(cluster.converged)
+    assert times_proposed(cluster, "k") == 2
     assert [member.times_put("k") for member in cluster.up] == [1, 1, 1]
 
 
@@ -110,7 +110,6 @@ def test_old_leader_responds_to_proposal_completed_by_successor(cluster: Cluster
 
 def test_proposal_covered_by_snapshot_is_resent(cluster: Cluster) -> None:
     old, *_ = cluster.elect_and_put_via_each_member()
-    cluster.isolate(old.node_id)
     request_id = old.replica.writes.add(put("k"))
     cluster.run_loop_iteration(old.node_id)
     configurations = old.replica.configurations()
@@ -135,6 +134,7 @@ def test_writes_survive_repeated_leadership_transfers() -> None:
             cluster.leader().replica.transfer_leadership(cluster.now)
         cluster.run(0.01)
     cluster.run_until(lambda: all(request_id in member.results for member, request_id, _ in writes))
+    assert cluster.leader().replica.status().ballot.round > 10, "each transfer takes a round"
     assert all(isinstance(member.results[request_id], PutResponse) for member, request_id, _ in writes)
     cluster.run_until(cluster.converged)
     assert {cluster[1].times_put(key) for _, _, key in writes} == {1}
@@ -185,6 +185,7 @@ def test_write_recovered_after_restart_gets_no_response() -> None:
     cluster.run_loop_iteration(1)
     cluster.crash(1)
     cluster.start(1)
+    assert node.value("k") is None
     request_id = node.replica.writes.add(put("l"))
     cluster.run_until(lambda: request_id in node.results)
     assert node.value("k") == "v"

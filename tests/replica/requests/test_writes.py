@@ -183,7 +183,7 @@ def test_busy_leader_waits_until_queue_matches_requests_in_flight() -> None:
 def test_full_batch_is_proposed_immediately() -> None:
     cluster = Cluster(1, batch_requests_max=4)
     (node,) = cluster.elect_and_put_via_each_member()
-    cluster.stalled_disks.add(node.node_id)
+    cluster.stall_disk(node.node_id)
     for number in range(6):
         node.replica.writes.add(put(f"a{number}"))
     cluster.run_loop_iteration(1)
@@ -293,6 +293,8 @@ def test_cancelled_requests_do_not_accumulate_without_leader(cluster: Cluster) -
     cluster.crash(2)
     cluster.crash(3)
     replica = cluster[1].replica
+    cluster.run(1.0)
+    assert replica.leader is None
     for number in range(20_000):
         assert replica.writes.cancel(replica.writes.add(put(f"k{number}")))
         replica.cancel_read(replica.read())
@@ -429,8 +431,9 @@ def test_leader_proposes_no_write_while_its_storage_is_behind(
 def test_write_that_waits_for_the_log_lets_the_loop_sleep(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     leader, *_ = cluster.elect_and_put_via_each_member()
     monkeypatch.setattr("kvstore.replica.storage.log_queue.LogQueue.is_full", True)
-    leader.replica.writes.add(put("k"))
+    write = leader.replica.writes.add(put("k"))
     cluster.run_loop_iteration(leader.node_id)
+    assert not write.attempts
     assert leader.replica.next_deadline() > cluster.now
 
 

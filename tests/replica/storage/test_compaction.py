@@ -300,6 +300,7 @@ def test_compaction_that_an_alarm_blocks_follows_its_end() -> None:
     assert write(cluster, leader, put("k"))
     leader.store.alarms.active.append((leader.node_id, CORRUPT))
     cluster.run(3)
+    assert leader.store.compacted_revision < leader.store.revision
     assert write(cluster, leader, Entry(alarm=DISARM))
     cluster.run(0.2)
     assert leader.store.compacted_revision == leader.store.revision

@@ -165,6 +165,7 @@ def test_quarantined_leader_hands_over_and_keeps_voting() -> None:
 
 def test_alarm_on_healthy_node_clears_itself() -> None:
     cluster, leader, second, _ = cluster_with_published_members()
-    cluster.write(leader, corrupt_alarm_entry(second.node_id))
+    raised = cluster.write(leader, corrupt_alarm_entry(second.node_id))
+    assert [alarm.memberID for alarm in raised.alarms] == [second.node_id]
     cluster.run_until(lambda: not alarmed_ids(leader))
     assert_puts_succeed(cluster, second, puts=1)

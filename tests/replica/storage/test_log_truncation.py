@@ -68,10 +68,12 @@ def test_truncated_logs_survive_power_loss() -> None:
         status = member.replica.status()
         assert 0 < status.decided_end - status.first_slot <= 64 + 2  # the limit, plus one segment
         assert min(member.log.recover(from_slot=Slot(0)).accepted) == status.first_slot
+    applied_end = min(member.store.applied_end for member in cluster.up)
     for node_id in (1, 2, 3):
         cluster[node_id].kill("power loss", power_lost=True)
     for node_id in (1, 2, 3):
         cluster.start(node_id)
+    assert any(member.store.applied_end < applied_end for member in cluster.up), "no state has lost a slot"
     leader, *_ = cluster.elect()
     cluster.write(leader, put("k0", "after"))
     cluster.run_until(cluster.converged)

@@ -25,6 +25,7 @@ from kvstore.state.errors import Compacted
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
 from tests.replica.cluster import Cluster, put, replica_config
+from tests.replica.requests.test_leases import transfer
 from tests.state.helpers import apply_batches, batch, compact, crash_and_reopen, dump, entry, get, new_store, run, txn
 from tests.state.helpers import put as put_request
 
@@ -37,7 +38,7 @@ def test_frequent_elections_delay_neither_compaction_nor_session_expiry() -> Non
     cluster = Cluster(history=HistoryRetention(seconds=4.0), session_ttl_s=4.0)
     leader, *_ = cluster.elect_and_put_via_each_member()
     for second in range(1, 7):
-        cluster.leader().replica.transfer_leadership(cluster.now)
+        transfer(cluster)
         cluster.run(0.9)
         assert second > 3 or leader.store.compacted_revision <= 1
     assert leader.store.compacted_revision == leader.store.revision
@@ -85,6 +86,7 @@ def test_garbage_collection_shrinks_database_and_wal(tmp_path: Path) -> None:
         for _ in range(100):
             run(store, put_request(b"k", bytes(100_000)))
             store.commit_to_sqlite(NOTHING_UNLOGGED)
+    assert (tmp_path / "state.db-wal").stat().st_size > 10_000_000
     run(store, compact(store.revision))
     store.disable_automatic_checkpoints()
     config, now = replica_config(), 0.0

@@ -177,13 +177,13 @@ def test_copies_for_a_stalled_log_are_bounded_and_take_no_room(stalls_leader: bo
     leader, follower, writer = cluster.elect_and_put_via_each_member()
     slow = leader if stalls_leader else follower
     empty_bytes, copied = slow.store.size_bytes(), []
-    cluster.stalled_disks.add(slow.node_id)
+    cluster.stall_disk(slow.node_id)
     for _ in range(4 * backlog_bytes // len(value)):
         assert not isinstance(cluster.write(writer, put("hot", value)), Rejection)
         cluster.run(0.01)
         copied.append(sum(len(record) for _, record in slow.store.unlogged_records()))
         assert slow.store.size_bytes() < empty_bytes + 3 * quota_bytes + 2 * backlog_bytes
-    cluster.stalled_disks.clear()
+    cluster.resume_disks()
     cluster.run_until(cluster.converged)
     assert backlog_bytes / 2 < max(copied) < 2 * backlog_bytes
     cluster.write(writer, put("hot"))

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from random import Random
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from kvproto import paxos_pb2 as pb
 
@@ -135,6 +135,7 @@ def test_bootstrap_completes_despite_loss_and_restarts(seed: int, size: int) -> 
 @pytest.mark.slow
 @HYPOTHESIS_SETTINGS
 @given(seed=st.integers(0, 2**32), size=st.integers(2, 4))
+@example(seed=1, size=2)  # has a late wipe, which the drawn examples may all lack
 def test_wiped_disks_never_cause_a_second_cluster(seed: int, size: int) -> None:
     rng = Random(seed)
     late_wipe = Fault()  # some example must wipe a disk that the cluster's identity already names

@@ -56,7 +56,8 @@ class HistorySize:
         index = self._last_mark(revision)
         del self._revisions[:index]
         del self._totals[:index]
-        self._collected_bytes = self._totals[0]
+        # `on_deleted` may already have reported some of the history after `revision`.
+        self._collected_bytes = max(self._collected_bytes, self._totals[0])
 
     def on_deleted(self, size_bytes: int, revision: int) -> None:
         """Record that garbage collection has deleted `size_bytes` of the history up to `revision`.

@@ -452,9 +452,13 @@ class KeyIndex:
         self.history_in_index.on_collected(revision)
 
     def remove_tombstone(self, key: bytes, tombstone_row: int) -> None:
-        """Remove a key whose tombstone is being garbage-collected, unless the key has a newer row."""
+        """Remove a key whose tombstone is being garbage-collected, unless the key has a newer row.
+
+        The key may have been removed already. A store that switches to a copy of its database keeps its index, and
+        repeats the round of garbage collection that the switch has interrupted.
+        """
         shard = self._shards[hash(key) % _SHARDS]
-        if int.from_bytes(shard[key][_ROW]) == tombstone_row:
+        if key in shard and int.from_bytes(shard[key][_ROW]) == tombstone_row:
             self._subtract_deleted_bytes(shard.pop(key), key)
             self._deleted.remove(key)
             self.memory_bytes -= len(key) + _KEY_OVERHEAD_BYTES

@@ -218,3 +218,36 @@ def test_step_respects_the_limit_on_writes_once_its_search_has_paid_what_was_owe
 
     assert writes.owed_bytes < 0
     assert len(row_ids(store)) == 500
+
+
+def move_to_copy(store: Store) -> None:
+    """Switch to a copy of the database and keep the key index, as a node does when a reader blocks its checkpoints."""
+    copy = open_frame(store._connection.serialize())
+    store.close()
+    store.load_database(copy, store.key_index)
+
+
+def test_round_is_repeated_in_a_copy_although_its_tombstones_have_left_the_index() -> None:
+    store = new_store()
+    run_in_one_slot(store, *(put(b"%d" % number) for number in range(50)), delete(b"0", b"z"), put(b"z"))
+    run(store, compact(store.revision))
+    while store.key_index.key_count_with_deleted == 51:
+        store.collect_garbage(rows_max=2)
+    assert collection_stage(store) == "searching"
+
+    move_to_copy(store)
+    collect_garbage(store)
+
+    assert len(row_ids(store)) == 1
+    verify(store)
+
+
+def test_deleted_rows_do_not_count_against_the_quota_again_in_a_copy() -> None:
+    store = store_with_rewrites(new_store(), keys=100, rewrites=5)
+    while len(row_ids(store)) > 300:
+        store.collect_garbage(rows_max=10)
+    stored_bytes = store.key_index.history_in_database.stored_bytes
+
+    move_to_copy(store)
+
+    assert store.key_index.history_in_database.stored_bytes == stored_bytes

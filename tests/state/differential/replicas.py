@@ -82,7 +82,10 @@ class RebuiltReplica(Replica):
         if rng.random() > 0.2:
             return
         if self._writer is None:
-            store.collect_garbage(rows_max=10)  # which a sender does not do during a transfer
+            # A sender collects garbage only between transfers. Take several small steps, so that the snapshot can
+            # interrupt a round of collection while it searches or deletes.
+            for _ in range(rng.randrange(16)):
+                store.collect_garbage(rows_max=1)
             connection = sqlite3.connect(":memory:", isolation_level=None)
             connection.execute("PRAGMA page_size = 512")
             self._writer = SnapshotWriter(connection, store.limits, in_background=rng.random() < 0.5)

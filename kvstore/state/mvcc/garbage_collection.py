@@ -5,6 +5,7 @@ limits how much disk work those steps cause. A *row* is one change of a key, and
 A revision is *pinned* while a running read needs it, and collection does not advance beyond a pinned revision.
 """
 
+from contextlib import closing
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
 from math import inf
@@ -266,21 +267,23 @@ class GarbageCollector:
         """Delete up to `rows_max` rows of `current.garbage`, starting with the lowest id."""
         rows = self._keyspace.rows
         writes = self._writes
-        candidates = [heappop(current.garbage) for _ in range(min(rows_max, len(current.garbage)))]
-        # Some candidates may already be gone: rows that were deleted before a restart, and tombstones that an earlier
-        # round deleted. `sizes` has no entry for them, so the loop below skips them.
-        sizes = rows.data_sizes(candidates)
+        # A tombstone can be in the heap twice: once because it is a tombstone, and once because a later row of its key
+        # has replaced it. The set ensures that the row is counted only once.
+        candidates = {heappop(current.garbage) for _ in range(min(rows_max, len(current.garbage)))}
 
         deleted = []
         freed_bytes = 0
         counted_bytes = 0
-        for row in candidates:
-            if freed_bytes >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
-                heappush(current.garbage, row)
-            elif row in sizes:
-                # A tombstone can be in `candidates` twice: once because it is a tombstone, and once because a later row
-                # of its key has replaced it. `pop` ensures that the row is counted only once.
-                row_bytes = ROW_OVERHEAD_BYTES + sizes.pop(row)
+        # Some candidates may already be gone: rows that were deleted before a restart, and tombstones that an earlier
+        # round deleted. `sizes` leaves them out.
+        with closing(rows.data_sizes(list(candidates))) as sizes:
+            for row, data_bytes in sizes:
+                if freed_bytes >= _GC_BYTES_MAX or (writes.is_at_limit and not is_forced):
+                    for candidate in candidates:
+                        if candidate >= row:
+                            heappush(current.garbage, candidate)
+                    break
+                row_bytes = ROW_OVERHEAD_BYTES + data_bytes
                 deleted.append(row)
                 freed_bytes += row_bytes
                 if row not in current.uncounted_rows:

@@ -139,7 +139,7 @@ class ChangeReader:
         rows = self._keyspace.rows
         try:
             # `data_sizes` serves as an existence check: it omits the rows that have been deleted.
-            if change.revision <= self._gc.first_intact_revision and not rows.data_sizes([change.previous_row]):
+            if change.revision <= self._gc.first_intact_revision and not list(rows.data_sizes([change.previous_row])):
                 return b""
             return rows.record(change.previous_row)
         except sqlite3.Error as error:

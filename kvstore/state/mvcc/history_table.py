@@ -544,17 +544,21 @@ class HistoryTable:
             yield work_units.step_back(len(positions))
         return headers
 
-    def data_sizes(self, rows: list[int]) -> dict[int, int]:
-        """Return the size of each given row that still exists, by row id. No checksums are verified.
+    def data_sizes(self, rows: list[int]) -> sqlite3.Cursor:
+        """Return a cursor over the id and the size of each given row that still exists, in the order of the ids.
 
-        The size is the length of the value plus twice the length of the key, because a row stores its key twice.
+        The size is the length of the value plus twice the length of the key, because a row stores its key twice. A row
+        is read only when the cursor reaches it. No checksums are verified.
         """
         self.flush()
         # If corruption has changed the column's type, `&` and `ifnull` still turn its content into an integer.
-        return dict(self._select("SELECT t.id, ifnull((value_length & 0xffffffff) + 2 * length(t.key), 0)", rows))
+        return self._select("SELECT t.id, ifnull((value_length & 0xffffffff) + 2 * length(t.key), 0)", rows)
 
     def _select(self, columns: str, rows: list[int]) -> sqlite3.Cursor:
-        """Run the SELECT clause `columns` on the given row ids. Several ids are passed as one JSON array."""
+        """Run the SELECT clause `columns` on the given row ids. Several ids are passed as one JSON array.
+
+        The results are in the order of the ids, because the array is sorted and CROSS JOIN makes it the outer loop.
+        """
         if len(rows) == 1:
             return self._connection.execute(f"{columns} {_BY_ID}", rows)
         return self._connection.execute(f"{columns} {_BY_IDS}", (str(sorted(rows)),))

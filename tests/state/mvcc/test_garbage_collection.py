@@ -3,6 +3,7 @@
 import sqlite3
 from collections import Counter
 from functools import partial
+from itertools import count
 from pathlib import Path
 from random import Random
 
@@ -251,3 +252,20 @@ def test_deleted_rows_do_not_count_against_the_quota_again_in_a_copy() -> None:
     move_to_copy(store)
 
     assert store.key_index.history_in_database.stored_bytes == stored_bytes
+
+
+def test_step_that_ends_early_does_not_read_the_rows_that_it_leaves() -> None:
+    """Looking up the size of a row reads the row's page, so thousands of large rows would take over 100 MB of reads."""
+
+    def count_sqlite_instructions(rows_max: int) -> int:
+        store = store_with_rewrites(new_store(), keys=100, rewrites=5)
+        store.scattered_writes.limit = 1  # each step ends after its first deletion
+        store.collect_garbage(rows_max=1000)
+        store.scattered_writes.clear()
+        instructions = count()
+        store._connection.set_progress_handler(lambda: next(instructions) < 0, 1)
+        store.collect_garbage(rows_max=rows_max)
+        assert len(row_ids(store)) == 498
+        return next(instructions)
+
+    assert count_sqlite_instructions(rows_max=1000) < 1.1 * count_sqlite_instructions(rows_max=5)

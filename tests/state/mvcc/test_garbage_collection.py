@@ -3,6 +3,7 @@
 import sqlite3
 from collections import Counter
 from functools import partial
+from itertools import count
 from pathlib import Path
 from random import Random
 
@@ -218,3 +219,53 @@ def test_step_respects_the_limit_on_writes_once_its_search_has_paid_what_was_owe
 
     assert writes.owed_bytes < 0
     assert len(row_ids(store)) == 500
+
+
+def move_to_copy(store: Store) -> None:
+    """Switch to a copy of the database and keep the key index, as a node does when a reader blocks its checkpoints."""
+    copy = open_frame(store._connection.serialize())
+    store.close()
+    store.load_database(copy, store.key_index)
+
+
+def test_round_is_repeated_in_a_copy_although_its_tombstones_have_left_the_index() -> None:
+    store = new_store()
+    run_in_one_slot(store, *(put(b"%d" % number) for number in range(50)), delete(b"0", b"z"), put(b"z"))
+    run(store, compact(store.revision))
+    while store.key_index.key_count_with_deleted == 51:
+        store.collect_garbage(rows_max=2)
+    assert collection_stage(store) == "searching"
+
+    move_to_copy(store)
+    collect_garbage(store)
+
+    assert len(row_ids(store)) == 1
+    verify(store)
+
+
+def test_deleted_rows_do_not_count_against_the_quota_again_in_a_copy() -> None:
+    store = store_with_rewrites(new_store(), keys=100, rewrites=5)
+    while len(row_ids(store)) > 300:
+        store.collect_garbage(rows_max=10)
+    stored_bytes = store.key_index.history_in_database.stored_bytes
+
+    move_to_copy(store)
+
+    assert store.key_index.history_in_database.stored_bytes == stored_bytes
+
+
+def test_step_that_ends_early_does_not_read_the_rows_that_it_leaves() -> None:
+    """Looking up the size of a row reads the row's page, so thousands of large rows would take over 100 MB of reads."""
+
+    def count_sqlite_instructions(rows_max: int) -> int:
+        store = store_with_rewrites(new_store(), keys=100, rewrites=5)
+        store.scattered_writes.limit = 1  # each step ends after its first deletion
+        store.collect_garbage(rows_max=1000)
+        store.scattered_writes.clear()
+        instructions = count()
+        store._connection.set_progress_handler(lambda: next(instructions) < 0, 1)
+        store.collect_garbage(rows_max=rows_max)
+        assert len(row_ids(store)) == 498
+        return next(instructions)
+
+    assert count_sqlite_instructions(rows_max=1000) < 1.1 * count_sqlite_instructions(rows_max=5)

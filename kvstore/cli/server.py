@@ -215,7 +215,8 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
         if dry_run:
             NodeTls(config).warn()
             if config.require_init and not holds_store(config.data_dir):
-                logger.warning("the data directory is empty", extra={"reason": describe_empty_directory(config)})
+                problem = "is empty" if config.data_dir.is_dir() else "does not exist, so the node would exit"
+                logger.warning("the data directory %s", problem, extra={"reason": describe_empty_directory(config)})
             click.echo("the settings are valid; no node was started")
         else:
             _run(config)

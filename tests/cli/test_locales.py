@@ -198,7 +198,11 @@ def test_node_and_tools_work_in_a_directory_with_any_name(latin1, tmp_path, loca
     directory.mkdir()
     with unstarted_nodes(directory, count=1) as nodes:
         node = nodes[1]
-        node.start("--id", 1, "--peers", f"1={node.peer_address}", **variables).wait_voting()
+        node.directory.mkdir()
+        node.start("--id", 1, "--peers", f"1={node.peer_address}", "--require-init", **variables)
+        node.wait_health_response("has no data")  # the reason contains the directory's name
+        (node.directory / "init").touch()
+        node.wait_voting()
         node.put_test_key("kept")
         run(variables, "kv-admin", "backup", node.client_address, directory / "backup.db")
         run(variables, "kv-admin", "restore", directory / "backup.db", "--data-dir", directory / "restored")

@@ -285,6 +285,7 @@ def test_require_init_explains_an_empty_or_mistyped_directory(tmp_path: Path) ->
     dry_run = fork_server.run([*KV_SERVER, f"--data-dir={node.directory}", *flags, "--dry-run"])
     assert dry_run.returncode == 0
     assert str(init) in dry_run.stderr
+    assert "does not exist" in dry_run.stderr
 
     node.directory.mkdir()  # this fails if one of the commands above has created the directory
     with closing(node):

@@ -331,6 +331,8 @@ class Frontend:
             dispatcher.methods = self._methods | self._always_served
             dispatcher.fallback = None
         else:
+            # The reason may contain a path that is not valid UTF-8, which neither gRPC nor JSON could send.
+            reason = reason.encode(errors="backslashreplace").decode()
             dispatcher.methods = self._always_served
             dispatcher.fallback = lambda path: _Refusal(reason, is_starting, path).as_method()
 

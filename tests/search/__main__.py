@@ -20,7 +20,7 @@ from tests.search.scopes import COMPLETE_SCOPES, SCOPES, Scope
 
 @click.group()
 def main() -> None:
-    """Try every order of events on three Paxos nodes, and check agreement and linearizable reads."""
+    """Try every order of events on three or four Paxos nodes, and check agreement and linearizable reads."""
 
 
 @main.command("list")

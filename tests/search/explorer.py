@@ -1,6 +1,6 @@
 """The search: every order of the steps that a scope allows, shortest runs first.
 
-A *state* is the three nodes and a set of *facts*: the messages sent, the durable votes, the decisions, and the scope's
+A *state* is the nodes and a set of *facts*: the messages sent, the durable votes, the decisions, and the scope's
 inputs that are still unused. A message stays deliverable for ever, which covers any loss, order and repetition. Each
 distinct node is stored once, and the production code runs once for each pair of a node and a step.
 
@@ -29,7 +29,7 @@ from itertools import count
 from math import inf
 from typing import Final, NamedTuple, Self
 
-from playground.driver import NODES, Cluster, Crash, Decision, Deliver, Event, Node, Read, ReadAnswer, Step, Sync
+from playground.driver import Crash, Decision, Deliver, Event, Node, Read, ReadAnswer, Step, Sync
 from tests.search.invariants import Violation, find_violation
 from tests.search.scopes import Scope
 from tests.search.snapshots import Copy, RepeatedItem, Snapshot, Snapshots
@@ -43,7 +43,7 @@ _ALL: Final[Facts] = -1
 
 @dataclass(frozen=True, slots=True)
 class Counterexample:
-    """The steps that lead from three empty nodes to `violation`."""
+    """The steps that lead from empty nodes to `violation`."""
 
     scope: Scope
     steps: tuple[Step, ...]
@@ -53,7 +53,7 @@ class Counterexample:
     @classmethod
     def replay(cls, scope: Scope, steps: tuple[Step, ...]) -> Self:
         """Take the steps on a new cluster, so that the result depends on none of the search's copies and reductions."""
-        cluster, lines, violation = Cluster(**scope.settings), [], None
+        cluster, lines, violation = scope.new_cluster(), [], None
         for number, step in enumerate(steps, 1):
             assert violation is None, f"the run should have ended before {step}"
             assert cluster.can_take(step), f"the search took a step that is not possible: {step}"
@@ -96,7 +96,7 @@ class Result:
 class _NodeState:
     """One distinct state of a node, and what is known of the steps from it."""
 
-    index: int  # in NODES
+    index: int  # in `Scope.nodes`
     snapshot: Snapshot
     possible: list[Step]  # other than deliveries
     tried: Facts = 0  # the messages that need not be delivered to it again
@@ -154,9 +154,9 @@ class Explorer:
             assert self._inputs.keys().isdisjoint(alternatives), "two inputs must be equal or have no step in common"
             self._inputs |= dict.fromkeys(alternatives, bits)
             self._all_inputs |= bits
-        self._inboxes: list[Facts] = [0 for _ in NODES]
+        self._inboxes: list[Facts] = [0 for _ in scope.nodes]
         # The facts that a node's moves depend on: the inputs, its inbox, and whatever it has added in any run.
-        self._relevant: list[Facts] = [self._all_inputs for _ in NODES]
+        self._relevant: list[Facts] = [self._all_inputs for _ in scope.nodes]
         self._checked: Facts = 0  # the facts that are neither messages nor inputs
         self._decisions: Facts = 0
         self._valid: set[Facts] = set()  # sets of those that have passed the checks
@@ -183,6 +183,10 @@ class Explorer:
             return result()
         return result(is_complete=True)
 
+    def has_reached(self, goal: Callable[[Iterator[Event | Violation]], bool]) -> bool:
+        """Return whether `run` has checked a state whose votes, decisions and recorded reads satisfy `goal`."""
+        return any(goal(self._members(facts)) for facts in self._valid)
+
     def histories(self) -> dict[frozenset[Event | Violation], int]:
         """Search the whole scope. Return each set of votes and decisions, with the length of a shortest run to it."""
         lengths: dict[Facts, int] = {}
@@ -203,7 +207,7 @@ class Explorer:
 
     def _states(self) -> Iterator[tuple[int, _State]]:
         """Yield the states in order of the length of the shortest run to them (Dijkstra's algorithm)."""
-        nodes = tuple(self._intern(Node(node_id, **self._scope.settings)) for node_id in NODES)
+        nodes = tuple(map(self._intern, self._scope.new_cluster().nodes.values()))
         queues: defaultdict[int, list[tuple[_State, _Move]]] = defaultdict(list)
         visited: defaultdict[tuple[_NodeState, ...], list[Facts]] = defaultdict(list)
 
@@ -365,8 +369,8 @@ class Explorer:
         for event in events:
             if isinstance(event, Deliver) and self._scope.loses(event):
                 continue
-            # A correct answer leaves no trace.
-            if not isinstance(event, ReadAnswer) or find_violation([event], self._scope):
+            # Leaving out the correct answers to reads saves states.
+            if not isinstance(event, ReadAnswer) or self._scope.records_reads or find_violation([event], self._scope):
                 adds |= self._add(event, source.index)
         return _Edge(step, needs, target, adds)
 
@@ -374,7 +378,7 @@ class Explorer:
         snapshot = self._snapshots.save(node)
         if snapshot not in self._node_states:
             possible = [step for step in (Sync(node.id), *self._inputs) if step.node == node.id and node.can_take(step)]
-            state = self._node_states[snapshot] = _NodeState(NODES.index(node.id), snapshot, possible)
+            state = self._node_states[snapshot] = _NodeState(self._scope.nodes.index(node.id), snapshot, possible)
             if self._scope.is_blocked(node):
                 state.possible, state.tried = [step for step in possible if isinstance(step, Sync | Crash)], _ALL
         return self._node_states[snapshot]
@@ -388,8 +392,9 @@ class Explorer:
             self._fact_of[bit] = fact
             self._relevant[node_index] |= bit
             if isinstance(fact, Deliver):
-                self._inboxes[NODES.index(fact.node)] |= bit
-                self._relevant[NODES.index(fact.node)] |= bit
+                receiver_index = self._scope.nodes.index(fact.node)
+                self._inboxes[receiver_index] |= bit
+                self._relevant[receiver_index] |= bit
             else:
                 self._checked |= bit
                 self._decisions |= bit if isinstance(fact, Decision) else 0

@@ -16,8 +16,10 @@ from kvstore.paxos import AcceptorId, AcceptRecord, CatchUp, Heartbeat, Heartbea
 from playground.driver import (
     NODES,
     Campaign,
+    Cluster,
     Crash,
     Deliver,
+    Event,
     HandOver,
     Node,
     Propose,
@@ -29,7 +31,22 @@ from playground.driver import (
 )
 
 A, B, C = NODES
+D: Final = AcceptorId(4)
 BETWEEN_A_AND_B: Final = ((A, B), (B, A))
+
+
+class PunctualNode(Node):
+    """A node that fires a timer in the same step in which the timer becomes due, without advancing its clock.
+
+    A leader that decides a new configuration uses such a timer to send Prepare to the new voters. A `Timeout` input
+    would fire that timer too, but it could also advance the clock at any other time, which multiplies the states.
+    """
+
+    def take(self, step: Step, *, decided_end: int) -> list[Event]:
+        events = super().take(step, decided_end=decided_end)
+        if self.paxos.next_deadline() <= self._now:
+            events += super().take(Timeout(self.id), decided_end=decided_end)
+        return events
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +60,9 @@ class Scope:
         blocks_on_writes: Whether a node with a pending write can only sync or crash.
         rewrites_max: How many votes a node may write that it has written before. An acceptor logs each copy of an
             Accept for a value that it knows to be chosen, so without a bound its log could grow for ever.
+        records_reads: Whether a state includes the correct answers to reads, so that a test can look for them.
+        nodes: The nodes that run. Nodes 1 to 3 are the first voters, unless `settings` names other voters.
+        node_type: The class of the nodes.
         settings: Keyword arguments of `Node`.
     """
 
@@ -53,7 +73,16 @@ class Scope:
     cut: tuple[tuple[AcceptorId, AcceptorId], ...] = ()
     blocks_on_writes: bool = False
     rewrites_max: int = 0
+    records_reads: bool = False
+    nodes: tuple[AcceptorId, ...] = NODES
+    node_type: type[Node] = Node
     settings: Mapping[str, object] = field(default_factory=dict)
+
+    def new_cluster(self) -> Cluster:
+        """Return the cluster in which every run starts."""
+        cluster = Cluster()
+        cluster.nodes = {node: self.node_type(node, **self.settings) for node in self.nodes}
+        return cluster
 
     def loses(self, delivery: Deliver) -> bool:
         """Return whether a message never arrives."""
@@ -85,6 +114,59 @@ _X_FOR_C, _Y_FOR_C = Propose(A, b"x", awaited_by=(C,)), Propose(B, b"y", awaited
 _RIVALS: Final = each(Campaign(A), Campaign(B))
 _ALL_BUT_THE_TWO_PHASES: Final = (Heartbeat, HeartbeatReply, CatchUp)
 _CHANGES_AT_NEXT_SLOT: Final = {"reconfig_delay_slots": 1, "inflight_slots_max": 1, "syncs_at_once": True}
+
+
+def _replacement(
+    name: str, description: str, inputs: tuple[tuple[Step, ...], ...], *, lost: tuple[type, ...], **settings: int
+) -> Scope:
+    """Return a scope in which nodes 1 and 2 campaign, and `inputs` make node 4 a voter in place of another node.
+
+    Nodes 1 and 2 cannot reach each other, and neither can nodes 3 and 4.
+    """
+    return Scope(
+        name,
+        description,
+        _RIVALS + inputs,
+        lost=lost,
+        cut=(*BETWEEN_A_AND_B, (C, D), (D, C)),
+        records_reads=True,
+        nodes=(A, B, C, D),
+        node_type=PunctualNode,
+        settings={**settings, "syncs_at_once": True},
+    )
+
+
+_READ_OF_D: Final = (Read(D, leader=A), Read(D, leader=B))
+
+# These scopes replace the voter in a single change, so a majority of the old voters and a majority of the new voters
+# need not have a node in common.
+REPLACEMENT_SCOPES: Final = (
+    _replacement(
+        "replaced-follower",
+        "Node 1 replaces node 3 with node 4, while node 2 takes over. Each proposes a value, and node 4 reads.",
+        (*each(Reconfigure(A, (A, B, D), ()), _X, _Y), _READ_OF_D),
+        lost=(Heartbeat, Nack),
+        reconfig_delay_slots=2,
+        inflight_slots_max=1,
+    ),
+    _replacement(
+        "replaced-leader",
+        "Node 1 replaces itself with node 4, while node 2 takes over. Each proposes a value, and node 4 reads.",
+        (*each(Reconfigure(A, (B, C, D), ()), _X, _Y), _READ_OF_D),
+        lost=(Heartbeat, CatchUp, Nack),
+        reconfig_delay_slots=2,
+        inflight_slots_max=2,
+    ),
+    _replacement(
+        "replacement-read",
+        "Node 1 replaces node 3 with node 4, while node 2 takes over. A leader proposes a value, and a leader reads.",
+        (*each(Reconfigure(A, (A, B, D), ())), (_X, _Y), (Read(A, leader=A), Read(B, leader=B))),
+        lost=(CatchUp, Nack),
+        reconfig_delay_slots=1,
+        inflight_slots_max=1,
+    ),
+)
+"""The scopes in which one of three voters is replaced during a proposal, a read and a change of leader."""
 
 # The number of states grows fastest with the number of peers that a leader hears from. Most scopes therefore cut the
 # link between nodes 1 and 2. Their quorums then meet in node 3 alone, and neither hears directly of the other's ballot.
@@ -233,6 +315,7 @@ COMPLETE_SCOPES: Final = (
         lost=(*_ALL_BUT_THE_TWO_PHASES, Nack),
         settings=_CHANGES_AT_NEXT_SLOT,
     ),
+    *REPLACEMENT_SCOPES,
 )
 """The scopes that finish in seconds."""
 

@@ -10,7 +10,7 @@ from tests.mutants.mutant import Edit, Mutant
 from tests.search.__main__ import main
 from tests.search.explorer import Explorer
 from tests.search.mutants import LIVENESS_MUTANTS, OUT_OF_REACH, search_with
-from tests.search.scopes import COMPLETE_SCOPES, SCOPES, C
+from tests.search.scopes import COMPLETE_SCOPES, REPLACEMENT_SCOPES, SCOPES, C
 
 
 def mutant(description: str) -> Mutant:
@@ -24,6 +24,7 @@ def mutant(description: str) -> Mutant:
     [
         pytest.param(s.name, marks=() if s.name == "two-values" else pytest.mark.release("exhaustive"))
         for s in COMPLETE_SCOPES
+        if s not in REPLACEMENT_SCOPES  # test_replacement.py searches these
     ],
 )
 def test_invariants_hold_in_every_state(name: str) -> None:

@@ -1,6 +1,7 @@
 """A store that is opened at import, under real uWSGI, gunicorn and Celery processes."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -28,7 +29,7 @@ def application(environ, start_response):
     return [body.encode()]
 """
 OPEN = "kv = kvstore.open('data', timeout=20)"
-CALL = "kv = kvclient.Client('127.0.0.1:1', timeout=1); kv.status()"
+CONNECT = "kv = kvclient.Client('{endpoint}', timeout=20)"
 UWSGI = ["-c", "import pyuwsgi; pyuwsgi.run()", "--http-socket", "fd://{fd}", "--wsgi-file", "app.py", "--need-app"]
 TASKS = """
 import os, pathlib, signal, celery, kvstore
@@ -75,16 +76,36 @@ def serving(directory, source, arguments):
 
 @pytest.mark.needs(module="pyuwsgi")
 @pytest.mark.parametrize("options", ["--master", "-p 2"])
-@pytest.mark.parametrize("start", [OPEN, CALL], ids=["store", "client"])
-def test_uwsgi_without_fork_hooks_is_refused(tmp_path, options, start):
+@pytest.mark.parametrize(
+    "start",
+    [
+        OPEN,
+        CONNECT + "; settings = kv.mirror('app/'); len(settings)",
+        CONNECT + "; lock = kv.lock('a'); lock.acquire()",
+    ],
+    ids=["store", "mirror", "lock"],
+)
+def test_uwsgi_without_fork_hooks_is_refused(kv_client, tmp_path, options, start):
+    start = start.format(endpoint=kv_client.endpoints[0])
     with serving(tmp_path, WEB.format(start=start), [*UWSGI, *options.split()]):
         block_until(lambda: "GAME OVER" in (tmp_path / "output").read_text())  # how uWSGI reports a failed import
     assert "--py-call-uwsgi-fork-hooks" in (tmp_path / "output").read_text()
 
 
 @pytest.mark.needs(module="pyuwsgi")
-@pytest.mark.parametrize("start", [OPEN + "; kv.incr('count')", CALL], ids=["store", "client"])
-def test_uwsgi_needs_no_options_if_the_import_closes_its_client(tmp_path, start):
+@pytest.mark.parametrize("calls", ["kv.get('a')", "with kv.lock('a'): kv.put('a', 'b')"])
+def test_uwsgi_needs_no_options_if_the_import_leaves_its_client_idle(kv_client, tmp_path, calls):
+    source = WEB.format(start=f"{CONNECT.format(endpoint=kv_client.endpoints[0])}\n{calls}")
+    with serving(tmp_path, source, [*UWSGI, "--master", "-p", "2"]) as get:
+        block_until(lambda: re.search("GAME OVER|spawned uWSGI worker", (tmp_path / "output").read_text()))
+        assert "GAME OVER" not in (tmp_path / "output").read_text()
+        assert get() == "1"
+
+
+@pytest.mark.needs(module="pyuwsgi")
+@pytest.mark.parametrize("start", [OPEN, CONNECT], ids=["store", "client"])
+def test_uwsgi_needs_no_options_if_the_import_closes_its_client(kv_client, tmp_path, start):
+    start = start.format(endpoint=kv_client.endpoints[0]) + "; len(kv.mirror('app/'))"
     source = WEB.format(start=f"{start}; import this; kv.close()")  # a nested import must not count as the end
     with serving(tmp_path, source, [*UWSGI, "--master", "-p", "2"]) as get:
         assert get().startswith("ClientClosed")

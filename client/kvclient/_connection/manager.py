@@ -325,6 +325,11 @@ class ConnectionManager:
         task.add_done_callback(self._tasks.discard)
         return task
 
+    @property
+    def has_background_tasks(self) -> bool:
+        """Whether a task from `spawn`, such as a watch or the renewal of a lease, is running and not cancelled."""
+        return any(not (task.done() or task.cancelling()) for task in self._tasks)
+
     def finish_before_close(self, task: "asyncio.Task[None]", within_s: float) -> None:
         """Make `close` wait for `task` to finish. `close` stops waiting `within_s` seconds after this call."""
         self._cleanups[task] = monotonic() + within_s

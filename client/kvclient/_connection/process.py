@@ -97,11 +97,11 @@ def signals_blocked() -> Iterator[None]:
 def check_uwsgi_options(keeps_thread: Callable[[], bool]) -> None:
     """Make the application's import fail if uWSGI would then fork a background thread without Python's fork hooks.
 
-    If a background thread holds the GIL or waits for it during such a fork, the new worker hangs forever. A client that
-    is closed again before the import ends is harmless, so the decision waits until the end of the import.
+    If a background thread holds the GIL or waits for it during such a fork, the new worker hangs forever. A thread
+    that is idle or has exited by the end of the import is harmless, so the decision waits until then.
 
     Args:
-        keeps_thread: Returns whether the caller's background thread is still needed.
+        keeps_thread: Returns whether the caller's background thread still has work to do.
 
     Raises:
         RuntimeError: Normally from the import, and not from this call. It is raised here if this thread is not
@@ -138,7 +138,7 @@ def _is_importing(frame: FrameType | None) -> bool:
 
 
 def _check_at_end_of_import(frame: FrameType, event: str, _argument: object) -> None:
-    """Raise `RuntimeError` if the outermost import ends while a background thread is still needed."""
+    """Raise `RuntimeError` if the outermost import ends while a background thread still has work to do."""
     if event == "return" and frame.f_code.co_name == "<module>" and not _is_importing(frame.f_back):
         sys.setprofile(None)
         if any(keeps_thread() for keeps_thread in _threads_before_fork):

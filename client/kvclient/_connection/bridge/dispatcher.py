@@ -234,12 +234,20 @@ class Bridge:
             raise ClientClosed
         if self._loop is None:
             self._connections.context.check_process()
-            process.check_uwsgi_options(lambda: not self._is_closed)
+            process.check_uwsgi_options(self._works_in_background)
             selector = _ForkSafeSelector(self._fork_lock, before_wait=self._chain.start)
             loop = NotifiableLoop(selector, on_notified=self._inbox.drain)
             process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
             self._loop = loop
         return self._loop
+
+    def _works_in_background(self) -> bool:
+        """Wait until the loop's thread waits for I/O, and return whether it has work to do between the client's calls.
+
+        Without such work, the thread sleeps without the GIL, as it does in a fork that runs Python's fork hooks.
+        """
+        with self._fork_lock:
+            return self._connections.has_background_tasks
 
     def _call_on_loop(self, callback: Callable[..., None], *arguments: object) -> None:
         """Have the background thread run `callback`. Do nothing if the loop has not started or is closed."""

@@ -104,16 +104,15 @@ class CancelScope:
         if not self._was_cancelled:
             return False
 
-        pending_cancellations = self._task.uncancel()
-        is_ours = pending_cancellations <= self._cancelling
+        self._task.uncancel()
         if exc_type is None or not issubclass(exc_type, asyncio.CancelledError):
             try:
                 await asyncio.sleep(0)  # absorb a cancellation that has not been delivered yet
             except asyncio.CancelledError:
-                if not is_ours:
+                if self._task.cancelling() > self._cancelling:  # other code may have cancelled it during the sleep
                     raise
             return False
-        return is_ours
+        return self._task.cancelling() <= self._cancelling
 
 
 class KeepAlive:

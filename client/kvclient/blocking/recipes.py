@@ -4,6 +4,7 @@ Most wrappers hold the asyncio object as `_inner`, and run its coroutines on the
 `_run`. `make signatures` copies the signatures and docstrings of public methods from the asyncio classes.
 """
 
+import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -186,11 +187,11 @@ class Semaphore:
 
     def __enter__(self) -> Lock:
         permit = self._new_permit().__enter__()
-        self._held.add(permit, is_block=True)
+        self._held.add(permit, is_block=True, frame=sys._getframe(1))
         return permit
 
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        self._held.take(is_block=True).__exit__(exc_type)
+        self._held.take(is_block=True, frame=sys._getframe(1)).__exit__(exc_type)
 
     def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take a permit and return whether that succeeded. The arguments and errors are as for `Lock.acquire`."""

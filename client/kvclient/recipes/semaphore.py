@@ -6,8 +6,9 @@ blockers, so both recipes are fair, and a writer is not starved by readers.
 """
 
 import asyncio
+import sys
 from collections.abc import Callable, Sequence
-from types import EllipsisType
+from types import EllipsisType, FrameType
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from kvclient._connection.manager import ConnectionManager
@@ -56,6 +57,7 @@ class _ReadLock(AsyncLock):
 class _Holding(NamedTuple):
     owner: object  # the thread or task that took the permit
     is_block: bool  # whether the permit was taken by a `with` block, and not by `acquire`
+    frame: FrameType | None  # the frame that runs the `with` statement
 
 
 class HeldPermits(Generic[L]):
@@ -68,31 +70,36 @@ class HeldPermits(Generic[L]):
     def __len__(self) -> int:
         return len(self._permits)
 
-    def add(self, permit: L, *, is_block: bool) -> None:
+    def add(self, permit: L, *, is_block: bool, frame: FrameType | None = None) -> None:
         """Record a permit that the caller has just acquired."""
-        self._permits[permit] = _Holding(self._current_owner(), is_block)
+        self._permits[permit] = _Holding(self._current_owner(), is_block, frame)
 
-    def find(self, *, is_block: bool | None = None) -> L:
+    def find(self, *, is_block: bool | None = None, frame: FrameType | None = None) -> L:
         """Return the caller's newest permit. If the caller has none, return the oldest permit of any other caller.
 
         Args:
             is_block: True considers only the permits of `with` blocks, False only permits from `acquire`, and None all.
+            frame: The frame of the `with` statement that is ending. A permit that this frame took comes first, because
+                a block in a generator can end in another thread or task, or before a block that began later.
         """
         holdings = self._permits.copy()  # other threads may change the original
         permits = [permit for permit, holding in holdings.items() if is_block in (None, holding.is_block)]
         if not permits:
             raise RuntimeError("the semaphore has not been acquired")
 
+        for permit in reversed(permits):
+            if frame is not None and holdings[permit].frame is frame:
+                return permit
         caller = self._current_owner()
         for permit in reversed(permits):
             if holdings[permit].owner == caller:
                 return permit
         return permits[0]
 
-    def take(self, *, is_block: bool) -> L:
+    def take(self, *, is_block: bool, frame: FrameType | None = None) -> L:
         """Remove and return the permit that `find` chooses."""
         while True:
-            permit = self.find(is_block=is_block)
+            permit = self.find(is_block=is_block, frame=frame)
             removed = self._permits.pop(permit, None)
             if removed is not None:  # otherwise another thread took it first
                 return permit
@@ -118,11 +125,11 @@ class AsyncSemaphore:
 
     async def __aenter__(self) -> AsyncLock:
         permit = await self._new_permit().__aenter__()
-        self._held.add(permit, is_block=True)
+        self._held.add(permit, is_block=True, frame=sys._getframe(1))  # noqa: SLF001
         return permit
 
     async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        await self._held.take(is_block=True).__aexit__(exc_type)
+        await self._held.take(is_block=True, frame=sys._getframe(1)).__aexit__(exc_type)  # noqa: SLF001
 
     async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take a permit and return whether that succeeded. The arguments and errors are as for `Lock.acquire`."""

@@ -1,0 +1,62 @@
+"""Cancellations that meet the end of a holder's `async with` block."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+
+import pytest
+from kvclient import Client, LeaseLost
+
+from tests.waiting import WAIT_S
+
+TTL_S = 6
+
+pytestmark = pytest.mark.kv_cluster(nodes=1)
+
+
+async def test_end_of_a_lost_block_does_not_swallow_another_cancellation(virtual_cluster):
+    """The other cancellation could also come from the loss of an enclosing lock."""
+    client = virtual_cluster.client()
+
+    async def work() -> None:
+        with suppress(LeaseLost):
+            async with client.lock("x", TTL_S) as lock:
+                await client.revoke_lease(lock.lease_id)
+                with suppress(asyncio.CancelledError):
+                    await asyncio.Event().wait()
+                asyncio.get_running_loop().call_soon(task.cancel)
+
+    task = asyncio.create_task(work())
+    await asyncio.wait([task], timeout=WAIT_S)
+    assert task.cancelled()
+
+
+async def test_generator_that_another_task_closes_returns_its_own_permit(virtual_cluster):
+    """If the consumer of a generator is cancelled, asyncio closes the generator in a new task."""
+    client = virtual_cluster.client()
+    semaphore = client.semaphore("x", 2, TTL_S)
+
+    async def stream() -> AsyncIterator[object]:
+        async with semaphore as permit:
+            yield permit
+
+    async with semaphore as older:
+        generator = stream()
+        newer = await asyncio.ensure_future(anext(generator))
+        await asyncio.ensure_future(generator.aclose())
+        assert (older.is_held, newer.is_held) == (True, False)
+
+
+def test_blocking_generator_returns_its_own_permit(server):
+    with Client(server.endpoint, timeout=WAIT_S) as client:
+        semaphore = client.semaphore("x", 2, ttl=600)
+
+        def stream() -> Iterator[object]:
+            with semaphore as permit:
+                yield permit
+
+        generator = stream()
+        older = next(generator)
+        with semaphore as newer:
+            generator.close()
+            assert (older.is_held, newer.is_held) == (False, True)

@@ -89,10 +89,16 @@ class CancelScope:
         self._was_cancelled = False
 
     def cancel(self) -> None:
-        """Cancel the task, unless it has already left the scope."""
-        if not self._has_exited:
+        """Cancel the task, and cancel it again every `INTERRUPTED_WAIT_S` until it has left the scope.
+
+        One cancellation is not enough, because `asyncio.wait_for`, `asyncio.TaskGroup` and anyio can swallow it.
+        """
+        if not self._has_exited and not self._task.done():
+            if self._was_cancelled:
+                self._task.uncancel()  # all repetitions count as one cancellation, which `exit` withdraws
             self._was_cancelled = True
             self._task.cancel()
+            self._task.get_loop().call_later(INTERRUPTED_WAIT_S, self.cancel)
 
     async def exit(self, exc_type: type[BaseException] | None) -> bool:
         """Leave the scope, and return whether the block was interrupted by `cancel` alone.

@@ -60,3 +60,20 @@ def test_blocking_generator_returns_its_own_permit(server):
         with semaphore as newer:
             generator.close()
             assert (older.is_held, newer.is_held) == (False, True)
+
+
+async def test_lost_block_is_cancelled_again_if_it_swallows_the_cancellation(virtual_cluster):
+    client = virtual_cluster.client()
+
+    async def work() -> None:
+        async with client.lock("x", TTL_S) as lock:
+            await client.revoke_lease(lock.lease_id)
+            for _ in range(3):
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(WAIT_S)
+                    pytest.fail("the block went on without its lock")
+            await asyncio.Event().wait()
+
+    with pytest.raises(LeaseLost):
+        await work()
+    assert not asyncio.current_task().cancelling()

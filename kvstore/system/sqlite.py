@@ -91,6 +91,15 @@ def _quote(name: object) -> str:
     return '"' + str(name).replace('"', '""') + '"'
 
 
+def avoid_temporary_files(connection: sqlite3.Connection) -> None:
+    """Make SQLite keep the intermediate results of queries, such as rows that it sorts, in memory.
+
+    By default, SQLite moves large results to a file in the temporary directory. In a container, that directory may be
+    read-only or full. A query would then fail on all nodes alike, and their intact databases would seem to be damaged.
+    """
+    connection.execute("PRAGMA temp_store = MEMORY")
+
+
 def restart_wal(connection: sqlite3.Connection) -> None:
     """Commit a write that changes nothing, so that the next real commit need not wait for the disk.
 

@@ -16,7 +16,7 @@ from kvstore.state.errors import (
     translate_open_error,
 )
 from kvstore.system import platform
-from kvstore.system.sqlite import APPLICATION_ID, database_path
+from kvstore.system.sqlite import APPLICATION_ID, avoid_temporary_files, database_path
 
 _CACHE_KIB = 16 * 1024  # SQLite's page cache
 # The size of a database page. With SQLite's default of 4 KiB, a page would hold only one value of 2 kB, so reading and
@@ -98,6 +98,7 @@ def _configure_connection(connection: sqlite3.Connection, path: str | os.PathLik
     # Without this setting, some builds of SQLite would overwrite every freed page with zeros.
     connection.execute("PRAGMA secure_delete = FAST")
     connection.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+    avoid_temporary_files(connection)
     # A long read keeps the WAL from being restarted, so the WAL file grows. This setting shrinks the file afterwards.
     connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES}")
 

@@ -22,6 +22,7 @@ from kvstore.state.database.schema import read_progress
 from kvstore.state.database.tables import CHECKSUMMED_TABLES, RESPONSES
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.mvcc.history_table import check_rows
+from kvstore.system.sqlite import avoid_temporary_files
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +179,7 @@ class Verification:
             StateCorrupt: If a check fails.
         """
         try:
+            avoid_temporary_files(connection)
             connection.execute("BEGIN")
             try:
                 self._after = self._scans[0].step(connection, self._after, rows_max)

@@ -1,7 +1,9 @@
 """Verification detects modified rows, missing rows and flipped bits."""
 
+import resource
 import sqlite3
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from random import Random
 
 import pytest
@@ -10,6 +12,7 @@ from kvproto.etcd.rpc_pb2 import AlarmRequest
 
 from kvstore.recovery.integrity import check_pages
 from kvstore.state.database.connection import PAGE_BYTES, open_state
+from kvstore.state.database.tables import RETRY_SESSIONS
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
@@ -26,6 +29,7 @@ from tests.state.helpers import (
     put,
     revoke,
     run,
+    run_in_one_slot,
     txn,
     verify,
 )
@@ -115,6 +119,37 @@ def test_key_with_a_missing_lease_is_detected_at_the_start():
     connection.execute("DELETE FROM leases")
     with pytest.raises(StateCorrupt, match="missing lease"):
         Store(connection)
+
+
+@contextmanager
+def failing_file_writes() -> Iterator[None]:
+    """Make every write to a file fail, as a write to a read-only or full temporary directory does."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (0, hard))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
+
+
+@pytest.mark.slow
+def test_long_history_passes_without_temporary_files():
+    store = fill(new_store())
+    for _ in range(300):  # by default, SQLite needs a temporary file to hold the ids of this many rows
+        run_in_one_slot(store, *[put(b"often", b"")] * 1000)
+    with failing_file_writes():
+        verify(store, rows_max=100_000)
+
+
+@pytest.mark.slow
+def test_large_sessions_are_loaded_without_temporary_files(tmp_path):
+    with closing(open_state(tmp_path / "state.db")) as connection:
+        run_in_one_slot(Store(connection), *[OpenRetrySession()] * 200)
+        # Loading sorts the sessions. By default, SQLite needs a temporary file to sort more than its cache holds.
+        cached_puts = bytes(24 * 4096)
+        RETRY_SESSIONS.write(connection, [(*row[:-1], cached_puts) for row in RETRY_SESSIONS.read(connection)])
+        with failing_file_writes():
+            Store(connection)
 
 
 def load_and_verify(content: bytes) -> Store:

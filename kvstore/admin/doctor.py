@@ -229,7 +229,9 @@ def _check_members(nodes: Sequence[NodeReport], members: Sequence[Member]) -> It
         voter for voter in voters if voter.is_reachable is not False and voter.member_id not in not_voting
     ]
     quorum_size = len(voters) // 2 + 1
-    if voters and len(working_voters) <= quorum_size:
+    # A sole node that serves only a Unix socket, such as an embedded store, is not meant to outlive its machine.
+    is_local = len(members) == 1 and all(url.startswith(unix.SCHEME) for url in members[0].client_urls or [""])
+    if voters and len(working_voters) <= quorum_size and not is_local:
         yield Finding("the cluster cannot survive the loss of another voter", "keep at least three voters running")
     for member in members:
         if member.is_reachable is False:

@@ -234,8 +234,10 @@ class _InitialCluster:
         # An etcd member that already has data needs no --initial-* flags. So when such a member is migrated by
         # restoring a backup, a custom --listen-peer-urls may be the only sign that its cluster has other members. If
         # the directory is empty instead, that flag is no such sign, because tools also set it just to choose a port for
-        # a temporary single etcd.
-        has_telling_listener = is_restored and self._listen_urls != _PEER_URL
+        # a temporary single etcd. A migrated member that has since lost its data is recognized by the file
+        # `ETCD_MEMBER`, which the operator creates during the migration.
+        is_migrated = is_restored or os.path.isfile(directory / ETCD_MEMBER)
+        has_telling_listener = is_migrated and self._listen_urls != _PEER_URL
         if not self._are_members_given and (has_telling_listener or not has_default_address):
             # The custom peer URL suggests a cluster of several members. Without --initial-cluster, each of them would
             # found a separate cluster of one, as happens in etcd. So refuse to start.

@@ -311,7 +311,8 @@ def test_node_is_examined_through_its_unix_socket(tmp_path):
     with tempfile.TemporaryDirectory() as directory, kvstore.open(directory) as client:
         (status,) = client.status()
         assert status.endpoint.startswith("unix://")
-        CliRunner().invoke(cli, ["doctor", status.endpoint, "--timeout", "60", "--bundle", str(bundle)])
+        result = CliRunner().invoke(cli, ["doctor", status.endpoint, "--timeout", "60", "--bundle", str(bundle)])
+    assert "voter" not in result.output
     (node,) = json.loads(bundle.read_text())["nodes"]
     assert not node["error"]
     assert node["samples"]

@@ -82,6 +82,15 @@ def test_members_without_initial_flags_migrate_and_go_back(tmp_path: Path, count
         wait_for_value(nodes.values(), "from etcd")
 
 
+def test_migrated_member_that_has_lost_its_data_founds_no_cluster(tmp_path: Path) -> None:
+    with unstarted_nodes(tmp_path, count=1) as nodes:
+        node = nodes[1]
+        node.directory.mkdir()
+        (node.directory / "member").touch()
+        node.start_with_etcd_flags(ETCD_COMPATIBLE_COMMAND, ETCD_NAME="a").wait_exit(status=2)
+        assert "--initial-cluster" in node.output
+
+
 def test_removed_member_is_told_how_to_return_with_etcd_flags(tmp_path: Path) -> None:
     with unstarted_nodes(tmp_path, count=2) as nodes:
         one, two = nodes.values()

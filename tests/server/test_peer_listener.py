@@ -44,6 +44,19 @@ async def test_member_on_loopback_is_not_called_a_copy(caplog, other, needs_reme
 
 
 @pytest.mark.slow
+async def test_member_on_loopback_is_told_even_if_no_peer_can_reject_it(caplog):
+    """That happens if all nodes restart with their own names mapped to 127.0.1.1."""
+    config = ServerConfig.build(id=1, listen_peer="localhost:2380")
+    addresses = {1: "localhost:2380", 2: "192.0.2.1:2380"}
+    node = Mock(configuration=lambda: Mock(addresses=addresses), status=lambda: Mock(connected=()))
+    task = asyncio.create_task(warn_while_unreachable(config, node, Mock(unconfirmed_by=set())))
+    try:
+        await until(lambda: any("--listen-peer" in getattr(record, "remedy", "") for record in caplog.records))
+    finally:
+        task.cancel()
+
+
+@pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
 @pytest.mark.usefixtures("remote_names")
 async def test_join_names_the_peer_ports_that_are_on_loopback(virtual_cluster, caplog, monkeypatch):

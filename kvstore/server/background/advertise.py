@@ -238,16 +238,23 @@ def _warn_of_other_address(config: ServerConfig, configuration: ClusterConfigura
 
 
 async def warn_while_unreachable(config: ServerConfig, node: Node, transport: PeerTransport) -> None:
-    """Warn repeatedly while a peer rejects this node because the peer cannot reach this node's listed address."""
+    """Warn repeatedly while a peer rejects this node because the peer cannot reach this node's listed address.
+
+    Also warn if this node listens for peers only on loopback, and is connected to none of them. If all nodes listen on
+    loopback, no node can reach a peer, so none is ever rejected.
+    """
     while True:
         peers = transport.unconfirmed_by
         await asyncio.sleep(PERSISTENT_S)
-        if not (peers := peers & transport.unconfirmed_by):
-            continue
-        is_listed = str(config.advertise_peer) in node.configuration().addresses.values()
-        new_address = "HOST:PORT" if is_listed else str(config.advertise_peer)
+        peers = peers & transport.unconfirmed_by
         members = list(node.configuration().addresses.values())
+        is_cut_off = len(members) > 1 and not node.status().connected
+        if not peers and not is_cut_off:
+            continue
         loopback_advice = await run_in_own_thread(advise_on_own_loopback, config, members)
+        if not peers and not loopback_advice:
+            continue
+        new_address = "HOST:PORT" if str(config.advertise_peer) in members else str(config.advertise_peer)
         remedy = loopback_advice or (
             f"If this node has moved, {_advise_on_move(config, config.node_id, new_address)}. If it is "
             f"a copy, stop it, and make it a separate cluster with 'kv-admin force-new-cluster {config.data_dir}' "

@@ -557,7 +557,11 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
     replies = await _describe_cluster(connector, [str(peer) for peer in peers])
     if not replies:
         tried = ",".join(map(str, peers)) + _describe_access_errors(connector.access_errors)
-        raise ClusterMismatch(f"cannot fetch the member list from any other peer URL: {tried}")
+        raise ClusterMismatch(
+            f"cannot fetch the member list from any other peer URL: {tried}. Check that those members are running. A "
+            "member on another host needs a network address, and not localhost, in its --listen-peer-urls and in the "
+            "member list, which 'etcdctl member update' changes"
+        )
 
     newest_reply = max(replies.values(), key=lambda reply: reply.configuration.epoch)
     newest = configuration_from_wire(newest_reply.configuration)

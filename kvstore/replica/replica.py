@@ -253,7 +253,7 @@ class Replica:
             checkpointing_since=self._scheduler.checkpointing_since,
             is_backlogged=self.is_backlogged,
         )
-        health.run(now, patience_timeouts=self._handover.wait_timeouts)
+        health.run(now, patience_timeouts=self._handover.patience_timeouts)
         self._handover.run(now)
 
     def transfer_leadership(self, now: float, *, to: AcceptorId | None = None) -> AcceptorId | None:

@@ -1,5 +1,7 @@
 """An impaired node steps aside and comes back, and writes stop only when no healthy quorum remains."""
 
+from functools import partial
+
 import pytest
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, DeleteRangeResponse, PutResponse
 
@@ -127,6 +129,21 @@ def test_leader_that_gets_nothing_decided_hands_over(nodes: int) -> None:
     assert all(isinstance(request.reply, PutResponse) for request in requests)
     wait(world, lambda: health(world, leader).serves is Serves.NOTHING)
     assert health(world, leader).impairments == (Impairment.NO_PROGRESS,)
+    assert_recovers(world)
+
+
+@pytest.mark.slow
+def test_outages_do_not_grow_when_a_stuck_leader_is_preferred() -> None:
+    """Node 1 seems healthy while it follows, so its priority keeps winning it the leadership back."""
+    world = start_world(leader_priorities=(2, 1, 1))
+    wait(world, lambda: world.leader() == 1)
+    lose_accepts(world, 1)
+    for _ in range(4):
+        assert world.run_until(lambda: world.leader() == 1, within_s=60.0)
+        request = send(world, 2, Put(b"k", b"v"))
+        assert world.run_until(partial(bool, request.replies), within_s=4.0)
+        assert isinstance(request.reply, PutResponse)
+    world.network.clear_fault(FAULT_ID)
     assert_recovers(world)
 
 

@@ -66,6 +66,7 @@ class Handover:
         self._fitter_since: dict[AcceptorId, float] = {}  # since when each voter has been fitter than this leader
         self._could_lead_at = -inf  # when this node's `Verdict.may_lead` was last true
         self._handed_over_at = -inf
+        self._decided_end_at_handover = 0
         self._backoff = 1  # multiplies the wait, and doubles with each handover
         publish(paxos, priority=priority)
 
@@ -73,6 +74,18 @@ class Handover:
     def wait_timeouts(self) -> int:
         """How many election timeouts a leader that is neither retiring nor stalled waits before a handover."""
         return _WAIT_TIMEOUTS * self._backoff
+
+    @property
+    def patience_timeouts(self) -> int:
+        """How many election timeouts this node may lead without deciding a slot, before it counts as stuck.
+
+        The backoff applies only if no slot has been decided since this node's last handover, which suggests that the
+        other voters are stuck too. Otherwise a stuck node whose priority keeps winning it the leadership back would
+        stop all writes for twice as long each time.
+        """
+        if self._paxos.decided_end > self._decided_end_at_handover:
+            return _WAIT_TIMEOUTS
+        return self.wait_timeouts
 
     def run(self, now: float) -> None:
         """On the leader, start a handover once another voter has been fitter than this node for long enough.
@@ -109,6 +122,7 @@ class Handover:
         is_in_trouble = any(VERDICTS[impairment].fitness is not Fitness.RETIRING for impairment in impairments)
         paxos.transfer_leadership(successor, now, at_once=is_in_trouble)
         self._handed_over_at = now
+        self._decided_end_at_handover = paxos.decided_end
         self._backoff = min(2 * self._backoff, _BACKOFF_MAX)
 
     def _fitter_voters(self, progress: ClusterProgress, impairments: tuple[Impairment, ...]) -> list[AcceptorId]:

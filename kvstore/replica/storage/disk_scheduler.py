@@ -36,7 +36,7 @@ _GC_EXTRA_ROWS_MAX: Final = 4096  # the most rows that a step collects in additi
 # `ScatteredWrites`). Collection limits the number of these disk writes per checkpoint, and adapts the limit to the
 # disk. This is the initial and the lowest limit. A slow cloud volume needs a quarter of a second for this many writes.
 _GC_WRITES_MIN: Final = 32
-_GC_CHECKPOINT_S: Final = 0.1  # the target duration of a checkpoint during collection
+_GC_CHECKPOINT_S: Final = 0.07  # the target duration of a checkpoint during collection
 _GC_OWED_BYTES_MAX: Final = 4 * _COMMIT_BYTES_MAX  # bounds the wait of the writes that follow a huge delete
 
 

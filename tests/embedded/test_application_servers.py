@@ -9,6 +9,7 @@ import sys
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 
+import psutil
 import pytest
 
 from tests.embedded.test_open import kill_node, nodes_of
@@ -96,10 +97,13 @@ def test_uwsgi_without_fork_hooks_is_refused(kv_client, tmp_path, options, start
 @pytest.mark.parametrize("calls", ["kv.get('a')", "with kv.lock('a'): kv.put('a', 'b')"])
 def test_uwsgi_needs_no_options_if_the_import_leaves_its_client_idle(kv_client, tmp_path, calls):
     source = WEB.format(start=f"{CONNECT.format(endpoint=kv_client.endpoints[0])}\n{calls}")
-    with serving(tmp_path, source, [*UWSGI, "--master", "-p", "2"]) as get:
+    with serving(tmp_path, source, [*UWSGI, "--master", "-p", "2", "--pidfile", "pid"]) as get:
         block_until(lambda: re.search("GAME OVER|spawned uWSGI worker", (tmp_path / "output").read_text()))
         assert "GAME OVER" not in (tmp_path / "output").read_text()
         assert get() == "1"
+        # The master forks again whenever it replaces a worker, so even an idle thread must not stay there.
+        master = psutil.Process(int((tmp_path / "pid").read_text()))
+        block_until(lambda: master.num_threads() == 1)
 
 
 @pytest.mark.needs(module="pyuwsgi")

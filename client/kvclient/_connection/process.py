@@ -98,10 +98,11 @@ def check_uwsgi_options(keeps_thread: Callable[[], bool]) -> None:
     """Make the application's import fail if uWSGI would then fork a background thread without Python's fork hooks.
 
     If a background thread holds the GIL or waits for it during such a fork, the new worker hangs forever. A thread
-    that is idle or has exited by the end of the import is harmless, so the decision waits until then.
+    that has exited by the end of the import is harmless, so the decision waits until then.
 
     Args:
-        keeps_thread: Returns whether the caller's background thread still has work to do.
+        keeps_thread: Is called at the end of the import. It may stop the caller's background thread, and returns
+            whether that thread keeps running.
 
     Raises:
         RuntimeError: Normally from the import, and not from this call. It is raised here if this thread is not
@@ -138,7 +139,7 @@ def _is_importing(frame: FrameType | None) -> bool:
 
 
 def _check_at_end_of_import(frame: FrameType, event: str, _argument: object) -> None:
-    """Raise `RuntimeError` if the outermost import ends while a background thread still has work to do."""
+    """Raise `RuntimeError` if the outermost import ends while a background thread keeps running."""
     if event == "return" and frame.f_code.co_name == "<module>" and not _is_importing(frame.f_back):
         sys.setprofile(None)
         if any(keeps_thread() for keeps_thread in _threads_before_fork):

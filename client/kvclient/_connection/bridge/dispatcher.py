@@ -234,20 +234,27 @@ class Bridge:
             raise ClientClosed
         if self._loop is None:
             self._connections.context.check_process()
-            process.check_uwsgi_options(self._works_in_background)
+            process.check_uwsgi_options(self._keep_thread_only_if_needed)
             selector = _ForkSafeSelector(self._fork_lock, before_wait=self._chain.start)
             loop = NotifiableLoop(selector, on_notified=self._inbox.drain)
             process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
             self._loop = loop
         return self._loop
 
-    def _works_in_background(self) -> bool:
-        """Wait until the loop's thread waits for I/O, and return whether it has work to do between the client's calls.
+    def _keep_thread_only_if_needed(self) -> bool:
+        """Return True if the loop's thread has background work, such as a watch. Otherwise stop it, and return False.
 
-        Without such work, the thread sleeps without the GIL, as it does in a fork that runs Python's fork hooks.
+        The client stays usable. Its next call starts a new thread, and connects again.
         """
-        with self._fork_lock:
-            return self._connections.has_background_tasks
+        with self._fork_lock:  # keeps the thread from changing its tasks meanwhile
+            if self._connections.has_background_tasks:
+                return True
+        if not self._is_closed:
+            self.close(wait=True)
+            self._connections.reopen()
+            self.reset_after_fork()
+            self._is_closed = False
+        return False
 
     def _call_on_loop(self, callback: Callable[..., None], *arguments: object) -> None:
         """Have the background thread run `callback`. Do nothing if the loop has not started or is closed."""

@@ -88,17 +88,19 @@ class CancelScope:
         self._has_exited = False
         self._was_cancelled = False
 
-    def cancel(self) -> None:
-        """Cancel the task, and cancel it again every `INTERRUPTED_WAIT_S` until it has left the scope.
+    def cancel(self, *, repeat: bool = True) -> None:
+        """Cancel the task, unless it has already left the scope.
 
-        One cancellation is not enough, because `asyncio.wait_for`, `asyncio.TaskGroup` and anyio can swallow it.
+        With `repeat`, cancel it again every `INTERRUPTED_WAIT_S` until it has left the scope. One cancellation may not
+        stop the task, because `asyncio.wait_for`, `asyncio.TaskGroup` and anyio can swallow it.
         """
         if not self._has_exited and not self._task.done():
             if self._was_cancelled:
                 self._task.uncancel()  # all repetitions count as one cancellation, which `exit` withdraws
             self._was_cancelled = True
             self._task.cancel()
-            self._task.get_loop().call_later(INTERRUPTED_WAIT_S, self.cancel)
+            if repeat:
+                self._task.get_loop().call_later(INTERRUPTED_WAIT_S, self.cancel)
 
     async def exit(self, exc_type: type[BaseException] | None) -> bool:
         """Leave the scope, and return whether the block was interrupted by `cancel` alone.
@@ -482,6 +484,6 @@ class KeepAlive:
             is_unintended = self._was_given_up or self.is_lost  # false if the client or its loop is just closing
             self.stopped.set()
             for scope in self._scopes:
-                scope.cancel()
+                scope.cancel(repeat=is_unintended)  # an orderly shutdown must not interrupt the block's cleanup
             if self.subject and is_unintended:
                 background_log.warn(logger, "no longer holding %s: %s", self.subject, str(self.lease_lost_error()))

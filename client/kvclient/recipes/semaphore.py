@@ -6,6 +6,7 @@ blockers, so both recipes are fair, and a writer is not starved by readers.
 """
 
 import asyncio
+import inspect
 import sys
 from collections.abc import Callable, Sequence
 from types import EllipsisType, FrameType
@@ -57,7 +58,16 @@ class _ReadLock(AsyncLock):
 class _Holding(NamedTuple):
     owner: object  # the thread or task that took the permit
     is_block: bool  # whether the permit was taken by a `with` block, and not by `acquire`
-    frame: FrameType | None  # the frame that runs the `with` statement
+    generator: FrameType | None  # the frame of the generator that contains the `with` block, if there is one
+
+
+def _generator_or_none(frame: FrameType | None) -> FrameType | None:
+    """Return `frame` if it belongs to a generator.
+
+    Other frames must not be stored. After its function has returned, a frame keeps the variables of its callers alive.
+    """
+    is_generator = frame is not None and frame.f_code.co_flags & (inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR)
+    return frame if is_generator else None
 
 
 class HeldPermits(Generic[L]):
@@ -72,24 +82,27 @@ class HeldPermits(Generic[L]):
 
     def add(self, permit: L, *, is_block: bool, frame: FrameType | None = None) -> None:
         """Record a permit that the caller has just acquired."""
-        self._permits[permit] = _Holding(self._current_owner(), is_block, frame)
+        self._permits[permit] = _Holding(self._current_owner(), is_block, _generator_or_none(frame))
 
     def find(self, *, is_block: bool | None = None, frame: FrameType | None = None) -> L:
         """Return the caller's newest permit. If the caller has none, return the oldest permit of any other caller.
 
         Args:
             is_block: True considers only the permits of `with` blocks, False only permits from `acquire`, and None all.
-            frame: The frame of the `with` statement that is ending. A permit that this frame took comes first, because
-                a block in a generator can end in another thread or task, or before a block that began later.
+            frame: The frame of the `with` statement that is ending. A generator gets a permit that it took itself,
+                and other code gets a permit that no generator took. That is needed because a block in a generator can
+                end in another thread or task, or before a block that began later.
         """
         holdings = self._permits.copy()  # other threads may change the original
         permits = [permit for permit, holding in holdings.items() if is_block in (None, holding.is_block)]
         if not permits:
             raise RuntimeError("the semaphore has not been acquired")
 
-        for permit in reversed(permits):
-            if frame is not None and holdings[permit].frame is frame:
-                return permit
+        if frame is not None:
+            generator = _generator_or_none(frame)
+            permits = [permit for permit in permits if holdings[permit].generator is generator] or permits
+            if generator is not None and holdings[permits[-1]].generator is generator:
+                return permits[-1]
         caller = self._current_owner()
         for permit in reversed(permits):
             if holdings[permit].owner == caller:

@@ -77,3 +77,23 @@ async def test_lost_block_is_cancelled_again_if_it_swallows_the_cancellation(vir
     with pytest.raises(LeaseLost):
         await work()
     assert not asyncio.current_task().cancelling()
+
+
+async def test_closing_the_client_does_not_interrupt_the_cleanup_of_a_block(virtual_cluster):
+    client = virtual_cluster.client()
+    is_held, is_cleaned_up = asyncio.Event(), asyncio.Event()
+
+    async def work() -> None:
+        async with client.lock("x", TTL_S):
+            try:
+                is_held.set()
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(3)
+                is_cleaned_up.set()
+
+    task = asyncio.create_task(work())
+    await is_held.wait()
+    await client.close()
+    await asyncio.gather(task, return_exceptions=True)
+    assert is_cleaned_up.is_set()

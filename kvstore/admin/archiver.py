@@ -188,7 +188,7 @@ class Archiver(Collector):
         # Ownership of the archive.
         self._id = f"{socket.gethostname()}/{secrets.token_hex(4)}"
         self._has_claim = False
-        self._manifest = Manifest()  # the manifest that this archiver last wrote, or tried to write
+        self._manifest = Manifest()  # the manifest that this archiver last read, wrote or tried to write
         self._claimed_at_renewal = 0  # the manifest's `renewals` when this archiver became the owner
         self._manifest_lock = Lock()
         self._is_stopping = False

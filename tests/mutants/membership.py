@@ -95,6 +95,11 @@ MUTANTS: Final = (
         test="tests/replica/leadership/test_handover.py::test_two_retiring_nodes_do_not_hand_leadership_back_and_forth",
     ),
     Mutant(
+        "gives a stuck leader more time after each handover, although other leaders decide slots",
+        Edit(Replica.check_health, "self._handover.patience_timeouts", "self._handover.wait_timeouts"),
+        test="tests/sim/test_step_aside.py::test_outages_do_not_grow_when_a_stuck_leader_is_preferred",
+    ),
+    Mutant(
         "keeps running after its removal",
         Edit(reason_node_must_exit, "if acceptor_id in configuration.members:", "if True:"),
     ),

@@ -119,9 +119,10 @@ class Settings:
         With `spreads`, the endpoints are tried in random order. That spreads the load of commands that run on many
         machines, such as `watch`.
 
-        Otherwise the endpoints are tried in the given order, so that consecutive commands reach the same node. That
-        keeps the sessions of finished commands from piling up. A node remembers the sessions whose commands have
-        finished on that node, and deletes one of them whenever it opens a new session.
+        Otherwise the endpoints are tried in the given order, so that consecutive commands reach the same node. A
+        command leaves its retry session behind, and only the node that served the command knows that the session is
+        finished. That node deletes one finished session whenever it opens a new one. So if consecutive commands use the
+        same node, their sessions do not pile up.
         """
         timeout_s = None if self.has_default_timeout else self.timeout_s
         client = self.credentials.connect(Client, self.endpoints, timeout=timeout_s, shuffle_endpoints=spreads)

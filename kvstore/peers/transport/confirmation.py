@@ -95,9 +95,9 @@ class Confirmations:
         if predecessor is not None and predecessor in configuration.storage_ids:
             has_same_address = configuration.addresses[predecessor] == claimed.get(caller)
             return is_cut_off and not has_same_address
-        # Trust an unknown caller if this node is cut off, or if it is the only voter. A sole voter is a quorum by
-        # itself, so it never counts as cut off. But its data directory may have been restored from a copy that was made
-        # before the cluster grew, in which case the caller is a real member.
+        # Trust an unknown caller if this node is cut off, or if this node is the only voter. A sole voter may be
+        # running on a copy of its data directory from before the cluster grew, in which case the caller is a real
+        # member. That case needs its own test, because a sole voter is a quorum by itself, and never counts as cut off.
         return is_cut_off or set(configuration.voters) == {handshake.to_acceptor_id}
 
 

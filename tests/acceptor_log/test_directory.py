@@ -14,7 +14,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.acceptor_log.directory import INNER_DIRECTORY, DataDirectory, is_state_lost, pending_replacement, set_aside
+from kvstore.acceptor_log.directory import (
+    INNER_DIRECTORY,
+    RESTORE_MARKER,
+    DataDirectory,
+    is_newly_restored,
+    is_state_lost,
+    pending_replacement,
+    set_aside,
+)
 from kvstore.acceptor_log.errors import (
     DirectoryLocked,
     DirectoryUnusable,
@@ -235,3 +243,13 @@ def test_lock_that_cannot_record_its_pid_fails_unless_that_is_allowed(tmp_path: 
     with pytest.raises(DirectoryLocked):
         DataDirectory(tmp_path).lock()
     directory.remove_lock()
+
+
+@pytest.mark.parametrize("has_marker", [False, True])
+@pytest.mark.parametrize("has_state", [False, True])
+def test_finished_restore_has_both_the_marker_and_a_state(tmp_path: Path, has_marker: bool, has_state: bool) -> None:
+    if has_marker:
+        (tmp_path / RESTORE_MARKER).touch()
+    if has_state:
+        (tmp_path / "state.db").write_bytes(b"rows")
+    assert is_newly_restored(tmp_path) == (has_marker and has_state)

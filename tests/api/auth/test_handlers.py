@@ -333,6 +333,16 @@ async def test_reset_replaces_the_password_of_root(node):
     assert node.store.auth.users["root"].password_hash == "new hash"
 
 
+@pytest.mark.parametrize(("current_hash", "is_recorded"), [("new hash", True), ("other hash", False)])
+async def test_reset_changes_nothing_if_the_password_has_changed_meanwhile(node, current_hash, is_recorded):
+    """If root already has the new hash, an earlier attempt has succeeded, and the audit log must record the reset."""
+    password_id, audit = node.store.auth.users["root"].password_id, Mock()
+    await root_reset._set_root_password(password_id, current_hash, node, Mock())
+    await root_reset._set_root_password(password_id, "new hash", node, audit)
+    assert node.store.auth.users["root"].password_hash == current_hash
+    assert audit.record.called == is_recorded
+
+
 @pytest.mark.parametrize(
     ("key", "size", "is_large"), [(b"a/k", 1, False), (b"a/k", 1 << 20, True), (b"b/k", 1 << 20, False)]
 )

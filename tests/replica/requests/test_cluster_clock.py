@@ -78,3 +78,11 @@ def test_boot_with_an_unset_clock_adds_no_downtime(unset_s: int) -> None:
         clock = ClusterClock(wall=lambda s=wall_s: s, monotonic=lambda: 20, boot_id=boot_id, has_remote_clients=False)
         assert boot_id == 1 or clock.since_ms(origin) <= 900_000
         clock.stamp(origin, alone, latest_ms=0)
+
+
+@pytest.mark.parametrize(("has_remote_clients", "expected_ms"), [(False, 60_000), (True, 0)])
+def test_only_local_clients_share_a_suspend(has_remote_clients: bool, expected_ms: int) -> None:
+    clock = ClusterClock(
+        wall=lambda: NOW_S, monotonic=lambda: 20, suspended=lambda: 60, has_remote_clients=has_remote_clients
+    )
+    assert clock.shared_suspend_ms() == expected_ms

@@ -12,9 +12,13 @@ from kvstore.replica.requests.stopwatch import Downtime, Stopwatch
 
 
 def stopwatch_of(
-    *, leader: int | None = 2, downtime: Downtime | None = None, suspended_ms: Callable[[], int] = lambda: 0
+    *,
+    leader: int | None = 2,
+    downtime: Downtime | None = None,
+    suspended_ms: Callable[[], int] = lambda: 0,
+    members: tuple[int, ...] = (1,),
 ) -> Stopwatch:
-    paxos = Mock(leader=leader, decided_end=5, proposal_configuration=Mock(members=(1,)))
+    paxos = Mock(leader=leader, decided_end=5, proposal_configuration=Mock(members=members))
     return Stopwatch(paxos, Mock(leases=Mock(tick_ms=10_000)), downtime, suspended_ms)
 
 
@@ -63,3 +67,11 @@ def test_suspend_counts_once_and_never_ahead_of_the_clock() -> None:
     assert interval_ms(2001.0) == 1000
     assert interval_ms(5602.0) == 3_601_000
     assert interval_ms(9000.0) == stall_ms
+
+
+def test_suspend_is_an_ordinary_stall_if_there_are_other_members() -> None:
+    suspended_ms = Mock(return_value=0)
+    stopwatch = stopwatch_of(suspended_ms=suspended_ms, members=(1, 2))
+    stamp(stopwatch, 1000.0)
+    suspended_ms.return_value = 3_600_000
+    assert stamp(stopwatch, 4601.0)[0] < 20_000

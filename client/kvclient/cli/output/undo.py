@@ -1,6 +1,5 @@
 """Builds the `kv-client rollback` command line that is printed after a change, so that the user can undo it."""
 
-import os
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -44,7 +43,13 @@ def reporting_partial_change(settings: Settings, key: bytes, *, prefix: bool) ->
 
 def common_folder(keys: Sequence[bytes]) -> bytes:
     """Return the deepest folder that holds all `keys`. If they share no folder, return their common prefix."""
-    shared = os.path.commonprefix(keys) or b""  # noqa: RUF071  # keys are not paths
+    # Python 3.15 deprecates `os.path.commonprefix`. A prefix of the lowest and the highest key is a prefix of all keys.
+    lowest, highest = min(keys, default=b""), max(keys, default=b"")
+    shared = lowest
+    for index, byte in enumerate(lowest):
+        if byte != highest[index]:
+            shared = lowest[:index]
+            break
     folder = shared[: shared.rfind(b"/") + 1]
     return folder or shared
 

@@ -9,15 +9,19 @@ groups:
         # 3. A job has fewer archivers than it had for some ten-minute period in the last day, for example because
         #    a pod is gone. Archivers are counted rather than matched by name, so that one pod can replace another.
         # 4. No archiver at all has reported in the last day.
+        # The outer `count by` gives the first three cases the same labels. Otherwise the five minutes of `for` would
+        # start again whenever a failing pod is replaced, and the alert might never fire.
         expr: |
-          abs(time() - kvstore_archive_restorable_timestamp_seconds) > 180
-          or up{job=~"kv-archive.*"} == 0
-          or on (job, namespace) (
-            (
-              count by (job, namespace) (kvstore_archive_restorable_timestamp_seconds)
-              or 0 * count by (job, namespace) (count_over_time(kvstore_archive_restorable_timestamp_seconds[1d]))
-            ) < max_over_time(
-              min_over_time(count by (job, namespace) (kvstore_archive_restorable_timestamp_seconds)[10m:5m])[1d:5m]
+          count by (job, namespace) (
+            abs(time() - kvstore_archive_restorable_timestamp_seconds) > 180
+            or up{job=~"kv-archive.*"} == 0
+            or (
+              (
+                count by (job, namespace) (kvstore_archive_restorable_timestamp_seconds)
+                or 0 * count by (job, namespace) (count_over_time(kvstore_archive_restorable_timestamp_seconds[1d]))
+              ) < max_over_time(
+                min_over_time(count by (job, namespace) (kvstore_archive_restorable_timestamp_seconds)[10m:5m])[1d:5m]
+              )
             )
           )
           or on () absent_over_time(kvstore_archive_restorable_timestamp_seconds[1d])
@@ -48,8 +52,10 @@ groups:
           summary: Files of the archive are missing, damaged or from another cluster.
           runbook: docs/guides/point-in-time.md#alerts
       - alert: KvstoreArchiveWindowShrank
+        # If the archiver was down two hours ago, `last_over_time` finds the last value that it reported before that.
         expr: >-
-          kvstore_archive_oldest_timestamp_seconds > (kvstore_archive_oldest_timestamp_seconds offset 2h > 0)
+          kvstore_archive_oldest_timestamp_seconds
+          > last_over_time((kvstore_archive_oldest_timestamp_seconds > 0)[1d:5m] offset 2h)
           and time() - kvstore_archive_oldest_timestamp_seconds < kvstore_archive_keep_seconds
         for: 30m
         labels: { severity: warning }

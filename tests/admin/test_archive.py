@@ -688,6 +688,8 @@ def test_alerts(rig, tmp_path):
         ("DrillOverdue", {'due{task="drill"}': "0x99 1x120 0 1x19"}),
         ("TaskOverdue", {'due{task="prune"}': "1x240"}),
         ("WindowShrank", {"oldest_timestamp_seconds": "1x179 9000x60"}),
+        ("WindowShrank", {"oldest_timestamp_seconds": "1x19 stale _x159 10800x60"}),  # a gap after a long outage
+        (None, {"oldest_timestamp_seconds": "1x19 stale _x159 1x60"}),  # a long outage that has left no gap
     ]
 
     def archiver(labels: str, series: dict[str, str], up: str = "") -> list[dict[str, str]]:
@@ -709,7 +711,12 @@ def test_alerts(rig, tmp_path):
         subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
 
     own = 'job="kv-archive",namespace="a",instance="1"'
-    evaluate([(alert, archiver(own, series)) for alert, series in scenarios], every="1m")
+    cases = [(alert, archiver(own, series)) for alert, series in scenarios]
+    # From minute 200 on, a new pod starts every four minutes, and is evicted before it can restore anything.
+    pods = archiver(own, {RESTORABLE: "0+60x199 stale"})
+    for minute in range(200, 241, 4):
+        pods += archiver(f'{own},pod="{minute}"', {RESTORABLE: f"_x{minute} 0x2 stale"})
+    evaluate([*cases, ("Lagging", pods)], every="1m")
 
     cases = []
     # The archiver of another cluster hides nothing, however it is scraped.

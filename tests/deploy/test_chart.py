@@ -298,6 +298,10 @@ def test_prometheus_scrapes_the_archiver() -> None:
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     assert f"--metrics-port={ports[endpoint['port']]}" in container["args"]
     assert "kvstore" not in endpoint["relabelings"][0]["replacement"]  # or alerts count the archiver as a node
+    # A new pod continues the series of the old pod, so that the alerts can compare the archive with its earlier state.
+    name = objects["Deployment"]["metadata"]["name"]
+    assert {"targetLabel": "instance", "replacement": name} in endpoint["relabelings"]
+    assert {"action": "labeldrop", "regex": "pod"} in endpoint["relabelings"]
     assert "PodMonitor" not in render("kv-archive", archive=archive)
     assert not render("kv-archive", serviceMonitor={"enabled": True})
 

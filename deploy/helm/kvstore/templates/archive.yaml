@@ -68,5 +68,9 @@ spec:
       relabelings:
         # The job name must not contain "kvstore", because the rules in alerts.yml would treat the archiver as a node.
         - { targetLabel: job, replacement: kv-archive }
+        # Keep the same labels when the pod is replaced. KvstoreArchiveWindowShrank compares a series with its own past,
+        # so it would otherwise miss a gap that arises between two pods.
+        - { targetLabel: instance, replacement: {{ .Release.Name }}-archive }
+        - { action: labeldrop, regex: pod }
 {{- end }}
 {{- end }}

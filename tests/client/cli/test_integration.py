@@ -278,6 +278,7 @@ def test_failing_hints_do_not_fail_the_command(cli, client, monkeypatch):
     releasing = threading.Thread(target=first.release)
     monkeypatch.setattr("kvclient.recipes.locks._find_holder", fail)
     monkeypatch.setattr("kvclient.recipes.locks._format_holders", fail)
+    monkeypatch.setattr("kvclient.cli.commands.leases._UNATTENDED_QUIET_S", 0.1)
     monkeypatch.setattr("kvclient.cli.commands.leases.print_warning", release_first)
     assert cli("lock", "door/", "--", "sh", "-c", "exit 7").code == 7
     releasing.join()

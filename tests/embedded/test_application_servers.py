@@ -116,6 +116,19 @@ def test_uwsgi_needs_no_options_if_the_import_closes_its_client(kv_client, tmp_p
 
 
 @pytest.mark.needs(module="pyuwsgi")
+@pytest.mark.parametrize(("call", "is_safe"), [("kv.get('a')", True), ("mirror = kv.mirror('a'); len(mirror)", False)])
+def test_uwsgi_factory_needs_options_only_if_it_leaves_work_behind(kv_client, tmp_path, call, is_safe):
+    factory = f"def create_app():\n    global mirror\n    {call}\n    return application"
+    source = WEB.format(start=f"{CONNECT.format(endpoint=kv_client.endpoints[0])}\n{factory}")
+    arguments = [*UWSGI[:4], "--module", "app:create_app()", "--need-app", "--master", "-p", "2"]
+    with serving(tmp_path, source, arguments) as get:
+        block_until(lambda: re.search("GAME OVER|spawned uWSGI worker", (tmp_path / "output").read_text()))
+        assert ("--py-call-uwsgi-fork-hooks" not in (tmp_path / "output").read_text()) == is_safe
+        if is_safe:
+            assert get() == "1"
+
+
+@pytest.mark.needs(module="pyuwsgi")
 @pytest.mark.parametrize("options", ["", "--master --lazy-apps", "--master -p 2 --py-call-uwsgi-fork-hooks"])
 def test_safe_uwsgi_serves_and_restarts_the_node(tmp_path, options):
     with serving(tmp_path, WEB.format(start=OPEN), [*UWSGI, *options.split()]) as get:

@@ -10,11 +10,11 @@ application's asyncio code would mistake the client's event loop for its own run
 
 import asyncio
 import importlib
-import inspect
 import os
 import signal
 import socket
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
@@ -26,8 +26,7 @@ T = TypeVar("T")
 _PAUSE_TIMEOUT_S: Final = 1.0  # after this time, a fork goes ahead even if a background thread is stuck
 _UWSGI_ADVICE: Final = (
     "an open kvstore client or store has a background thread, which can make the workers hang when uWSGI forks them. "
-    "Start uWSGI with '--enable-threads --py-call-uwsgi-fork-hooks' or with '--enable-threads --lazy-apps'. "
-    "Alternatively, close the client before uWSGI has finished importing the application"
+    "Start uWSGI with '--enable-threads --py-call-uwsgi-fork-hooks' or with '--enable-threads --lazy-apps'"
 )
 _threads_before_fork: list[Callable[[], bool]] = []  # the arguments of `check_uwsgi_options`
 
@@ -95,26 +94,26 @@ def signals_blocked() -> Iterator[None]:
 
 
 def check_uwsgi_options(keeps_thread: Callable[[], bool]) -> None:
-    """Make the application's import fail if uWSGI would then fork a background thread without Python's fork hooks.
+    """Make the loading of the application fail if uWSGI would fork a background thread without Python's fork hooks.
 
     If a background thread holds the GIL or waits for it during such a fork, the new worker hangs forever. A thread
-    that has exited by the end of the import is harmless, so the decision waits until then.
+    that has exited by then is harmless, so the decision waits until the application's import or factory function ends.
 
     Args:
-        keeps_thread: Is called at the end of the import. It may stop the caller's background thread, and returns
-            whether that thread keeps running.
+        keeps_thread: Is called at that time. It may stop the caller's background thread, and returns whether that
+            thread keeps running.
 
     Raises:
-        RuntimeError: Normally from the import, and not from this call. It is raised here if this thread is not
-            importing a module, or if a profiler is running.
+        RuntimeError: Normally from the import or the factory function, and not from this call. It is raised here if
+            this is not the main thread, or if a profiler is running.
     """
     if not _is_before_unsafe_fork():
         return
     _threads_before_fork.append(keeps_thread)
-    if sys.getprofile() not in (None, _check_at_end_of_import) or not _is_importing(inspect.currentframe()):
+    if sys.getprofile() not in (None, _check_when_loaded) or threading.current_thread() is not threading.main_thread():
         raise RuntimeError(_UWSGI_ADVICE)
-    # uWSGI calls no Python code between the import and the fork, so only a profile function can see the import end.
-    sys.setprofile(_check_at_end_of_import)
+    # uWSGI calls no Python code between the loading and the fork, so only a profile function can see the loading end.
+    sys.setprofile(_check_when_loaded)
 
 
 def _is_before_unsafe_fork() -> bool:
@@ -138,9 +137,13 @@ def _is_importing(frame: FrameType | None) -> bool:
     return False
 
 
-def _check_at_end_of_import(frame: FrameType, event: str, _argument: object) -> None:
-    """Raise `RuntimeError` if the outermost import ends while a background thread keeps running."""
-    if event == "return" and frame.f_code.co_name == "<module>" and not _is_importing(frame.f_back):
+def _check_when_loaded(frame: FrameType, event: str, _argument: object) -> None:
+    """Raise `RuntimeError` if the outermost import or function ends while a background thread keeps running."""
+    if event != "return":
+        return
+    # If uWSGI was installed as the module pyuwsgi, then the script `__main__` has started it.
+    is_called_by_uwsgi = frame.f_back is None or frame.f_back.f_globals.get("__name__") == "__main__"
+    if is_called_by_uwsgi or (frame.f_code.co_name == "<module>" and not _is_importing(frame.f_back)):
         sys.setprofile(None)
         if any(keeps_thread() for keeps_thread in _threads_before_fork):
             raise RuntimeError(_UWSGI_ADVICE)

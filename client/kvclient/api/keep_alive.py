@@ -57,6 +57,7 @@ RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thir
 # The longest sleep between two readings of `clock`. asyncio's timers stop while the machine is suspended, so one long
 # sleep could end long after the lease has expired.
 CLOCK_CHECK_S: Final = 1.0
+CLEANUP_S: Final = 30.0  # how long a cancelled block may clean up before it is cancelled again
 
 T = TypeVar("T")
 
@@ -91,8 +92,8 @@ class CancelScope:
     def cancel(self, *, repeat: bool = True) -> None:
         """Cancel the task, unless it has already left the scope.
 
-        With `repeat`, cancel it again every `INTERRUPTED_WAIT_S` until it has left the scope. One cancellation may not
-        stop the task, because `asyncio.wait_for`, `asyncio.TaskGroup` and anyio can swallow it.
+        With `repeat`, cancel it again every `CLEANUP_S` until it has left the scope. One cancellation may not stop the
+        task, because `asyncio.wait_for`, `asyncio.TaskGroup` and anyio can swallow it.
         """
         if not self._has_exited and not self._task.done():
             if self._was_cancelled:
@@ -100,7 +101,7 @@ class CancelScope:
             self._was_cancelled = True
             self._task.cancel()
             if repeat:
-                self._task.get_loop().call_later(INTERRUPTED_WAIT_S, self.cancel)
+                self._task.get_loop().call_later(CLEANUP_S, self.cancel)
 
     async def exit(self, exc_type: type[BaseException] | None) -> bool:
         """Leave the scope, and return whether the block was interrupted by `cancel` alone.

@@ -90,23 +90,23 @@ class HeldPermits(Generic[L]):
         Args:
             is_block: True considers only the permits of `with` blocks, False only permits from `acquire`, and None all.
             frame: The frame of the `with` statement that is ending. A generator gets a permit that it took itself,
-                and other code gets a permit that no generator took. That is needed because a block in a generator can
-                end in another thread or task, or before a block that began later.
+                because its block can end in another thread or task, or before a block that began later. Other code
+                prefers, among the caller's permits, one that no generator took.
         """
         holdings = self._permits.copy()  # other threads may change the original
         permits = [permit for permit, holding in holdings.items() if is_block in (None, holding.is_block)]
         if not permits:
             raise RuntimeError("the semaphore has not been acquired")
 
-        if frame is not None:
-            generator = _generator_or_none(frame)
-            permits = [permit for permit in permits if holdings[permit].generator is generator] or permits
-            if generator is not None and holdings[permits[-1]].generator is generator:
-                return permits[-1]
-        caller = self._current_owner()
+        generator = _generator_or_none(frame)
         for permit in reversed(permits):
-            if holdings[permit].owner == caller:
+            if generator is not None and holdings[permit].generator is generator:
                 return permit
+
+        caller = self._current_owner()
+        permits = [permit for permit in reversed(permits) if holdings[permit].owner == caller] or permits
+        if frame is not None:
+            permits = [permit for permit in permits if holdings[permit].generator is None] or permits
         return permits[0]
 
     def take(self, *, is_block: bool, frame: FrameType | None = None) -> L:

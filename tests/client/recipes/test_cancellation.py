@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 from kvclient import Client, LeaseLost
@@ -47,6 +47,25 @@ async def test_generator_that_another_task_closes_returns_its_own_permit(virtual
         assert (older.is_held, newer.is_held) == (True, False)
 
 
+async def test_block_that_a_generator_began_for_an_exit_stack_returns_its_own_permit(virtual_cluster):
+    semaphore = virtual_cluster.client().semaphore("x", 2, TTL_S)
+
+    @asynccontextmanager
+    async def holding() -> AsyncIterator[object]:
+        async with AsyncExitStack() as stack:
+            permit = await semaphore.__aenter__()
+            stack.push_async_exit(semaphore)
+            yield permit
+
+    async def work() -> object:
+        async with holding() as permit:
+            return permit
+
+    async with semaphore as older:
+        newer = await asyncio.create_task(work())
+        assert (older.is_held, newer.is_held) == (True, False)
+
+
 def test_blocking_generator_returns_its_own_permit(server):
     with Client(server.endpoint, timeout=WAIT_S) as client:
         semaphore = client.semaphore("x", 2, ttl=600)
@@ -70,13 +89,32 @@ async def test_lost_block_is_cancelled_again_if_it_swallows_the_cancellation(vir
             await client.revoke_lease(lock.lease_id)
             for _ in range(3):
                 with suppress(asyncio.CancelledError):
-                    await asyncio.sleep(WAIT_S)
+                    await asyncio.sleep(60)
                     pytest.fail("the block went on without its lock")
             await asyncio.Event().wait()
 
     with pytest.raises(LeaseLost):
         await work()
     assert not asyncio.current_task().cancelling()
+
+
+async def test_lost_block_has_time_to_clean_up(virtual_cluster):
+    """The cleanup could ask a child process to stop, wait for some seconds, and then kill it."""
+    client = virtual_cluster.client()
+    is_cleaned_up = asyncio.Event()
+
+    async def work() -> None:
+        async with client.lock("x", TTL_S) as lock:
+            try:
+                await client.revoke_lease(lock.lease_id)
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(20)
+                is_cleaned_up.set()
+
+    with pytest.raises(LeaseLost):
+        await work()
+    assert is_cleaned_up.is_set()
 
 
 async def test_closing_the_client_does_not_interrupt_the_cleanup_of_a_block(virtual_cluster):
@@ -89,7 +127,7 @@ async def test_closing_the_client_does_not_interrupt_the_cleanup_of_a_block(virt
                 is_held.set()
                 await asyncio.Event().wait()
             finally:
-                await asyncio.sleep(3)
+                await asyncio.sleep(45)
                 is_cleaned_up.set()
 
     task = asyncio.create_task(work())

@@ -116,14 +116,33 @@ def test_uwsgi_needs_no_options_if_the_import_closes_its_client(kv_client, tmp_p
 
 
 @pytest.mark.needs(module="pyuwsgi")
-@pytest.mark.parametrize(("call", "is_safe"), [("kv.get('a')", True), ("mirror = kv.mirror('a'); len(mirror)", False)])
-def test_uwsgi_factory_needs_options_only_if_it_leaves_work_behind(kv_client, tmp_path, call, is_safe):
-    factory = f"def create_app():\n    global mirror\n    {call}\n    return application"
-    source = WEB.format(start=f"{CONNECT.format(endpoint=kv_client.endpoints[0])}\n{factory}")
-    arguments = [*UWSGI[:4], "--module", "app:create_app()", "--need-app", "--master", "-p", "2"]
+@pytest.mark.parametrize("module", ["app", "app:create_app()"])
+@pytest.mark.parametrize("meanwhile", ["import this", "exec('1')", "greenlet.greenlet(lambda: 1).switch()"])
+@pytest.mark.parametrize("is_safe", [True, False])
+def test_uwsgi_setup_is_judged_when_the_import_or_factory_ends(kv_client, tmp_path, module, meanwhile, is_safe):
+    """The end of a nested import or of a greenlet must not count as the end of the loading."""
+    start = f"""
+import contextlib, greenlet
+{CONNECT.format(endpoint=kv_client.endpoints[0])}
+lock = kv.lock("a")
+
+def create_app():
+    lock.acquire()
+    with contextlib.suppress(Exception):
+        {meanwhile}
+    if {is_safe}:
+        lock.release()
+    return lambda *request: application(*request)
+
+if {module == "app"}:
+    create_app()
+"""
+    source = WEB.format(start=start)
+    arguments = [*UWSGI[:4], "--module", module, "--need-app", "--master", "-p", "2"]
     with serving(tmp_path, source, arguments) as get:
         block_until(lambda: re.search("GAME OVER|spawned uWSGI worker", (tmp_path / "output").read_text()))
-        assert ("--py-call-uwsgi-fork-hooks" not in (tmp_path / "output").read_text()) == is_safe
+        output = (tmp_path / "output").read_text()
+        assert ("GAME OVER" in output) == ("--py-call-uwsgi-fork-hooks" in output) == (not is_safe)
         if is_safe:
             assert get() == "1"
 

@@ -28,6 +28,7 @@ _UWSGI_ADVICE: Final = (
     "an open kvstore client or store has a background thread, which can make the workers hang when uWSGI forks them. "
     "Start uWSGI with '--enable-threads --py-call-uwsgi-fork-hooks' or with '--enable-threads --lazy-apps'"
 )
+_loading: list[FrameType] = []  # while uWSGI loads the application, the frame whose return ends the loading
 _threads_before_fork: list[Callable[[], bool]] = []  # the arguments of `check_uwsgi_options`
 
 
@@ -113,7 +114,9 @@ def check_uwsgi_options(keeps_thread: Callable[[], bool]) -> None:
     if sys.getprofile() not in (None, _check_when_loaded) or threading.current_thread() is not threading.main_thread():
         raise RuntimeError(_UWSGI_ADVICE)
     # uWSGI calls no Python code between the loading and the fork, so only a profile function can see the loading end.
-    sys.setprofile(_check_when_loaded)
+    if sys.getprofile() is None:
+        _loading[:] = [_loading_frame(sys._getframe(1))]  # noqa: SLF001
+        sys.setprofile(_check_when_loaded)
 
 
 def _is_before_unsafe_fork() -> bool:
@@ -128,22 +131,20 @@ def _is_before_unsafe_fork() -> bool:
     return bool(will_fork and not (hooks and uwsgi.has_threads))
 
 
-def _is_importing(frame: FrameType | None) -> bool:
-    """Return whether `frame` or one of its callers is the top-level code of an imported module."""
-    while frame is not None:
-        if frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") != "__main__":
-            return True
-        frame = frame.f_back
-    return False
+def _loading_frame(frame: FrameType) -> FrameType:
+    """Return the outermost import among `frame` and its callers, or else the function that uWSGI has called."""
+    frames = [frame]
+    while (caller := frames[-1].f_back) is not None:
+        if caller.f_globals.get("__name__") == "__main__" or "pyuwsgi" in caller.f_code.co_names:
+            break  # uWSGI can run as the module pyuwsgi, and this is the Python code that has started it
+        frames.append(caller)
+    return next((outer for outer in reversed(frames) if outer.f_code.co_name == "<module>"), frames[-1])
 
 
 def _check_when_loaded(frame: FrameType, event: str, _argument: object) -> None:
-    """Raise `RuntimeError` if the outermost import or function ends while a background thread keeps running."""
-    if event != "return":
-        return
-    # If uWSGI was installed as the module pyuwsgi, then the script `__main__` has started it.
-    is_called_by_uwsgi = frame.f_back is None or frame.f_back.f_globals.get("__name__") == "__main__"
-    if is_called_by_uwsgi or (frame.f_code.co_name == "<module>" and not _is_importing(frame.f_back)):
+    """Raise `RuntimeError` if the loading of the application ends while a background thread keeps running."""
+    if event == "return" and frame is _loading[0]:
+        _loading.clear()
         sys.setprofile(None)
         if any(keeps_thread() for keeps_thread in _threads_before_fork):
             raise RuntimeError(_UWSGI_ADVICE)

@@ -383,7 +383,8 @@ def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, addres
     if answer is not None and answer.node_id == node_id and not answer.start_id:
         return Refusal(
             RefusalReason.STILL_ALIVE,
-            f"node {node_id} is still running at {address}; stop it before you replace it. {copy_advice}",
+            f"node {node_id} is still running at {address}; stop it before you replace it. If that node has already "
+            f"replaced this one, leave that node running and this one stopped. {copy_advice}",
         )
     # Return a temporary refusal, so that the sender retries. The sender may really be the member's new pod, to which
     # the member's DNS name does not resolve yet.

@@ -135,7 +135,8 @@ async def test_snapshot_survives_slow_creation_a_slow_link_and_a_slow_disk() -> 
     async with proxied_listener(bytes_per_s=100_000, open_snapshot=create_slowly) as (_, _, address):
         await destination.fetch(Connector(tls=None), address, make_handshake())
     assert destination.content == content
-    assert asyncio.get_running_loop().time() - started_at > _LONG_PAUSE_S + len(content) / 100_000
+    # The proxy pauses after it has forwarded a read, so the last read, of up to 10,000 bytes, takes no time.
+    assert asyncio.get_running_loop().time() - started_at > _LONG_PAUSE_S + (len(content) - 10_000) / 100_000
 
 
 async def test_keepalives_alone_do_not_keep_a_snapshot_transfer_open(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -45,7 +45,7 @@ _ITEMS_MAX: Final = TXN_TOTAL_OPERATIONS_MAX * 5 // 4
 _ITEM_BYTES_MIN: Final = 5  # the smallest encoding of a compare or an operation that has a key
 
 # Two bounds from which `Dispatcher.parse` estimates the memory of a parsed request.
-_PARSED_BYTES_PER_S: Final = 4 << 30  # the highest rate at which protobuf's parser allocates memory
+_PARSED_BYTES_PER_S: Final = 12 << 30  # the parser's highest rate of allocation; a fast processor reached 8 GB/s
 _PARSED_PER_BYTE_MAX: Final = 100  # the most bytes of memory that one encoded byte takes after parsing
 
 MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024

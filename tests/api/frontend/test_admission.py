@@ -1,7 +1,8 @@
-"""What the dispatcher refuses before it parses a request."""
+"""What the dispatcher refuses before it parses a request, and what it charges for a parsed one."""
 
 import pytest
 from google.protobuf.empty_pb2 import Empty
+from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
 
 from kvstore.api import ApiError, Method, Policy
 from kvstore.api.frontend.admission import Dispatcher
@@ -19,3 +20,13 @@ async def test_connection_that_was_cut_off_has_no_more_requests_parsed():
     account.hold(scheduler.memory_max)
     with pytest.raises(ApiError, match="the connection is closed"):
         dispatcher.parse(method, b"", "", account)
+
+
+async def test_memory_of_a_parsed_request_is_not_underestimated():
+    """The estimate is based on the parser's time, which is shortest if the parser can reuse memory that was freed."""
+    dispatcher = Dispatcher(metrics=RequestMetrics(), request_bytes_max=1 << 20, on_corruption=lambda _: None)
+    method = Method("/test.Test/Call", TxnRequest, Empty, policy=Policy.PUBLIC, handler=print)
+    inner = RequestOp(request_txn=TxnRequest(compare=[Compare(key=b"key")] * 64))
+    data = TxnRequest(success=[inner] * 60).SerializeToString()
+    estimates = [dispatcher.parse(method, data, "", UNMETERED)[2] for _ in range(100)]
+    assert min(estimates) >= 60 * 64 * 88  # a parsed compare takes 88 bytes, as measured by the growth of a process

@@ -377,6 +377,7 @@ def _central_european_time():
 
 
 @pytest.mark.usefixtures("_central_european_time")
+@pytest.mark.parametrize("endpoint", ["kvstore"], indirect=True)  # etcd does not record times
 @pytest.mark.parametrize("day", ["2026-03-29", "2026-10-25"], ids=["skipped", "repeated"])
 def test_local_time_in_the_hour_of_a_daylight_saving_change_is_refused(client, day):
     for text in (f"{day}T02:00", f"{day}T02:59:59.999"):

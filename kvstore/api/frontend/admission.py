@@ -163,7 +163,10 @@ class Dispatcher:
             started_at = time.thread_time()
             request = method.request_class.FromString(data)
             parse_s = time.thread_time() - started_at
-            parsed_bytes = min(int(parse_s * _PARSED_BYTES_PER_S), _PARSED_PER_BYTE_MAX * size)
+            # On a slow or busy processor, that bound is far too high. The limit on items gives another bound, because
+            # no request takes more memory than one that consists of `items_max` items of two bytes each.
+            bytes_max = _PARSED_PER_BYTE_MAX * min(size, 2 * items_max)
+            parsed_bytes = min(int(parse_s * _PARSED_BYTES_PER_S), bytes_max)
             return request, size, parsed_bytes
         except DecodeError as error:
             raise malformed(error) from error

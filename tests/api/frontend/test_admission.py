@@ -1,5 +1,8 @@
 """What the dispatcher refuses before it parses a request, and what it charges for a parsed one."""
 
+import itertools
+import time
+
 import pytest
 from google.protobuf.empty_pb2 import Empty
 from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
@@ -30,3 +33,12 @@ async def test_memory_of_a_parsed_request_is_not_underestimated():
     data = TxnRequest(success=[inner] * 60).SerializeToString()
     estimates = [dispatcher.parse(method, data, "", UNMETERED)[2] for _ in range(100)]
     assert min(estimates) >= 60 * 64 * 88  # a parsed compare takes 88 bytes, as measured by the growth of a process
+
+
+async def test_slow_processor_does_not_make_a_request_fill_the_memory(monkeypatch):
+    """A request that is charged for all the memory would wait forever for the memory of its own response."""
+    monkeypatch.setattr(time, "thread_time", itertools.count().__next__)
+    dispatcher = Dispatcher(metrics=RequestMetrics(), request_bytes_max=2 << 20, on_corruption=lambda _: None)
+    method = Method("/test.Test/Call", TxnRequest, Empty, policy=Policy.PUBLIC, handler=print)
+    data = TxnRequest(compare=[Compare(key=b"k" * 30)] * 40_000).SerializeToString()
+    assert dispatcher.parse(method, data, "", UNMETERED)[2] < 16 << 20

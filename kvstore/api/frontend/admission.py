@@ -163,8 +163,9 @@ class Dispatcher:
             started_at = time.thread_time()
             request = method.request_class.FromString(data)
             parse_s = time.thread_time() - started_at
-            # On a slow or busy processor, that bound is far too high. The limit on items gives another bound, because
-            # no request takes more memory than one that consists of `items_max` items of two bytes each.
+            # On a slow or busy processor, that bound is far too high. The estimate is therefore capped at the memory of
+            # `items_max` items of two bytes each. No ordinary request takes more. A crafted request can take about
+            # twice as much, which `MemoryGauge` then finds by measuring the process.
             bytes_max = _PARSED_PER_BYTE_MAX * min(size, 2 * items_max)
             parsed_bytes = min(int(parse_s * _PARSED_BYTES_PER_S), bytes_max)
             return request, size, parsed_bytes

@@ -10,6 +10,7 @@ import grpc
 from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
+from h2.errors import ErrorCodes
 
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.wire import EOF
@@ -29,12 +30,24 @@ async def channel(connector: Connector, address: str) -> AsyncIterator["_Channel
         protocol.cancel()
 
 
+class _Connection(H2Connection):
+    """Lets the call continue after a GOAWAY that includes its stream, as grpcio does (RFC 9113, section 6.8).
+
+    A stopping server sends such a GOAWAY before its last responses, but h2 rejects every frame that follows a GOAWAY.
+    """
+
+    def _receive_goaway_frame(self, frame: Any) -> tuple[list[Any], list[events.Event]]:
+        if frame.error_code == ErrorCodes.NO_ERROR and frame.last_stream_id >= 1:
+            return [], []
+        return super()._receive_goaway_frame(frame)
+
+
 class _Channel(asyncio.Protocol):
     """A connection for one call, and also that call."""
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self._h2 = H2Connection(H2Configuration(header_encoding="utf-8"))
+        self._h2 = _Connection(H2Configuration(header_encoding="utf-8"))
         self._input = bytearray()
         self._unacknowledged_bytes = 0
         self._status: tuple[grpc.StatusCode, str] | None = None

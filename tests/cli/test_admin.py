@@ -169,7 +169,8 @@ def test_salvage_does_not_touch_snapshot_in_progress(directory: Path, tmp_path: 
 
 
 def test_rebuild_rejects_log_reset_on_single_node(directory: Path) -> None:
-    before = {file.name: file.read_bytes() for file in directory.iterdir()}
+    # A -shm file is SQLite's index of the WAL. It holds no data, and even a reader rebuilds it after a kill.
+    before = {file.name: file.read_bytes() for file in directory.iterdir() if not file.name.endswith("-shm")}
     result = admin("rebuild", "--log", directory)
     assert (result.exit_code, "no quorum" in " ".join(result.output.split())) == (3, True)
     after = {file.name: file.read_bytes() for file in directory.iterdir()}

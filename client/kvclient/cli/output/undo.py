@@ -1,12 +1,11 @@
 """Builds the `kv-client rollback` command line that is printed after a change, so that the user can undo it."""
 
-import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from kvclient._shell import quote
 from kvclient.cli.common import ExitCode, Settings, fail, to_folder
 from kvclient.errors import PartlyApplied
-from kvclient.model.keys import to_printable
 
 
 def undo_command(settings: Settings, key: bytes, revisions: Sequence[int], *, prefix: bool) -> str:
@@ -25,7 +24,7 @@ def undo_command(settings: Settings, key: bytes, revisions: Sequence[int], *, pr
         options.append("--in-steps")
     options.append(settings.connection_options())
 
-    quoted_key = _quote(key)
+    quoted_key = quote(key)
     arguments = [*options, "--", quoted_key] if key.startswith(b"-") else [quoted_key, *options]
     command = "kv-client rollback --prefix" if prefix else "kv-client rollback"
     return " ".join([command, *arguments])
@@ -52,11 +51,3 @@ def common_folder(keys: Sequence[bytes]) -> bytes:
             break
     folder = shared[: shared.rfind(b"/") + 1]
     return folder or shared
-
-
-def _quote(key: bytes) -> str:
-    """Quote a key for the shell. A key that needs escapes is written in bash's `$'...'` syntax."""
-    text = to_printable(key)
-    if text.encode() == key:
-        return shlex.quote(text)
-    return "$'" + "".join(f"\\x{byte:02x}" for byte in key) + "'"

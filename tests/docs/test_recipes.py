@@ -317,6 +317,7 @@ def test_job_runs_until_it_succeeds(kv_client, start, language):
 
 def test_folder_is_copied_exactly_or_not_at_all(kv_client):
     copy = find_command("kv-client export")
+    assert run(copy) != 0  # the source has no keys
     values = ["", "null", "1.10", "1e3", "-0", "007", "true", "[1,2]", "[1, 2]", "{}", '{"a": 1}', '"a"', "å\r\n\0"]
     source = kv_client.namespace("shop/staging/")
     source.put_many({f"values/{index}": value for index, value in enumerate(values)})

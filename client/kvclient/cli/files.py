@@ -6,7 +6,7 @@ import shutil
 import stat
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Final
@@ -25,19 +25,28 @@ _ACL_ATTRIBUTES: Final = ("system.posix_acl_access", "system.nfs4_acl")
 _ACCESS_ATTRIBUTES: Final = (*_ACL_ATTRIBUTES, "security.selinux")
 
 
-@contextmanager
-def open_input(path: str) -> Iterator[IO[bytes]]:
-    """Open a file, or stdin for `-`, so that it can be read twice. A pipe is copied to memory or a temporary file."""
+def open_input(path: str) -> IO[bytes]:
+    """Open a file, or stdin for `-`."""
     if path == "-" and sys.stdin is None:
         raise click.UsageError("standard input is closed")
-    with click.open_file(path, "rb") as source:
-        if source.seekable() and source.tell() == 0:
-            yield source
-            return
-        with tempfile.SpooledTemporaryFile(_SPOOL_MEMORY_BYTES) as copy:
-            shutil.copyfileobj(source, copy)
-            copy.seek(0)
-            yield copy
+    return click.open_file(path, "rb")
+
+
+def open_spool() -> IO[bytes]:
+    """Return a temporary file for a copy of piped input, which could otherwise be read only once."""
+    return tempfile.SpooledTemporaryFile(_SPOOL_MEMORY_BYTES)
+
+
+def copying(lines: Iterable[bytes], spool: IO[bytes]) -> Iterator[bytes]:
+    """Yield `lines`, and copy those that are not blank to `spool`."""
+    for line in lines:
+        yield line
+        try:
+            if not line.isspace():
+                spool.write(line)
+        except OSError as error:
+            advice = "set TMPDIR to another directory, or import from a file"
+            fail(ExitCode.FAILED, f"cannot copy the input to a temporary file: {error.strerror}; {advice}")
 
 
 def has_contents(path: str) -> bool:

@@ -2,12 +2,14 @@
 
 import os
 import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
 from kvclient.cli.common import ExitCode
 
-from tests.client.cli.runner import CliRunner
+from tests.client.cli.runner import COMMAND, CliRunner
+from tests.waiting import WAIT_S
 
 
 @pytest.fixture
@@ -36,6 +38,34 @@ def test_edit_keeps_the_bytes_and_the_lease(cli, client, drafts):
         assert edit(cli, 'echo x >> "$0"').code == 0
         assert (client.get("k").value, client.get("k").lease) == (new, lease)
     assert not list(drafts.iterdir())
+
+
+@pytest.mark.slow
+def test_value_that_fills_most_of_a_request_is_saved(cli, client):
+    for size in (800_000, 1_400_000):
+        client.put("k", b"a" * size)
+        assert edit(cli, 'echo x >> "$0"').code == 0
+        assert client.get("k").value == b"a" * size + b"x"
+
+
+def test_write_of_the_same_value_meanwhile_is_no_conflict(cli, client, monkeypatch):
+    run = os.system
+    lease = client.grant_lease(600).lease_id
+    client.put("k", "old")
+    monkeypatch.setattr(os, "system", lambda command: client.put("k", "old", lease=lease) and run(command))
+    assert edit(cli, 'echo mine > "$0"').code == 0
+    assert (client.get("k").value, client.get("k").lease) == (b"mine", lease)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", ["-it's $(touch x)", "a\N{NO-BREAK SPACE}b"])
+def test_advice_for_an_emptied_file_works_in_a_shell(cli, client, key):
+    client.put(key, "v")
+    cli.environment["VISUAL"] = ": >"
+    _, delete, _, put, _ = cli("edit", "--", key).err.split("`")
+    for command, value in (put, b""), (delete, None):
+        subprocess.run(["bash", "-c", command.replace("kv-client", shlex.join(COMMAND), 1)], check=True, timeout=WAIT_S)
+        assert getattr(client.get(key), "value", None) == value
 
 
 def test_unchanged_emptied_or_abandoned_file_is_not_written(cli, client):

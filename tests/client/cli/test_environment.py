@@ -2,6 +2,7 @@
 
 import io
 import os
+import shlex
 
 import pytest
 import yaml
@@ -31,13 +32,20 @@ def test_command_replaces_the_process(cli):
     assert (result.code, result.out) == (7, b"%d a b\n\xff --timeout!" % os.getpid())
 
 
-def test_unsafe_keys_are_named_and_left_out(cli, variables):
-    unsafe = {"app/path": b"/x", "app/ld/preload": b"x.so", "app/zero": b"\0", "app/large": b"x" * (128 << 10)}
-    for key, value in (unsafe | {"app/log-level": b"loud", "app2/k": b"v"}).items():
-        cli.ok("put", key, "-", stdin=value)
-    result = cli("exec", "--prefix", "app", "--", "true")
-    assert variables == {"LOG_LEVEL": "loud"}
-    assert all(key in result.err for key in unsafe)
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [("path", b"/x"), ("ld/preload", b"x.so"), ("it's $(zero)", b"\0"), ("large", b"x" * (128 << 10)), ("PATH=", b"")],
+    ids=lambda value: ascii(value[:12]),
+)
+def test_key_that_cannot_be_a_variable_runs_nothing_unless_excluded(cli, variables, key, value):
+    for name, stored in {f"app/{key}": value, "app/": b"", "app/LEVEL": b"loud", "app2/k": b"v"}.items():
+        cli.ok("put", name, "-", stdin=stored or b"x")
+    options = ["--prefix", "app", *(["--keep-names"] if "=" in key else [])]
+    result = cli("exec", *options, "--", "true")
+    assert (result.code, variables) == (ExitCode.FAILED, {})
+    advice = shlex.split(result.err[result.err.index("--exclude") :])
+    assert cli("exec", *options, *advice, "--", "true").code == 0
+    assert variables == {"LEVEL": "loud"}
 
 
 @pytest.mark.parametrize(("full", "empty"), [("base/", "prod/"), ("prod/", "base/")])
@@ -90,8 +98,7 @@ def test_later_folder_wins(cli, variables):
 def test_env_file_gives_what_python_dotenv_reads(cli, variables):
     text = "PW=x\nURL=pg://u:${PW}@db\nTF_VAR_region=eu\nurl=other\ndiscovery.type=single\nLD_SDK_KEY=k\nA__B=\n"
     cli.ok("import", "--format", "env", "--prefix", "app/", stdin=text.encode())
-    cli.ok("put", "app/PATH=/tmp:", "x")
-    assert "app/PATH=" in cli("exec", "--prefix", "app/", "--keep-names", "--", "true").err
+    cli.ok("exec", "--prefix", "app/", "--keep-names", "--", "true")
     assert variables == dotenv_values(stream=io.StringIO(text))
 
 

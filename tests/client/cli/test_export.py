@@ -1,12 +1,16 @@
 """`kv-client import` and `export`, against kvstore and etcd."""
 
 import errno
+import io
 import itertools
 import json
 import os
 import shlex
+import signal
+import subprocess
 from itertools import islice
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from kvclient import Client, Put
@@ -16,7 +20,7 @@ from kvclient.cli.common import ExitCode, Settings
 from kvclient.cli.output import plans
 from kvclient.errors import Code, Unavailable
 
-from tests.client.cli.runner import CliRunner, error_line
+from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.waiting import WAIT_S
 
 OUTAGE = Unavailable(code=Code.UNAVAILABLE, message="connection refused", endpoint="127.0.0.1:1")
@@ -140,14 +144,46 @@ def test_new_file_is_private_and_an_existing_one_keeps_its_mode(cli, client, fil
         assert file.stat().st_mode & 0o777 == 0o640
 
 
-def test_export_warns_when_prefix_matches_nothing(cli, client):
-    client.put("a", "1")
-    result = cli("export", "everything.jsonl")
-    assert (result.code, result.out, error_line(result.err)) == (
-        0,
-        b"",
-        "no key to export begins with everything.jsonl/",
-    )
+@pytest.mark.parametrize("file_format", formats.WRITABLE)
+def test_export_of_a_misspelled_folder_fails_and_so_does_its_import(cli, client, file_format):
+    empty_store = cli("export", "--format", file_format)
+    client.put("shop/a", "1")
+    misspelled = cli("export", "shpo", "--format", file_format)
+    assert (empty_store.code, misspelled.code, misspelled.out) == (0, ExitCode.NEGATIVE_RESULT, b"")
+    assert (cli("export", "shpo", f"new.{file_format}").code, os.listdir()) == (ExitCode.NEGATIVE_RESULT, [])
+    for piped, options in itertools.product((empty_store.out, b"", b"\n"), ([], ["--dry-run"], ["-o", "json"])):
+        assert cli("import", "--format", file_format, *options, stdin=piped).code == ExitCode.USAGE
+
+
+def test_failed_command_is_not_taken_for_a_file_without_overrides(cli, client):
+    client.put_many({"app/a": "1", "app/password": "x"})
+    Path("base.yaml").write_text("a: 1\n")
+    Path("failed.jsonl").touch()
+    for arguments in (["-", "--format", "yaml"], ["failed.jsonl"]):
+        assert cli("import", "base.yaml", *arguments, "--prefix", "app/", "--prune", "--yes").code == ExitCode.USAGE
+    assert len(contents(client)) == 2
+
+
+@pytest.mark.parametrize(("name", "text"), [("it's.yaml", ""), ("$(a).jsonl", ""), ("a b.jsonl", "old")])
+def test_keys_are_not_put_in_a_file_that_all_users_can_read(cli, client, name, text):
+    client.put("app/password", "secret")
+    Path(name).write_text(text)
+    Path(name).chmod(0o644)
+    result = cli("export", "app/", name)
+    assert (result.code, Path(name).read_text()) == (ExitCode.FAILED, text)
+    subprocess.run(result.err.split("`")[1], shell=True, check=True)
+    cli.ok("export", "app/", name)
+    assert ("secret" in Path(name).read_text(), Path(name).stat().st_mode & 0o777) == (True, 0o640)
+
+
+def test_settings_in_a_checkout_are_edited_although_all_users_can_read_them(cli, client):
+    client.put("app/a", "2")
+    for name, text in ("base.yaml", "a: 1\n"), ("prod.yaml", ""):
+        Path(name).write_text(text)
+        Path(name).chmod(0o644)
+    cli.ok("export", "app/", "base.yaml", "prod.yaml")
+    cli.ok("export", "app/", "base.yaml")
+    assert Path("base.yaml").read_text() == Path("prod.yaml").read_text() == "a: 2\n"
 
 
 def test_import_batches_puts_and_last_duplicate_wins(cli, client):
@@ -248,7 +284,7 @@ def test_file_of_unknown_format_is_replaced_only_on_request(cli, client):
 
 
 @pytest.mark.slow
-def test_values_are_shown_only_on_a_terminal_or_on_request(cli, client):
+def test_values_are_not_written_to_a_pipe_except_on_request(cli, client):
     client.put_many({"app/changed": "secret-1", "app/pruned": "secret-2"})
     Path("app.yaml").write_text("{changed: secret-3, added: secret-4}")
     Path("app.jsonl").write_bytes(formats.encode_line(b"app/changed", b"secret-5"))
@@ -260,10 +296,45 @@ def test_values_are_shown_only_on_a_terminal_or_on_request(cli, client):
             assert b"app/changed" in names
             assert b"secret" not in names
         assert b"secret" not in cli.ok(*arguments)
+
+
+def run_in_terminal(cli, command: str, *, has_keyboard: bool = True) -> bytes:
+    """Run a command that prints to a terminal, answer any question with no, and return what the terminal shows."""
     screen, terminal = os.openpty()
-    with open(screen, "rb") as shown, open(terminal, "wb"):
-        cli.run_process("import", "app.yaml", "--dry-run", stdout=terminal)
-        assert b"secret" in shown.read1()
+    with open(screen, "r+b", buffering=0) as shown:
+        shown.write(b"n\n")
+        stdin = terminal if has_keyboard else subprocess.DEVNULL
+        streams = {"stdin": stdin, "stdout": terminal, "stderr": terminal}
+        arguments = [*COMMAND, *command.split()]
+        subprocess.run(arguments, **streams, env=os.environ | cli.environment, timeout=WAIT_S, check=False)
+        os.write(terminal, b"\0")
+        output = b""
+        while not output.endswith(b"\0"):
+            output += shown.read(4096)
+    os.close(terminal)
+    return output
+
+
+@pytest.mark.long
+def test_terminal_shows_values_only_to_someone_who_is_asked(cli, client):
+    Path("app.yaml").write_text("changed: secret-3")
+    Path("app.jsonl").write_bytes(formats.encode_line(b"app/changed", b"secret-4"))
+
+    def shows_values(command: str, **options: bool) -> bool:
+        client.put_many({"app/changed": "secret-0", "app/pruned": "secret-1"})
+        client.put("app/changed", "secret-2")
+        output = run_in_terminal(cli, f"{command} --prefix app/", **options)
+        assert b"app/changed" in output
+        return b"secret" in output
+
+    for command in ("import app.yaml --prune", "rollback"):
+        assert shows_values(command)
+        assert shows_values(f"{command} --yes --show-values")
+        assert not shows_values(command, has_keyboard=False)
+        for options in ("--yes", "--dry-run", "--yes -o json"):
+            assert not shows_values(f"{command} {options}")
+    for command in ("import app.yaml", "import app.jsonl --dry-run", "import app.jsonl -o json"):
+        assert not shows_values(command)
 
 
 @pytest.mark.parametrize("file", ["app.yaml", "app.jsonl"])
@@ -380,6 +451,31 @@ def test_export_that_fails_midway_keeps_the_file_and_cannot_be_imported(cli, cli
         assert (os.listdir(), Path("earlier").read_text()) == (["earlier"], "earlier")
         piped = cli("export", "app/", "--format", name).out
         assert cli("import", "--format", name, "--prefix", "app/", "--prune", "-y", stdin=piped).code == ExitCode.USAGE
+
+
+@pytest.mark.parametrize("value_bytes", [0, 37, 4069, 10_000])
+def test_export_that_is_killed_after_any_write_cannot_be_imported(value_bytes):
+    lines = [formats.encode_line(b"%03d" % number, b"x" * value_bytes) for number in range(200)]
+    writes = []
+    formats.write_lines(lines, SimpleNamespace(write=writes.append, flush=lambda: None))
+    assert len(writes) > 1
+    assert b"".join(writes) == b"".join(lines)
+    for count in range(1, min(len(writes), 10)):
+        with pytest.raises(formats.FormatError):
+            list(formats.parse_lines(io.BytesIO(b"".join(writes[:count])), b""))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGTERM])
+def test_import_writes_nothing_if_the_export_is_killed(cli, client, signal_number):
+    client.put_many({f"app/{number:04}": "x" * 94 for number in range(3000)})  # far more than a pipe holds
+    with subprocess.Popen([*COMMAND, "export"], stdout=subprocess.PIPE, env=os.environ | cli.environment) as export:
+        piped = export.stdout.read(10_000)
+        export.send_signal(signal_number)
+        piped += export.stdout.read()
+    assert export.returncode == -signal_number
+    client.delete("app/", prefix=True)
+    assert (cli("import", stdin=piped).code, contents(client)) == (ExitCode.USAGE, {})
 
 
 def test_export_follows_a_link_and_json_lines_are_recognized_under_any_name(cli, client):

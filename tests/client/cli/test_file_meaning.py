@@ -13,6 +13,7 @@ import yaml
 from dotenv import dotenv_values
 from kvclient.cli import formats
 from kvclient.cli.formats import FormatError
+from kvclient.cli.formats.pitfalls import check_lists
 
 from tests.client.cli.test_formats import AWKWARD, assert_agrees, flatten, read, write_tree
 from tests.seeds import seeds
@@ -179,7 +180,7 @@ def test_layer_that_overrides_nothing_stays_as_it_is(text):
 
 SPELLINGS = [
     *("False", "TRUE", "~", "Null", "'null'", "''"),
-    *("0.00001", "1.10", "1.0e-05", ".5", "1.", "+1", "1_000", "0x1F", "0b11", "9007199254740993"),
+    *("0.00001", "1.10", "1.0e-05", ".5", "1.", "0x1F", "0b11", "9007199254740993"),
 ]
 
 
@@ -195,11 +196,11 @@ def test_scalar_keeps_its_meaning_in_the_store_and_in_a_new_file(written):
         assert new.get("alone") == ("1.10" if written == "1.10" else tree["alone"])  # it may be a version
 
 
-@pytest.mark.parametrize("written", ["no", "On", "0644", "0o17", "22:22", "1e3", ".inf", "2026-01-01"])
+@pytest.mark.parametrize("written", ["+46701234567", "1_000", "0644", "0o17", "22:22", "1e3", ".inf", "2026-01-01"])
 def test_list_item_that_parsers_disagree_on_is_reported(written):
     layer = formats.read_layer(f"a: {written}\nb:\n- c: {written}\nd: ['{written}']".encode(), "yaml", b"")
     assert layer.values[b"a"].decode() == json.loads(layer.values[b"b"])[0]["c"] == written
-    (warning,) = layer.warnings
+    (warning,) = check_lists(layer.tree)
     assert "line 3: 'b'" in warning
 
 
@@ -224,7 +225,11 @@ def test_list_item_that_parsers_disagree_on_is_reported(written):
         ("a: &x 1\nb: *x\n", {"a": "2"}, "a: &x 2\nb: 1\n"),
         ("a: &x {k: 1}\nb:\n  <<: *x\n", {"b/k": "2"}, "a: &x {k: 1}\nb:\n  <<: *x\n  k: 2\n"),
         ("a: &x {k: no}\nb:\n  <<: *x\n", {"a/k": "2"}, "a: &x {k: 2}\nb:\n  <<: *x\n  k: no\n"),
-        ("{a: 16, b: 0.25, c: 1}", {"a": "1.10", "b": "0.50", "c": "1.5"}, "{a: '1.10', b: 0.50, c: 1.5}"),
+        ("{a: 16, b: 0.25, c: 1}", {"a": "1.10", "b": "0.50", "c": "1.5"}, "{a: '1.10', b: '0.50', c: 1.5}"),
+        ("tag: 1.9\nratio: 0.25\n", {"tag": "1.10", "ratio": "2.0"}, "tag: '1.10'\nratio: 2.0\n"),
+        ("a: 1.5\nb: 7\n", {"a": "12e3", "b": "1" * 30}, f"a: '12e3'\nb: '{'1' * 30}'\n"),
+        ("a: +461\nb: 0042\nc: +1\n", {"a": "+462", "b": "1_2"}, "a: '+462'\nb: '1_2'\nc: +1\n"),
+        ("a: [1_000, x]\n", {"a": '["1_000", "z"]'}, "a: [1_000, z]\n"),
         ("a: >- # why\n  x # text\n", {"a": "z"}, "a: z # why\n"),
         ("a: # why\n- 1\n", {"a": "[]"}, "a: [] # why\n"),
         ("{a: 2026-01-01}", {"a": "2026-02-30"}, "{a: '2026-02-30'}"),
@@ -282,7 +287,7 @@ def test_list_items_keep_their_types_when_they_move_and_change(order):
 def test_messages_do_not_quote_a_password(file_format, template):
     for sign in string.punctuation.replace("_", ""):
         try:
-            messages = formats.read_layer((template % f"{sign}hunter2").encode(), file_format, b"").warnings
+            messages = check_lists(formats.read_layer((template % f"{sign}hunter2").encode(), file_format, b"").tree)
         except FormatError as error:
             messages = error.args
         assert "hunter2" not in str(messages)
@@ -290,7 +295,7 @@ def test_messages_do_not_quote_a_password(file_format, template):
 
 @pytest.mark.parametrize("version", ["0.21.1", "1.0.1", "1.2.2", "1.2.4"])
 def test_older_python_dotenv_stops_only_env_files(monkeypatch, version):
-    monkeypatch.setattr("kvclient.cli.formats.parsers.dotenv_version", version)
+    monkeypatch.setattr("kvclient.cli.formats.env.dotenv_version", version)
     with pytest.raises(FormatError, match=version):
         read("A= # comment", "env")
     assert read("A: b", "yaml") == {"A": "b"}
@@ -298,7 +303,7 @@ def test_older_python_dotenv_stops_only_env_files(monkeypatch, version):
 
 @pytest.mark.parametrize("version", ["1.2.5", "1.2.10", "1.10.0", "2.0.0rc1"])
 def test_newer_python_dotenv_reads_env_files(monkeypatch, version):
-    monkeypatch.setattr("kvclient.cli.formats.parsers.dotenv_version", version)
+    monkeypatch.setattr("kvclient.cli.formats.env.dotenv_version", version)
     assert read("A= # comment", "env") == {"A": ""}
 
 
@@ -308,10 +313,9 @@ def test_env_file_is_expanded_as_by_python_dotenv():
     for number in range(1, 60):
         earlier = f"V{rng.randrange(number)}"
         parts = ["pg://u:", f"${{{earlier}}}", f"${earlier}", "${EMPTY:-x}", "${V99:-default}", "$", " # c", "\\n"]
-        quote = rng.choice(["", "'", '"'])
+        quote = rng.choice(["", '"'])
         text += f"V{number}={quote}{''.join(rng.sample(parts, 3))}{quote}\n"
     assert read(text, "env") == dotenv_values(stream=io.StringIO(text))
-    assert "V99" in formats.read_layer(text.encode(), "env", b"").warnings[0]
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import error_line
 
@@ -18,18 +19,51 @@ def _in_temporary_directory(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("base", ["{a: 1, b: {c: 2}}", "[a]", "a"])
-def test_blank_override_is_reported_with_its_line(cli, base):
+def test_blank_override_is_refused_with_its_line(cli, base):
     Path("base.yaml").write_text(f"port: 1\nweb:\n  features: {base}\n")
     command = ("import", "--prefix", "app/", "--prune", "--yes", "base.yaml")
-    for blank in ("", "\n", "  # why\n", "\n    # a: 2\nport: 2\n", " \r\n"):
-        cli.ok(*command)
-        Path("prod.yaml").write_text(f"web:\n  features:{blank}")
+    cli.ok(*command)
+    before = cli.ok("export")
+    blanks = ("", "\n", "  # why\n", "\n    # a: 2\nport: 2\n", " \r\n", " &shared\n", " !!map\n")
+    texts = [f"web:\n  features:{blank}" for blank in blanks]
+    texts += ["\nweb: {features: }", "\nweb/features:", "other: &shared\nweb: {features: *shared}"]
+    texts += ["other: &shared\n  features:\nweb: {<<: *shared}"]
+    for text in texts:
+        Path("prod.yaml").write_text(text)
         result = cli(*command, "prod.yaml")
-        assert "prod.yaml: line 2: 'web/features'" in error_line(result.err)
-        assert (result.code, cli.ok("ls", "app/")) == (0, b"app/port\n")
-    for harmless in ("features: null", "features: ~", "features: {}", "feat:"):
-        Path("prod.yaml").write_text(f"web:\n  {harmless}\n")
+        assert "prod.yaml: line 2: 'web/features'" in error_line(result.err), text
+        assert (result.code, cli.ok("export")) == (ExitCode.USAGE, before)
+    for harmless in ("web: {features: {}}", "web: {feat: }", "web: {features: ''}", "", "# nothing yet\n"):
+        Path("prod.yaml").write_text(harmless)
         cli.ok(*command, "prod.yaml")
+        assert cli.ok("ls", "app/web/")
+    for null in ("null", "~"):
+        cli.ok(*command)
+        Path("prod.yaml").write_text(f"web:\n  features: {null}\n")
+        cli.ok(*command, "prod.yaml")
+        assert cli.ok("ls", "app/") == b"app/port\n"
+
+
+@pytest.mark.parametrize("item", ["no", "On", "{enabled: off}", "[YES]"])
+def test_list_item_that_may_be_a_boolean_is_refused(cli, item):
+    result = cli("import", "--format", "yaml", stdin=f"a: no\nb:\n- {item}".encode())
+    assert (result.code, "line 3: 'b'" in error_line(result.err), cli.ok("ls")) == (ExitCode.USAGE, True, b"")
+    cli.ok("import", "--format", "yaml", stdin=b"a: no\nb: ['no', {on: false}]")
+
+
+def test_default_is_refused_only_if_its_variable_has_another_value_elsewhere(cli):
+    Path("base.env").write_text("DB_PASSWORD=hunter2\n")
+    Path("app.env").write_text("\nURL=pg://app:${DB_PASSWORD:-dev}@db\n")
+    for value, bases in ("hunter2", []), ("", ["base.env"]):
+        cli.environment["DB_PASSWORD"] = value
+        result = cli("import", *bases, "app.env")
+        assert (result.code, cli.ok("ls")) == (ExitCode.USAGE, b"")
+        assert "line 2: 'URL'" in error_line(result.err)
+        assert "hunter2" not in result.err
+    for value in ("", "dev"):
+        cli.environment["DB_PASSWORD"] = value
+        cli.ok("import", "app.env")
+    assert cli.ok("get", "URL") == b"pg://app:dev@db\n"
 
 
 @pytest.mark.parametrize(("name", "line"), [("a.yaml", 'v: "%s"'), ("a.json", '{"v": "%s"}'), ("a.toml", 'v = "%s"')])

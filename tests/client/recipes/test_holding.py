@@ -211,6 +211,7 @@ class History:
             await self.operator.rollback("", prefix=True, to=self.rng.choice(self.revisions))
 
     async def export_or_import(self) -> None:
+        await self.operator.put("data", str(now()))  # an import needs a key, and an export leaves out those of locks
         for arguments in (["export", "", self.export], ["import", self.export]):
             if not await asyncio.to_thread(Path(self.export).exists) or arguments[0] == "import":
                 assert (await asyncio.to_thread(self.cli, *arguments)).code == 0

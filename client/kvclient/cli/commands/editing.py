@@ -12,6 +12,7 @@ from typing import Final
 
 import click
 
+from kvclient._shell import quote
 from kvclient.blocking.client import Client
 from kvclient.cli.common import BYTES, ExitCode, Settings, fail, preview, print_error
 from kvclient.cli.output import render
@@ -124,13 +125,13 @@ def edit(settings: Settings, key: bytes) -> None:
             print_error(f"{preview(key)} was not changed")
             return
         if not new:
+            arguments = f"{settings.connection_options()} -- {quote(key)}"
             fail(
                 ExitCode.NEGATIVE_RESULT,
-                "the file is empty, so nothing was written; to delete the key, use del KEY, "
-                "and for an empty value, use put KEY ''",
+                f"the file is empty, so nothing was written; to delete the key, run `kv-client del {arguments}`, "
+                f"and for an empty value, run `kv-client put {arguments} ''`",
             )
-        expected = None if current is None else old
-        result, previous_kv = _swap(client, key, expected, new, keeps_lease=True)
+        result, previous_kv = _save(client, key, current, new)
         if not result.succeeded:
             change = (
                 "was deleted or expired"
@@ -145,6 +146,29 @@ def edit(settings: Settings, key: bytes) -> None:
         else:
             shutil.rmtree(path.parent, ignore_errors=True)
     render.print_ok(settings.output, revision=result.revision)
+
+
+def _save(client: Client, key: bytes, original: KeyValue | None, new: bytes) -> tuple[TxnResult, KeyValue | None]:
+    """Write `new` and keep the key's lease, unless the key's value differs from that of `original`.
+
+    The transaction compares revisions, because a request may be too small to hold both the old and the new value.
+
+    Returns:
+        The transaction's result, and the key as it was last read, or None if it was absent.
+    """
+    current = original
+    while True:
+        revision, lease = (0, 0) if current is None else (current.mod_revision, current.lease)
+        transaction = client.txn().when(Compare.mod(key) == revision)
+        result = transaction.then(Put(key, new, lease)).otherwise(Get(key)).commit()
+        if result.succeeded:
+            return result, current
+        (read,) = result.results
+        assert isinstance(read, RangeResult)
+        current = next(iter(read), None)
+        # A write of the same value, such as one that renews a TTL, is no conflict.
+        if current is None or original is None or current.value != original.value:
+            return result, current
 
 
 def _create_draft(key: bytes, value: bytes) -> Path:

@@ -8,6 +8,7 @@ from typing import Final
 
 import click
 
+from kvclient._shell import quote
 from kvclient.blocking.client import Client
 from kvclient.cli import denials
 from kvclient.cli.common import (
@@ -49,6 +50,9 @@ _VARIABLE_BYTES_MAX: Final = 128 * 1024 - 2
     help="Keep the case and punctuation of names, for example for keys that were imported from a .env file.",
 )
 @click.option(
+    "--exclude", "excluded_keys", type=BYTES, multiple=True, metavar="KEY", help="Leave out KEY. May be repeated."
+)
+@click.option(
     "--allow-empty",
     is_flag=True,
     help="If a FOLDER has no usable key, warn and run COMMAND anyway, even if all folders are empty.",
@@ -62,24 +66,27 @@ def exec_(
     prefix: tuple[bytes, ...],
     separator: str,
     keep_names: bool,
+    excluded_keys: tuple[bytes, ...],
     allow_empty: bool,
 ) -> None:
     """Run COMMAND with keys as environment variables.
 
     Reads the keys in FOLDER at a single revision. kv-client then replaces itself with COMMAND, which therefore has the
-    same process id and gets all signals. If FOLDER ends with a letter or digit, "/" is appended: app means app/.
+    same process id and gets all signals. As a FOLDER, app means app/.
 
     A variable's name is the part of the key after FOLDER, in upper case, with "_" in place of every character that is
     not a letter or digit. For example, with --prefix app/, the key app/db/host sets DB_HOST. A key overrides an
     inherited variable of the same name. If several folders set the same variable, the last folder wins.
 
-    A key is left out, with a warning, if its value contains a zero byte, or if the variable would take 128 KiB or more.
-    A key is also left out if it would set PATH, LD_PRELOAD, LD_LIBRARY_PATH or their counterparts on macOS.
+    A key cannot become a variable if its value contains a zero byte, or if the variable would take 128 KiB or more. A
+    key also may not set PATH, LD_PRELOAD, LD_LIBRARY_PATH or their counterparts on macOS. If FOLDER has such a key,
+    COMMAND is not run unless you name the key with --exclude.
 
     Environment variables can make most programs run other code. Assume that anyone who can write to FOLDER can run code
     with the privileges of COMMAND.
 
-    Exits with 1 if a FOLDER has no usable key. Exits with 3 if two keys in one FOLDER would set the same variable.
+    Exits with 1 if a FOLDER has no usable key. Exits with 3 if a key cannot become a variable, or if two keys in one
+    FOLDER would set the same variable.
 
     \b
     Examples:
@@ -96,7 +103,7 @@ def exec_(
     denials.note_keys((folder, True) for folder in folders)
     to_name = partial(_variable_name, separator=separator, keep_names=keep_names)
     with settings.connect(writes=False) as client:
-        variables = _read_variables(client, folders, to_name, allow_empty=allow_empty)
+        variables = _read_variables(client, folders, to_name, excluded_keys=excluded_keys, allow_empty=allow_empty)
 
     try:
         replace_process(command, variables)
@@ -117,7 +124,12 @@ def _variable_name(path: str, *, separator: str, keep_names: bool) -> str:
 
 
 def _read_variables(
-    client: Client, folders: Sequence[bytes], to_name: Callable[[str], str], *, allow_empty: bool
+    client: Client,
+    folders: Sequence[bytes],
+    to_name: Callable[[str], str],
+    *,
+    excluded_keys: Sequence[bytes],
+    allow_empty: bool,
 ) -> dict[str, str]:
     """Read all folders at one revision, and return the variables. Later folders override earlier folders."""
     revision = client.get(folders[0], prefix=True, count_only=True).revision
@@ -125,7 +137,8 @@ def _read_variables(
     empty_folders = []
     for folder in folders:
         folder_kvs: dict[str, KeyValue] = {}
-        for name, kv in _name_usable_keys(client.scan(folder, revision=revision), folder, to_name):
+        kvs = (kv for kv in client.scan(folder, revision=revision) if kv.key not in excluded_keys)
+        for name, kv in _name_keys(kvs, folder, to_name):
             if name in folder_kvs:
                 keys = f"{preview(folder_kvs[name].key)} and {preview(kv.key)}"
                 fail(ExitCode.FAILED, f"{keys} would both set the variable {name}; rename one of the keys")
@@ -145,15 +158,15 @@ def _read_variables(
     return {name: _decode(kv.value) for name, kv in kv_by_name.items()}
 
 
-def _name_usable_keys(
-    kvs: Iterable[KeyValue], folder: bytes, to_name: Callable[[str], str]
-) -> Iterator[tuple[str, KeyValue]]:
-    """Yield (variable name, key) for each key that can become a variable. Print a warning for every other key."""
+def _name_keys(kvs: Iterable[KeyValue], folder: bytes, to_name: Callable[[str], str]) -> Iterator[tuple[str, KeyValue]]:
+    """Yield (variable name, key) for each key. Exit if a key cannot become a variable."""
     for kv in kvs:
         name = to_name(_decode(kv.key.removeprefix(folder)))
         if not name:
-            reason = "nothing follows the prefix, so the variable would have no name"
-        elif name in _PROTECTED:
+            # Such a key marks the folder itself. No program can be waiting for a variable without a name.
+            print_error(f"warning: left out {preview(kv.key)}, because nothing follows the prefix")
+            continue
+        if name in _PROTECTED:
             reason = f"{name} controls which code programs load"
         elif "=" in name or "\0" in name:
             reason = "the name of a variable cannot hold = or a zero byte"
@@ -164,7 +177,11 @@ def _name_usable_keys(
         else:
             yield name, kv
             continue
-        print_error(f"warning: left out {preview(kv.key)}, because {reason}")
+        fail(
+            ExitCode.FAILED,
+            f"{preview(kv.key)} cannot become a variable, because {reason}, so the command was not run; "
+            f"change or rename the key, or pass --exclude {quote(kv.key)}",
+        )
 
 
 def _decode(raw: bytes) -> str:

@@ -15,11 +15,13 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from pathlib import Path
-from typing import IO, Final, NamedTuple
+from itertools import chain
+from typing import IO, Final, NamedTuple, NoReturn
 
 import click
 
+from kvclient._input import InputTooLarge, read_limited
+from kvclient._shell import quote
 from kvclient.api.history import Moment
 from kvclient.api.plan import Plan, split_into_steps
 from kvclient.blocking.client import Client
@@ -37,8 +39,8 @@ from kvclient.cli.common import (
     revision_option,
     to_folder,
 )
+from kvclient.cli.formats import pitfalls
 from kvclient.cli.formats.layers import folders_of
-from kvclient.cli.formats.pitfalls import warn_of_blank_overrides, warn_of_losses
 from kvclient.cli.formats.tree import Table
 from kvclient.cli.output import plans, render, undo
 from kvclient.cli.processes.runner import interrupt_on_termination
@@ -94,7 +96,8 @@ def export(
     "Ada"}. A key or value that is not valid UTF-8 goes in the field "key_base64" or "value_base64".
 
     FILE is not touched until all keys have been read. A new FILE can be read only by its owner. An existing FILE
-    keeps its permissions. If there are no keys to export, an existing FILE is left unchanged, and the exit code is 1.
+    keeps its permissions. If all users can read FILE, and it is empty or the format is JSON Lines, the export is
+    refused. If PREFIX has no keys to export, nothing is written, and the exit code is 1.
 
     In an existing YAML or JSON file, only the settings that differ are changed. Comments, order and types are kept. If
     the file is malformed or cannot be edited in this way, it is left unchanged, and the exit code is 3.
@@ -142,9 +145,15 @@ def export(
     if layers and has_json_lines:
         raise click.UsageError("an export with several files cannot use JSON Lines; use YAML or JSON")
 
-    is_written_anew = file_format == "jsonl" or not files.has_contents(file)
-    if is_written_anew and files.is_world_readable(file):
-        print_error(f"warning: {file} stays readable by all users; if the keys hold secrets, restrict it with chmod")
+    # A file of settings is only edited, and its owner has chosen who may read those settings. Any other file would get
+    # keys of all kinds, and is probably readable only because of the default umask.
+    is_edited = file_format != "jsonl" and (bool(bases) or files.has_contents(file))
+    if not is_edited and files.is_world_readable(file):
+        fail(
+            ExitCode.FAILED,
+            f"{file} was left as it is: all users can read it, and keys may hold secrets; run "
+            f"`chmod o-r {quote(os.path.abspath(file))}`, or to publish the keys, redirect standard output to the file",
+        )
 
     can_handle_signals = threading.current_thread() is threading.main_thread()
     with (
@@ -169,7 +178,9 @@ def _choose_output_format(file: str) -> str:
     if is_default and files.has_contents(file):
         with _reading(file), open(file, "rb") as existing:
             try:
-                next(formats.parse_lines(existing, b""), None)
+                next(formats.parse_lines(formats.read_lines(existing), b""), None)
+            except formats.LimitExceeded:
+                raise
             except formats.FormatError:
                 fail(ExitCode.FAILED, f"{file} was left as it is: it does not hold JSON Lines; pass --format")
     return file_format
@@ -212,23 +223,13 @@ def _export_progress(total: int) -> Iterator[Callable[[], None]]:
 
 def _export_lines(kvs: Iterator[KeyValue], prefix: bytes, file: str) -> None:
     """Write the keys without a lease as JSON Lines, as they arrive."""
-    is_empty = True
     with files.open_output(file) as output:
-        try:
-            for kv in kvs:
-                if not kv.lease:
-                    output.write(formats.encode_line(kv.key, kv.value))
-                    is_empty = False
-        except (KvError, KeyboardInterrupt):
-            # The export has failed halfway. If the output is a pipe, the lines written so far cannot be taken back. So
-            # append an error line, which makes `import` reject the incomplete output.
-            if not is_empty:
-                output.write(formats.INCOMPLETE_LINE)
-            raise
-        finally:
-            output.flush()
-        if is_empty:
+        lines = (formats.encode_line(kv.key, kv.value) for kv in kvs if not kv.lease)
+        first_line = next(lines, None)
+        if first_line is None:
             _report_no_keys(prefix, file)
+        else:
+            formats.write_lines(chain([first_line], lines), output)
 
 
 def _export_tree(
@@ -237,10 +238,7 @@ def _export_tree(
     """Create or update a YAML or JSON file with the keys that have no lease."""
     values = {kv.key: kv.value for kv in kvs if not kv.lease}
     temporary_keys = {kv.key for kv in kvs if kv.lease}
-    try:
-        existing = Path(file).read_bytes() if files.has_contents(file) else b""
-    except OSError as error:
-        fail(ExitCode.FAILED, f"cannot read {file}: {error.strerror}")
+    existing = _read_existing(file)
     if not values:
         _report_no_keys(prefix, file)
 
@@ -249,7 +247,8 @@ def _export_tree(
             values, file_format, prefix, existing=existing, bases=bases, document=document, ignored_keys=temporary_keys
         )
     except formats.FormatError as error:
-        fail(ExitCode.FAILED, f"{file} was left as it is: {error}" if existing else str(error))
+        code = ExitCode.USAGE if isinstance(error, formats.LimitExceeded) else ExitCode.FAILED
+        fail(code, f"{file} was left as it is: {error}" if existing else str(error))
 
     if result.data != existing:
         with files.open_output(file) as output:
@@ -261,11 +260,27 @@ def _export_tree(
         print_error(f"warning: {file} spells {preview(key)} differently, so importing it will show a change")
 
 
+def _read_existing(file: str) -> bytes:
+    """Return the contents of the file that an export will edit, or b"" if there is none."""
+    if not files.has_contents(file):
+        return b""
+    try:
+        with open(file, "rb") as existing:
+            return read_limited(existing, limit_bytes=formats.FILE_BYTES_MAX, subject=file)
+    except InputTooLarge as error:
+        fail(ExitCode.USAGE, f"{error}, so it was left as it is; export to another file")
+    except OSError as error:
+        fail(ExitCode.FAILED, f"cannot read {file}: {error.strerror}")
+
+
 def _report_no_keys(prefix: bytes, file: str) -> None:
-    """Report that there are no keys to export. If `file` already has contents, exit rather than overwrite them."""
+    """Report that there are no keys to export. Exit if `prefix` may be a typo, or if `file` would lose its contents."""
+    problem = f"no key to export begins with {preview(prefix)}" if prefix else "there is no key to export"
     if files.has_contents(file):
-        fail(ExitCode.NEGATIVE_RESULT, f"no key to export begins with '{preview(prefix)}', so {file} was kept")
-    print_error(f"no key to export begins with {preview(prefix)}" if prefix else "there is no key to export")
+        fail(ExitCode.NEGATIVE_RESULT, f"{problem}, so {file} was kept")
+    if prefix:
+        fail(ExitCode.NEGATIVE_RESULT, problem)
+    print_error(problem)
 
 
 @click.command(name="import")
@@ -310,7 +325,7 @@ def import_(
 
     Nested names are joined by "/", so db: {port: 5432} sets the key db/port under FOLDER. A scalar is stored as text,
     and a list as JSON. A null creates no key. If you give several files, later files override earlier files: mappings
-    are merged, and a null removes the setting of an earlier file.
+    are merged, and an explicit null removes the setting of an earlier file.
 
     In JSON Lines, each line has a full key, which must begin with FOLDER. If a key appears twice, its last line wins.
 
@@ -318,9 +333,9 @@ def import_(
     transaction of up to a few thousand keys, so the file may have any size. The changes of such an import are listed
     only with --dry-run or -o json.
 
-    Exits with 1 if you decline the confirmation, and with 2 if FILE is malformed. Exits with 3 if someone else made a
-    different change to the keys in the meantime, or if the transaction would be too large. Exits with 4 if an import in
-    steps failed after some steps were written.
+    Exits with 1 if you decline the confirmation, and with 2 if FILE is malformed or has no keys. Exits with 3 if
+    someone else made a different change to the keys in the meantime, or if the transaction would be too large. Exits
+    with 4 if an import in steps failed after some steps were written.
 
     \b
     Examples:
@@ -339,22 +354,15 @@ def import_(
     sources = [_open_source(path, file_format) for path in paths or ["-"]]
     for source in sources:
         _check_document(document, source.name, source.file_format)
-    name = " with ".join(source.name for source in sources)
 
-    values: dict[bytes, bytes] = {}
-    loss_warning = None
-    streamed_line_count = 0
     can_stream = len(sources) == 1 and sources[0].file_format == "jsonl" and not prune
     if can_stream:
-        with _reading(name):  # parse the whole file first, so that a malformed line prevents all writes
-            streamed_line_count = sum(1 for _ in formats.parse_lines(sources[0].file, folder))
+        count, pairs = _check_lines(sources[0], folder)
+        tally = _import_stream(settings, pairs, count, dry_run=dry_run, show_values=show_values)
     else:
         values, loss_warning = _merge_sources(sources, folder, document)
-
-    if streamed_line_count:
-        pairs = _reread_lines(sources[0], folder, streamed_line_count)
-        tally = _import_stream(settings, pairs, streamed_line_count, dry_run=dry_run, show_values=show_values)
-    elif values:
+        if not values:
+            _refuse_no_keys(" with ".join(source.name for source in sources))
         tally = _import_at_once(
             settings,
             values,
@@ -367,11 +375,6 @@ def import_(
             show_values=show_values,
             in_steps=in_steps,
         )
-    elif prune:
-        fail(ExitCode.USAGE, f"{name} has no keys; to delete all keys under '{preview(folder)}', use del --prefix")
-    else:
-        print_error(f"{name} has no keys, so nothing was written")
-        return
 
     tally.report(settings)
     if exit_code and tally.count:
@@ -393,8 +396,15 @@ class _Source(NamedTuple):
     """An open input file."""
 
     name: str  # for messages
-    file: IO[bytes]
     file_format: str
+    file: IO[bytes]
+    start: bytes  # what has been read from `file`: its first line for JSON Lines, and otherwise all of it
+    is_piped: bool  # if so, the file cannot be read again
+    is_stdin: bool
+
+    def lines(self) -> Iterator[bytes]:
+        """Yield the lines of a JSON Lines file. Call this only once."""
+        return chain([self.start], formats.read_lines(self.file))
 
 
 def _open_source(path: str, file_format: str | None) -> _Source:
@@ -405,9 +415,16 @@ def _open_source(path: str, file_format: str | None) -> _Source:
     name = "standard input" if path == "-" else path
     with _reading(name):
         file = click.get_current_context().with_resource(files.open_input(path))
-        file_format = file_format or formats.format_of(path, first_line=file.readline())
-        file.seek(0)
-    return _Source(name, file, file_format)
+        is_piped = not file.seekable() or file.tell() != 0
+        start = next(formats.read_lines(file), b"")
+        file_format = file_format or formats.format_of(path, first_line=start)
+        if file_format != "jsonl" and start:
+            start += read_limited(file, limit_bytes=formats.FILE_BYTES_MAX, subject=name)
+    return _Source(name, file_format, file, start, is_piped=is_piped, is_stdin=path == "-")
+
+
+def _refuse_no_keys(name: str) -> NoReturn:
+    fail(ExitCode.USAGE, f"{name} has no keys, so nothing was written; if a command produced it, check that command")
 
 
 def _merge_sources(
@@ -423,22 +440,27 @@ def _merge_sources(
     typed_trees = {}
     for source in sources:
         layer = _read_layer(source, folder, document)
-        for warning in warn_of_blank_overrides(layers, layer):
+        # An empty file of settings simply overrides nothing. An empty pipe or export is what a failed command leaves.
+        is_empty_pipe = (source.is_piped or source.is_stdin) and not source.start.strip()
+        if not layer.values and (is_empty_pipe or source.file_format == "jsonl"):
+            _refuse_no_keys(source.name)
+        with _reading(source.name):
+            pitfalls.refuse_blank_overrides(layers, layer)
+            pitfalls.refuse_doubtful_defaults(layers, layer, folder, os.environ)
+            warnings = pitfalls.check_lists(layer.tree) if layer.tree else []
+        for warning in warnings:
             print_error(f"warning: {source.name}: {warning}")
         layers.append(layer)
         if layer.tree is not None and source.file_format != "env":
             typed_trees[source.name] = layer.tree
-    return formats.merge_layers(layers), warn_of_losses(typed_trees)
+    return formats.merge_layers(layers), pitfalls.warn_of_losses(typed_trees)
 
 
 def _read_layer(source: _Source, folder: bytes, document: int | None) -> formats.Layer:
     with _reading(source.name):
         if source.file_format == "jsonl":
-            return formats.Layer(dict(formats.parse_lines(source.file, folder)))
-        layer = formats.read_layer(source.file.read(), source.file_format, folder, document=document)
-    for warning in layer.warnings:
-        print_error(f"warning: {source.name}: {warning}")
-    return layer
+            return formats.Layer(dict(formats.parse_lines(source.lines(), folder)))
+        return formats.read_layer(source.start, source.file_format, folder, document=document)
 
 
 @contextmanager
@@ -448,6 +470,8 @@ def _reading(name: str) -> Iterator[None]:
         yield
     except OSError as error:
         raise click.UsageError(f"cannot read {name}: {error.strerror}") from None
+    except InputTooLarge as error:
+        fail(ExitCode.USAGE, f"{error}; use JSON Lines")
     except formats.FormatError as error:
         fail(ExitCode.USAGE, f"{name}: {error}")
 
@@ -507,7 +531,26 @@ def _only_deletes_filled_mappings(plan: Plan, values: dict[bytes, bytes]) -> boo
     return not plan.differences or {item.key for item in plan.differences} <= folders_of(values)
 
 
-def _reread_lines(source: _Source, folder: bytes, expected_count: int) -> Iterator[tuple[bytes, bytes]]:
+def _check_lines(source: _Source, folder: bytes) -> tuple[int, Iterator[tuple[bytes, bytes]]]:
+    """Parse a whole JSON Lines file, so that a malformed line prevents all writes.
+
+    Returns:
+        The number of keys, and an iterator that reads the keys and their values again.
+    """
+    file = source.file
+    lines = source.lines()
+    if source.is_piped:
+        file = click.get_current_context().with_resource(files.open_spool())
+        lines = files.copying(lines, file)
+    with _reading(source.name):
+        count = sum(1 for _ in formats.parse_lines(lines, folder))
+        file.seek(0)
+    if not count:
+        _refuse_no_keys(source.name)
+    return count, _reread_lines(source.name, file, folder, count)
+
+
+def _reread_lines(name: str, file: IO[bytes], folder: bytes, expected_count: int) -> Iterator[tuple[bytes, bytes]]:
     """Read a JSON Lines file a second time, and yield its keys and values.
 
     The first pass found the file valid, and counted `expected_count` keys.
@@ -517,9 +560,8 @@ def _reread_lines(source: _Source, folder: bytes, expected_count: int) -> Iterat
     """
     expected_keys = plans.count_keys(expected_count)
     count = 0
-    source.file.seek(0)
     try:
-        for pair in formats.parse_lines(source.file, folder):
+        for pair in formats.parse_lines(formats.read_lines(file), folder):
             count += 1
             if count > expected_count:
                 raise formats.FormatError(f"it had {expected_keys}, and now has more")
@@ -527,7 +569,7 @@ def _reread_lines(source: _Source, folder: bytes, expected_count: int) -> Iterat
         if count < expected_count:
             raise formats.FormatError(f"it had {expected_keys}, and now has {count}")
     except formats.FormatError as error:
-        raise formats.FormatError(f"{source.name} changed during the import: {error}") from None
+        raise formats.FormatError(f"{name} changed during the import: {error}") from None
 
 
 def _import_stream(

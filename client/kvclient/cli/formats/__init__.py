@@ -17,25 +17,31 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from kvclient.cli.common import preview
+from kvclient.cli.formats.characters import BYTE_ORDER_MARK, decode
 from kvclient.cli.formats.editor import Editor
+from kvclient.cli.formats.env import parse_env
 from kvclient.cli.formats.layers import Layer, folders_of, merge_layers, merge_trees, update_last_layer
-from kvclient.cli.formats.lines import INCOMPLETE_LINE, encode_line, parse_lines, refuse_output_of_get
-from kvclient.cli.formats.parsers import parse_env, parse_json, parse_toml
+from kvclient.cli.formats.limits import FILE_BYTES_MAX, LimitExceeded, check_count, check_size, too_deep
+from kvclient.cli.formats.lines import encode_line, parse_lines, read_lines, refuse_output_of_get, write_lines
+from kvclient.cli.formats.parsers import parse_json, parse_toml
 from kvclient.cli.formats.tree import Document, FormatError, Table, describe, flatten, leaves
-from kvclient.cli.formats.yaml_syntax import parse_yaml, warn_of_ambiguous_lists
+from kvclient.cli.formats.yaml_syntax import parse_yaml
 
 __all__ = [
-    "INCOMPLETE_LINE",
+    "FILE_BYTES_MAX",
     "READABLE",
     "WRITABLE",
     "Export",
     "FormatError",
     "Layer",
+    "LimitExceeded",
     "encode_line",
     "format_of",
     "merge_layers",
     "parse_lines",
     "read_layer",
+    "read_lines",
+    "write_lines",
     "write_tree",
 ]
 
@@ -43,7 +49,6 @@ READABLE: Final = ("yaml", "json", "toml", "env", "jsonl")
 WRITABLE: Final = ("yaml", "json", "jsonl")
 
 _FORMAT_ALIASES: Final = {"yml": "yaml", "ndjson": "jsonl"}
-_BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}"
 
 
 class Export(NamedTuple):
@@ -69,13 +74,14 @@ def format_of(path: str, *, first_line: bytes = b"") -> str:
 
 def _is_exported_line(line: bytes) -> bool:
     """Return whether `line` is spelled exactly as an export to JSON Lines would write it."""
-    if not line.strip():
-        return False
     try:
-        key, value = next(parse_lines([line], b""))
+        pair = next(parse_lines([line], b""), None)
     except FormatError:
         return False
-    return line == encode_line(key, value)
+    if pair is None or not line.endswith(b"\n"):
+        return False
+    # An editor or git may have added a byte order mark or CRLF.
+    return decode(line).rstrip() == encode_line(*pair).decode().rstrip()
 
 
 def read_layer(data: bytes, file_format: str, prefix: bytes, *, document: int | None = None) -> Layer:
@@ -84,14 +90,13 @@ def read_layer(data: bytes, file_format: str, prefix: bytes, *, document: int | 
     Args:
         document: Which of several YAML documents to read, counting from 1. Empty documents do not count.
     """
-    with _limited_nesting():
-        parsed = _parse(_decode(data), file_format, document)
+    check_size(len(data), file_format)
+    with _limited_nesting(), _without_garbage_collection():
+        parsed = _parse(decode(data), file_format, document)
         header = parsed.table.entries.get("header")
         if header is not None and isinstance(header.value, Table):
             refuse_output_of_get(parsed.table.entries, header.value.entries)
-        values = flatten(parsed.table, prefix)
-        warnings = (*parsed.warnings, *warn_of_ambiguous_lists(parsed.table))
-        return Layer(values, warnings, parsed.table)
+        return Layer(flatten(parsed.table, prefix), parsed.table, parsed.defaults)
 
 
 def write_tree(
@@ -114,8 +119,10 @@ def write_tree(
 
     Raises:
         FormatError: If the file is malformed, a value is not UTF-8, or no edit gives exactly these settings.
+        LimitExceeded: If the file, before or after the change, is beyond the limits of an import.
     """
-    text = _decode(existing)
+    check_count(len(values))
+    text = decode(existing)
     may_stay_empty = bool(bases) and file_format == "yaml"
     if not text.strip() and not may_stay_empty:
         text = "{}\n"
@@ -135,9 +142,11 @@ def write_tree(
         imported_values = merge_trees([*bases, parsed.table], prefix)
         respelled_keys = _check_round_trip(wanted_values, imported_values)
 
-    if existing.startswith(_BYTE_ORDER_MARK.encode()):
-        text = _BYTE_ORDER_MARK + text
-    return Export(text.encode(), respelled_keys, removed_mappings)
+    if existing.startswith(BYTE_ORDER_MARK.encode()):
+        text = BYTE_ORDER_MARK + text
+    data = text.encode()
+    check_size(len(data), file_format)
+    return Export(data, respelled_keys, removed_mappings)
 
 
 def _check_round_trip(wanted: dict[bytes, bytes], imported: dict[bytes, bytes]) -> list[bytes]:
@@ -208,6 +217,8 @@ def _edit(
         edited = Editor(text=text, is_json=file_format == "json", **options).edit(parsed, target)
         try:
             return edited, _parse(edited, file_format, document_number)
+        except LimitExceeded:
+            raise
         except FormatError as error:
             raise FormatError(f"the changes would break the file ({error}); make them by hand") from None
 
@@ -235,14 +246,6 @@ def _edit(
     return text, parsed
 
 
-def _decode(data: bytes) -> str:
-    try:
-        return data.decode().removeprefix(_BYTE_ORDER_MARK)
-    except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise FormatError(f"line {line}: the text is not UTF-8") from None
-
-
 def _parse(text: str, file_format: str, document_number: int | None) -> Document:
     if file_format == "yaml":
         return parse_yaml(text, document_number)
@@ -267,4 +270,4 @@ def _limited_nesting() -> Iterator[None]:
     try:
         yield
     except RecursionError:
-        raise FormatError("the nesting is too deep") from None
+        raise too_deep() from None

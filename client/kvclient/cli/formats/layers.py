@@ -14,7 +14,7 @@ from dataclasses import replace
 from functools import reduce
 from typing import NamedTuple
 
-from kvclient.cli.formats.tree import NULL, Entry, Table, flatten, leaves
+from kvclient.cli.formats.tree import NULL, Default, Entry, Table, flatten, leaves
 from kvclient.cli.formats.update import update_tree
 
 
@@ -22,8 +22,8 @@ class Layer(NamedTuple):
     """The keys and values of one file."""
 
     values: Mapping[bytes, bytes | None]  # in the order of `leaves(tree)`; None for a null
-    warnings: tuple[str, ...] = ()
     tree: Table | None = None  # None for JSON Lines
+    defaults: tuple[Default, ...] = ()
 
 
 def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:

@@ -9,19 +9,45 @@ Each line has one key and its value. Bytes that are not UTF-8 go into a field wi
 import base64
 import json
 from collections.abc import Collection, Iterable, Iterator
-from typing import Any, Final
+from functools import partial
+from typing import IO, Any, Final
 
 from kvclient.cli.common import preview
+from kvclient.cli.formats.characters import decode
+from kvclient.cli.formats.limits import FILE_BYTES_MAX, LimitExceeded, too_deep
+from kvclient.cli.formats.parsers import check_json_limits, describe_json_error
 from kvclient.cli.formats.tree import FormatError
 from kvclient.cli.output.render import json_line, text_field
 
-# Ends the output of a failed export, so that an import rejects that output.
-INCOMPLETE_LINE: Final = b'{"error": "the export failed here, so it is incomplete"}\n'
+_LINE_END: Final = b"}\n"
+_ATOMIC_WRITE_BYTES: Final = 4096  # Linux writes this much to a pipe either whole or not at all (PIPE_BUF)
 
 
 def encode_line(key: bytes, value: bytes) -> bytes:
     """Encode a key and its value as one line of JSON."""
     return json_line(text_field("key", key) | text_field("value", value))
+
+
+def write_lines(lines: Iterable[bytes], output: IO[bytes]) -> None:
+    """Write lines from `encode_line`, so that the output is malformed until it is complete.
+
+    JSON Lines has no end marker, so a reader would accept the first half of an export that failed or was killed. Each
+    write except the last therefore stops before a line's closing brace.
+    """
+    pending = b""
+    for line in lines:
+        if pending and len(pending) + len(line) > _ATOMIC_WRITE_BYTES:
+            output.write(pending.removesuffix(_LINE_END))
+            output.flush()
+            pending = _LINE_END
+        pending += line
+    output.write(pending)
+    output.flush()
+
+
+def read_lines(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the lines of a file. A line over the limit is cut one byte past it, so that `parse_lines` refuses it."""
+    return iter(partial(file.readline, FILE_BYTES_MAX + 1), b"")
 
 
 def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -31,18 +57,26 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
         FormatError: If a line is malformed, or its key does not begin with `prefix`.
     """
     for number, line in enumerate(lines, start=1):
-        if not line.strip():
+        if len(line) > FILE_BYTES_MAX:
+            raise LimitExceeded(f"line {number} is longer than the limit of {FILE_BYTES_MAX >> 20} MiB")
+        text = decode(line, first_line=number).rstrip()
+        if not text:
             continue
         document = None
         try:
-            document = json.loads(line.rstrip())
+            check_json_limits(text)
+            document = json.loads(text)
             key = _decode_field(document, "key")
             value = _decode_field(document, "value")
-        except (ValueError, TypeError, RecursionError) as error:
+        except RecursionError:
+            raise too_deep(number) from None
+        except (ValueError, TypeError) as error:
             if isinstance(document, dict) and isinstance(document.get("header"), dict):
                 refuse_output_of_get(document, document["header"])
             reason = describe_json_error(error) if isinstance(error, json.JSONDecodeError) else error
             hint = "; if this is not JSON Lines, pass --format" if number == 1 else ""
+            if text.startswith('{"key') and document is None and not line.endswith((b"\n", b"}")):
+                hint = "; the input ends in the middle of this line, so the export that wrote it may have failed"
             raise FormatError(f"line {number}: {reason}{hint}") from None
         if not key:
             raise FormatError(f"line {number}: the key is empty")
@@ -69,11 +103,7 @@ def refuse_output_of_get(names: Collection[str], header_names: Collection[str]) 
 
 
 def _decode_field(document: Any, name: str) -> bytes:
-    """Return the bytes in the field `name`, or in its base64 variant, such as `value_base64` for `value`.
-
-    Raise ValueError if both fields are missing. A failed export ends with a line that has only an `error` field
-    (`INCOMPLETE_LINE`). For such a line, the ValueError has that field's text.
-    """
+    """Return the bytes in the field `name`, or in its base64 variant, such as `value_base64` for `value`."""
     if not isinstance(document, dict):
         raise TypeError('expected an object such as {"key": "a", "value": "b"}')
     text = document.get(name)
@@ -82,10 +112,4 @@ def _decode_field(document: Any, name: str) -> bytes:
     encoded = document.get(f"{name}_base64")
     if isinstance(encoded, str):
         return base64.b64decode(encoded, validate=True)
-    raise ValueError(document.get("error") or f'missing string field "{name}" or "{name}_base64"')
-
-
-def describe_json_error(error: json.JSONDecodeError) -> str:
-    """Say what is wrong, and in which column."""
-    # Some of `json`'s messages already end with "at", such as "Unterminated string starting at".
-    return f"{error.msg.removesuffix(' at')} at column {error.colno}"
+    raise ValueError(f'missing string field "{name}" or "{name}_base64"')

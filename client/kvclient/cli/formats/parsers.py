@@ -1,21 +1,16 @@
-"""Parses JSON, TOML and `.env` files into the tree of `kvclient.cli.formats.tree`, for import and export.
+"""Parses JSON and TOML files into the tree of `kvclient.cli.formats.tree`, for import and export.
 
 Each parser raises `FormatError` if the text is malformed.
 """
 
-import io
 import json
 import re
 import tomllib
 from typing import Any, Final
 
-from dotenv.parser import parse_stream
-from dotenv.variables import Variable, parse_variables
-from dotenv.version import __version__ as dotenv_version
-
-from kvclient.cli.formats.lines import describe_json_error
+from kvclient.cli.formats.characters import describe_character, is_invisible
+from kvclient.cli.formats.limits import DEPTH_MAX, VALUES_MAX, check_count, too_deep
 from kvclient.cli.formats.tree import (
-    EXPANSION_BYTES_MAX,
     NULL,
     Array,
     Document,
@@ -27,7 +22,6 @@ from kvclient.cli.formats.tree import (
     Place,
     Scalar,
     Table,
-    describe,
     index_by_name,
 )
 
@@ -40,9 +34,33 @@ def _number(text: str) -> Scalar:
 _JSON_DECODER: Final = json.JSONDecoder(parse_int=_number, parse_float=_number, parse_constant=str)
 _JSON_TOKEN: Final = re.compile(r"[^\s,]")  # the first character of a token other than a comma
 
+# These patterns skip strings and comments, and capture the next punctuation that bears on the limits.
+_JSON_PUNCTUATION: Final = re.compile(
+    r"""
+    (?: [^"\[\]{},]++
+      | " (?: [^"\\]++ | \\.? )*+ "?
+    )*+ ( [\[\]{},] | \Z )
+    """,
+    re.VERBOSE,
+)
+_TOML_PUNCTUATION: Final = re.compile(
+    r"""
+    (?: [^"'\#\[,=.\n]++
+      | \"{3} (?: [^"\\]++ | \\.? | "(?!"") )*+ "{0,5}
+      | '{3} (?: [^']++ | '(?!'') )*+ '{0,5}
+      | " (?: [^"\\\n]++ | \\.? )*+ "?
+      | ' [^'\n]*+ '?
+      | \# [^\n]*+
+    )*+ ( [\[,=.] | \n\s*+ | \Z )
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+_TOML_ERROR_PLACE: Final = re.compile(r"(\d+), column (\d+)\)$")  # tomllib reports it only in the error's text
+
 
 def parse_json(text: str) -> Document:
     """Parse JSON, and record where each entry is in the text, so that an export can edit it."""
+    check_json_limits(text)
     try:
         _JSON_DECODER.decode(text)  # only validates, since `json` does not report the positions of values
     except json.JSONDecodeError as error:
@@ -53,8 +71,46 @@ def parse_json(text: str) -> Document:
     return Document(root, start, end)
 
 
+def check_json_limits(text: str) -> None:
+    """Raise `LimitExceeded` if JSON text has too many values. `json` would build all of them before it returns."""
+    if len(text) <= VALUES_MAX:
+        return
+    value_count = 0
+    depth = 0
+    for match in _JSON_PUNCTUATION.finditer(text):
+        if match[1] in ("]", "}"):
+            depth -= 1
+        elif match[1]:
+            value_count += 1
+            depth += match[1] != ","
+        check_count(value_count)
+        if depth > DEPTH_MAX:
+            raise too_deep(text.count("\n", 0, match.end()) + 1)
+        if depth <= 0:
+            return  # `json` reads no further either
+
+
+def describe_json_error(error: json.JSONDecodeError) -> str:
+    """Say what is wrong, and in which column."""
+    before = error.doc[: error.pos].rstrip()
+    rest = error.doc[error.pos :]
+    if rest.startswith(("//", "/*", "#")):
+        problem = "JSON does not allow comments; remove the comment"
+    elif rest.startswith(("]", "}")) and before.endswith(","):
+        problem = "JSON does not allow a comma after the last item; remove the comma before the bracket"
+    elif rest.startswith(tuple("'\u2018\u2019\u201c\u201d\u201e")):
+        problem = 'JSON allows only straight double quotes; write " instead of the quote'
+    elif rest and is_invisible(rest[0]):
+        problem = f"JSON does not allow {describe_character(rest[0])}"
+    else:
+        problem = error.msg.removesuffix(" at")  # some messages end with "at", as in "Unterminated string starting at"
+    return f"{problem} at column {error.colno}"
+
+
 def _read_json(text: str, start: int, path: Path) -> tuple[Node, int]:
     """Return the value that begins at offset `start`, and the offset of its end. `text` must be valid JSON."""
+    if len(path) > DEPTH_MAX:
+        raise too_deep(text.count("\n", 0, start) + 1)
     if text[start] not in "[{":
         scalar, end = _JSON_DECODER.raw_decode(text, start)
         return _to_node(scalar), end
@@ -91,14 +147,58 @@ def parse_toml(text: str) -> Document:
             return Scalar(written)
         return _number(written.replace("_", "").removeprefix("+"))
 
+    _check_toml_limits(text)
     try:
-        return Document(_to_node(tomllib.loads(text, parse_float=parse_float)))
+        document = tomllib.loads(text, parse_float=parse_float)
     except ValueError as error:
-        raise FormatError(str(error)) from None
+        raise FormatError(f"{error}{_explain_toml_error(text, str(error))}") from None
+    return Document(_to_node(document))
 
 
-def _to_node(value: Any) -> Node:
+def _check_toml_limits(text: str) -> None:
+    """Raise `LimitExceeded` for too many values, or for a name such as `a.b.c` that has too many parts.
+
+    tomllib has no limits of its own, and its time and memory grow with the square of the number of parts in a name.
+    """
+    value_count = 0
+    dot_count = 0
+    for match in _TOML_PUNCTUATION.finditer(text):
+        dot_count = dot_count + 1 if match[1] == "." else 0
+        if dot_count > DEPTH_MAX:
+            raise too_deep(text.count("\n", 0, match.end()) + 1)
+        # The first dot may be a decimal point. Each further dot stands for a mapping.
+        value_count += match[1] in ("[", ",", "=") or dot_count > 1
+        check_count(value_count)
+
+
+def _explain_toml_error(text: str, message: str) -> str:
+    """Return a cause to append to tomllib's `message`, or "" if no cause is known."""
+    place = _TOML_ERROR_PLACE.search(message)
+    if place is None:
+        return ""
+    line, column = map(int, place.groups())
+    rest = text.split("\n", line - 1)[-1][column - 1 :]
+    before = text.removesuffix(rest)
+
+    if rest and is_invisible(rest[0]):
+        return f"; remove {describe_character(rest[0])}"
+    if rest.startswith(("\n", "\r\n", "#")) and before.count("{") > before.count("}"):
+        feature = "a line break between { and }"
+    elif rest.startswith("}") and before.rstrip().endswith(","):
+        feature = "a comma before }"
+    elif before.endswith(("\\e", "\\x")):
+        feature = f"the escape {before[-2:]}"
+    elif re.match(r"[Tt ]?\d{0,2}:\d\d(?![:\d])", rest):
+        feature = "a time without seconds"
+    else:
+        return ""
+    return f"; {feature} needs TOML 1.1, but only TOML 1.0 can be imported"
+
+
+def _to_node(value: Any, depth: int = 0) -> Node:
     """Convert a result of the JSON or TOML parser."""
+    if depth > DEPTH_MAX:
+        raise too_deep()
     match value:
         case str():
             return Scalar(value)
@@ -111,71 +211,8 @@ def _to_node(value: Any) -> Node:
         case int():
             return _number(str(value))
         case dict():
-            return Table({name: Entry(name, _to_node(item)) for name, item in value.items()})
+            return Table({name: Entry(name, _to_node(item, depth + 1)) for name, item in value.items()})
         case list():
-            return Array([Entry("", _to_node(item)) for item in value])
+            return Array([Entry("", _to_node(item, depth + 1)) for item in value])
         case _:  # a TOML date or time
             return Scalar(value.isoformat())
-
-
-def parse_env(text: str) -> Document:
-    """Parse a `.env` file as python-dotenv would in an empty environment.
-
-    python-dotenv's own `dotenv_values` would skip malformed lines, hide repeated names, and read the environment.
-    """
-    # Versions of python-dotenv before 1.2.5 parse some lines differently, such as `NAME= # comment` or a quoted value
-    # that ends with a backslash, so refuse to use them. The version is checked here rather than in this package's
-    # requirements, so that the package can be installed beside an application that pins an older python-dotenv.
-    if [int(number) for number in re.findall(r"\d+", dotenv_version)] < [1, 2, 5]:
-        raise FormatError(
-            f"reading a .env file needs python-dotenv 1.2.5 or later, but {dotenv_version} is installed; "
-            "upgrade it, or install kv-client in an environment of its own"
-        )
-    entries = []
-    variables = _Variables()
-    for binding in parse_stream(io.StringIO(text, newline=None)):
-        source = binding.original.string  # begins with the blank lines before the binding
-        leading_space = source.removesuffix(source.lstrip())
-        line = binding.original.line + leading_space.count("\n")
-        if binding.key is not None and binding.value is not None:
-            value = variables.define(binding.key, binding.value, line)
-            entries.append(Entry(binding.key, Scalar(value), line))
-        elif binding.error or binding.key is not None:
-            raise FormatError(f"line {line}: expected NAME=VALUE, with any quotes closed")
-    return Document(Table(index_by_name(entries, ())), warnings=tuple(variables.warnings))
-
-
-class _Variables:
-    """The variables that a `.env` file has set so far, which later lines can use as `${NAME}`."""
-
-    def __init__(self) -> None:
-        self.warnings: list[str] = []
-        self._values: dict[str, str] = {}
-        self._expanded_bytes = 0
-
-    def define(self, name: str, written: str, line: int) -> str:
-        """Set a variable, and return its value with each `${NAME}` expanded."""
-        atoms = list(parse_variables(written))  # pieces of literal text, and references to variables
-        for atom in atoms:
-            if isinstance(atom, Variable):
-                self._check(atom, describe(name, line))
-        self._values[name] = "".join(atom.resolve(self._values) for atom in atoms)
-        return self._values[name]
-
-    def _check(self, variable: Variable, setting: str) -> None:
-        """Check that a reference to `variable` can be expanded, and count its size towards `EXPANSION_BYTES_MAX`.
-
-        `setting` describes the line that has the reference, for errors and warnings.
-        """
-        if variable.name not in self._values:
-            # Quote the name in the message only if it is an identifier. Other text, such as ${NAME-default}, may
-            # contain a password.
-            is_name = variable.name.isidentifier()
-            subject = f"the variable {describe(variable.name)}" if is_name else "a variable in ${...}"
-            problem = f"{setting} uses {subject}, which no earlier line sets"
-            if variable.default is None:
-                raise FormatError(f"{problem}; set it, or write ${{NAME:-default}}")
-            self.warnings.append(f"{problem}, so its default applies")
-        self._expanded_bytes += len(variable.resolve(self._values))
-        if self._expanded_bytes > EXPANSION_BYTES_MAX:
-            raise FormatError(f"{setting} expands the variables to more than {EXPANSION_BYTES_MAX >> 20} MiB")

@@ -1,14 +1,15 @@
-"""Finds settings that are valid but may not do what their author meant, for the warnings of `kv-client import`.
+"""Finds settings that are valid but may not do what their author meant, which `kv-client import` refuses or reports.
 
-The warnings never quote a value, which may be secret.
+The messages never quote a value, which may be secret.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 
 from kvclient.cli.formats.layers import Layer, folders_of, merge_layers
-from kvclient.cli.formats.tree import NULL, Entry, Table, describe, leaves, to_text
+from kvclient.cli.formats.tree import NULL, Entry, FormatError, Kind, Node, Scalar, Table, describe, leaves, to_text
 from kvclient.cli.formats.update import update_tree
+from kvclient.cli.formats.yaml_syntax import implied_type
 
 
 class _Loss(Enum):
@@ -16,24 +17,80 @@ class _Loss(Enum):
     SLASH = "slashes in names"
 
 
-def warn_of_blank_overrides(bases: Sequence[Layer], layer: Layer) -> Iterator[str]:
-    """Yield a warning for each blank entry in `layer` that removes settings of the earlier files, `bases`.
+def refuse_blank_overrides(bases: Sequence[Layer], layer: Layer) -> None:
+    """Raise `FormatError` if a blank entry in `layer` would remove settings of the earlier files, `bases`.
 
     An entry is blank if it has nothing after its colon. For example, if someone comments out the only entry under
-    `features:`, YAML reads `features` as null. That null removes everything that `bases` set under `features`. An
-    explicit `null` is assumed to be deliberate, and causes no warning.
+    `features:`, YAML reads `features` as null. That null would remove everything that `bases` set under `features`.
     """
     if not bases or layer.tree is None:
         return
     base_keys = merge_layers(bases).keys()
     base_names = base_keys | folders_of(base_keys)
     for key, (path, entry) in zip(layer.values, leaves(layer.tree), strict=True):
-        is_blank = entry.place is not None and entry.place.end == entry.place.value_start
-        if is_blank and key in base_names:
-            yield (
-                f"{describe(path, entry.line)} has no value, which removes everything that the earlier files set "
-                "there; to keep those settings, delete the line, or to remove them without this warning, write null"
+        if entry.place is not None and entry.place.is_blank and key in base_names:
+            raise FormatError(
+                f"{describe(path, entry.line)} has no value, which would remove everything that the earlier files set "
+                "there; to keep those settings, delete the line, or to remove them, write null"
             )
+
+
+def refuse_doubtful_defaults(
+    bases: Sequence[Layer], layer: Layer, folder: bytes, environment: Mapping[str, str]
+) -> None:
+    """Raise `FormatError` if a `.env` file uses the default of a variable that has another value outside the file.
+
+    A shell or Compose would use that other value. An import does not, so that its result depends only on the file.
+    """
+    earlier = merge_layers(bases) if layer.defaults else {}
+    for setting, variable, text in layer.defaults:
+        if environment.get(variable, "") not in ("", text):
+            origin = "the environment"
+        elif earlier.get(folder + variable.encode(), b"") not in (b"", text.encode()):
+            origin = "an earlier file"
+        else:
+            continue
+        raise FormatError(
+            f"{setting} would get the default of {describe(variable)}, although {origin} gives that variable another "
+            "value; only the file's own lines are expanded, so set the variable on an earlier line, or write the value"
+        )
+
+
+def check_lists(root: Table) -> list[str]:
+    """Check the unquoted list items whose type is unclear, and return a warning for each list that has such an item.
+
+    A list is stored as JSON, so the import must choose a type for each item, and it chooses a string. A scalar outside
+    a list needs no check, because it is stored as plain text without a type.
+
+    Raises:
+        FormatError: If the item may be a boolean, such as `no`. Most programs would take the string "no" for true.
+    """
+    warnings = []
+    for path, entry in leaves(root):
+        items = list(_ambiguous_items(entry.value))
+        for item, line in items:
+            if implied_type(item.text) == "bool":
+                raise FormatError(
+                    f"{describe(path, line)} is a list with an unquoted yes, no, on or off, which only some YAML "
+                    "parsers read as a boolean; write true or false, or quote the item if you mean a string"
+                )
+        if items:
+            _, line = items[0]
+            warnings.append(
+                f"{describe(path, line)} has an unquoted item that is stored as a string, though some YAML parsers "
+                "read it as another type; quote the item if you mean a string, or else write a plain decimal number"
+            )
+    return warnings
+
+
+def _ambiguous_items(node: Node) -> Iterator[tuple[Scalar, int | None]]:
+    """Yield each ambiguous scalar inside `node`, with its line."""
+    if isinstance(node, Scalar):
+        return
+    for entry in node.written:
+        if isinstance(entry.value, Scalar) and entry.value.kind is Kind.AMBIGUOUS:
+            yield entry.value, entry.line
+        yield from _ambiguous_items(entry.value)
 
 
 def warn_of_losses(trees: Mapping[str, Table]) -> str | None:

@@ -66,6 +66,7 @@ class Place(NamedTuple):
     end: int  # just after the value
     anchor: str | None = None  # the name in the value's YAML `&anchor`
     is_alias: bool = False  # whether the value is a YAML `*alias`
+    is_blank: bool = False  # whether the value is null only because none is written, as in `name:`
 
 
 @dataclass(slots=True)
@@ -119,13 +120,21 @@ Path: TypeAlias = tuple[str, ...]
 Pair: TypeAlias = tuple[Entry | None, Entry | None]  # an entry before and after a change; None where it is absent
 
 
+class Default(NamedTuple):
+    """A `${NAME:-default}` in a `.env` file whose default applies, because no earlier line sets the variable."""
+
+    setting: str  # the line on which it is written, from `describe`
+    variable: str
+    text: str
+
+
 class Document(NamedTuple):
-    """A parsed file: its top-level node, the span of that node in the text, and warnings for the user."""
+    """A parsed file: its top-level node, and the span of that node in the text."""
 
     root: Node
     start: int = 0
     end: int = 0
-    warnings: tuple[str, ...] = ()
+    defaults: tuple[Default, ...] = ()
 
     @property
     def table(self) -> Table:

@@ -144,8 +144,6 @@ def _keep_type(old: Node, text: str) -> Node:
             return _keep_item_types(old, _parse_list(text) or _guess_type(text))
         case Scalar(kind=Kind.STRING):
             return Scalar(text, quote=old.quote)
-        case Scalar(kind=Kind.NUMBER) if _is_number_like(old, text):
-            return Scalar(text, Kind.NUMBER)
         case Scalar(kind=Kind.BOOLEAN) if text.lower() in ("true", "false"):
             return Scalar(text.lower(), Kind.BOOLEAN)
         case Scalar(kind=Kind.AMBIGUOUS) if _is_ambiguous_like(old, text):
@@ -154,25 +152,14 @@ def _keep_type(old: Node, text: str) -> Node:
             return _guess_type(text)
 
 
-def _is_number_like(old: Scalar, text: str) -> bool:
-    """Return whether `old` and `text` are both integers or both floats.
-
-    A change from an integer to a float, or the reverse, suggests that the value is not a number at all. If `tag: 16`
-    changes to `1.10`, the new value is probably a version.
-    """
-    if not JSON_NUMBER.fullmatch(text):
-        return False
-    is_integer = text.lstrip("-").isdigit()
-    was_integer = old.text.lstrip("-").isdigit()
-    return is_integer == was_integer
-
-
 def _is_ambiguous_like(old: Scalar, text: str) -> bool:
     """Return whether `text` is an ambiguous scalar with the same YAML 1.1 type as `old`.
 
     A scalar is ambiguous if YAML parsers disagree about its type, or JSON lacks its type. For example, `no` and `yes`
     are both ambiguous, and both are booleans in YAML 1.1.
     """
+    if text != old.text and (text.startswith("+") or "_" in text):
+        return False  # without quotes, parsers would drop the plus of +46701234567, and the underscores of 2024_01_15
     is_ambiguous = text.isprintable() and read_unquoted(text).kind is Kind.AMBIGUOUS
     return is_ambiguous and implied_type(text) == implied_type(old.text) and is_loadable(text)
 

@@ -4,7 +4,8 @@ Reading records where each entry is in the text, so that an export can edit the 
 
 YAML parsers disagree about some unquoted scalars: `no` is false in YAML 1.1, which PyYAML implements, and a string in
 YAML 1.2. Such a scalar is called *ambiguous*. A scalar of a type that JSON lacks, such as a date, counts as ambiguous
-too. The text of an ambiguous scalar is kept as written.
+too, and so does a number that may be an identifier, such as `+46701234567`. The text of an ambiguous scalar is kept as
+written.
 """
 
 import math
@@ -16,6 +17,8 @@ from typing import Any, Final
 
 import yaml
 
+from kvclient.cli.formats.characters import BYTE_ORDER_MARK, describe_character, find_invisible, is_invisible
+from kvclient.cli.formats.limits import DEPTH_MAX, check_count, too_deep
 from kvclient.cli.formats.tree import (
     EXPANSION_BYTES_MAX,
     NULL,
@@ -29,14 +32,11 @@ from kvclient.cli.formats.tree import (
     Place,
     Scalar,
     Table,
-    describe,
     index_by_name,
-    leaves,
 )
 
 JSON_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 
-_DEPTH_MAX: Final = 100
 _WIDTH_MAX: Final = 2**31 - 1  # the line width for the emitter; libyaml takes at most a C int
 _NODE_BYTES: Final = 100  # roughly the memory of a node, apart from its text
 
@@ -45,6 +45,10 @@ _KNOWN_TAGS: Final = {_TAG + name for name in ("str", "int", "float", "bool", "n
 _RESOLVER: Final[Any] = yaml.resolver.Resolver()
 
 _YAML_1_2_NUMBER: Final = re.compile(r"0o[0-7]+|[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
+# Matches in a number that would lose a plus, an underscore or a leading zero if it were spelled as in JSON.
+_IDENTIFIER_SIGN: Final = re.compile(r"^\+|_|^-?0[0-9]")
+# Matches a dash or a name, and captures the character after it, where YAML needs an ordinary space.
+_AFTER_INDICATOR: Final = re.compile(r"(?:-|[^\s:]++:)(.)")
 # Matches up to the next list item's dash, skipping any comments and the list's anchor and tag.
 _UP_TO_DASH: Final = re.compile(r"(?:\s|#[^\r\n]*|[&!]\S*)*+-")
 _UP_TO_COLON: Final = re.compile(r"(?:\s|#[^\r\n]*)*+:")
@@ -80,8 +84,8 @@ def is_loadable(text: str) -> bool:
 
 def _read_scalar(text: str, type_name: str) -> Scalar:
     """Convert a scalar of the given YAML type to its JSON spelling, or else mark it as ambiguous."""
-    # `int` and `float` raise ValueError for some YAML numbers, such as 010 and 22:22. YAML parsers disagree about what
-    # these mean, so they are marked as ambiguous at the end of this function.
+    # `int` and `float` raise ValueError for some YAML numbers, such as 22:22. YAML parsers disagree about what these
+    # mean, so they are marked as ambiguous at the end of this function.
     with suppress(ValueError):
         match type_name:
             case "str":
@@ -92,6 +96,8 @@ def _read_scalar(text: str, type_name: str) -> Scalar:
                 return Scalar(text.lower(), Kind.BOOLEAN)
             case "int" | "float" if JSON_NUMBER.fullmatch(text):
                 return Scalar(text, Kind.NUMBER)
+            case "int" | "float" if _IDENTIFIER_SIGN.search(text):
+                return Scalar(text, Kind.AMBIGUOUS)
             case "int":
                 return Scalar(str(int(text, 0)), Kind.NUMBER)
             case "float" if math.isfinite(float(text)):
@@ -111,38 +117,27 @@ def parse_yaml(text: str, number: int | None) -> Document:
     # Check this first, because the parser's own error for such a character has no line number.
     if unprintable := yaml.reader.Reader.NON_PRINTABLE.search(text):
         line = text.count("\n", 0, unprintable.start()) + 1
-        raise FormatError(f"line {line}: YAML does not allow the character {unprintable[0]!r}")
+        raise FormatError(f"line {line}: YAML does not allow {describe_character(unprintable[0])}")
+    # libyaml counts a byte order mark as indentation, and so would put the line into the mapping above it.
+    if (position := text.find("\n" + BYTE_ORDER_MARK)) >= 0:
+        raise _invisible_error(text.count("\n", 0, position) + 2, BYTE_ORDER_MARK)
     try:
         return _Composer(text).document(number)
     except yaml.MarkedYAMLError as error:
         parts = ((error.context_mark, error.context), (error.problem_mark, error.problem))
         described = [f"line {mark.line + 1}, column {mark.column + 1}: {what}" for mark, what in parts if mark]
-        raise FormatError("; ".join(described)) from None
+        raise FormatError("; ".join(described) + _explain_error(text, error)) from None
 
 
-def warn_of_ambiguous_lists(root: Table) -> Iterator[str]:
-    """Yield a warning for each list that contains a scalar of unclear type, such as an unquoted `no`.
-
-    A list is stored as JSON, so the import must choose a type for each item. A scalar outside a list needs no warning,
-    because it is stored as plain text without a type.
-    """
-    for path, entry in leaves(root):
-        item = next(_ambiguous_entries(entry.value), None)
-        if item is not None:
-            yield (
-                f"{describe(path, item.line)} has an unquoted item that is stored as a string, though some YAML "
-                "parsers read it as another type; quote the item if you mean a string, or else write true, false or a "
-                "plain decimal number"
-            )
-
-
-def _ambiguous_entries(node: Node) -> Iterator[Entry]:
-    if isinstance(node, Scalar):
-        return
-    for entry in node.written:
-        if isinstance(entry.value, Scalar) and entry.value.kind is Kind.AMBIGUOUS:
-            yield entry
-        yield from _ambiguous_entries(entry.value)
+def _explain_error(text: str, error: yaml.MarkedYAMLError) -> str:
+    """Return a cause to append to the parser's message, if a line that it names has an invisible character."""
+    for mark in filter(None, (error.problem_mark, error.context_mark)):
+        line = text[text.rfind("\n", 0, mark.index) + 1 :].partition("\n")[0]
+        if "\t" in line[: mark.column + 1] or line.lstrip(" ").startswith("\t"):
+            return f"; line {mark.line + 1} has a tab, where YAML allows only spaces"
+        if invisible := find_invisible(line.replace("\t", " ")):
+            return f"; line {mark.line + 1} has {describe_character(invisible)}"
+    return ""
 
 
 class _Composer:
@@ -156,6 +151,8 @@ class _Composer:
         self._text = text
         self._events: Iterator[Any] = yaml.parse(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
         self._anchors: dict[str, tuple[Node, int]] = {}  # each anchor's node, and its expanded size in bytes
+        self._blank_anchors: set[str] = set()  # the anchors that have no value after them
+        self._value_count = 0
         self._size_bytes = 0  # the size of the nodes so far, with aliases expanded
         self._alias_bytes = 0  # the part of `_size_bytes` that comes from aliases
         self._end = 0  # where the last node ends in the text, without the comments and blank lines after it
@@ -183,15 +180,41 @@ class _Composer:
         return documents[number - 1]
 
     def _document(self, event: Any) -> Document:
-        root = self._node(event, ())
+        root = self._value(event, ())
         return Document(root, event.start_mark.index, self._end)
+
+    def _value(self, event: Any, path: Path) -> Node:
+        """Read a node that is not the name of an entry."""
+        self._value_count += 1
+        check_count(self._value_count)
+        if _is_unquoted(event) and not event.value.isascii():
+            self._check_unquoted_value(event)
+        return self._node(event, path)
+
+    def _check_unquoted_value(self, event: Any) -> None:
+        """Refuse a value that is really an entry, a list item or a comment, written with a no-break space or the like.
+
+        YAML takes such a character for text. For example, it reads an indented `host:<no-break space>db` as one string.
+        """
+        start = event.start_mark.index
+        lines = self._text[start : event.end_mark.index].split("\n")
+        suspects = [line.lstrip(" \t")[:1] for line in lines]
+        indicator = _AFTER_INDICATOR.match(event.value)
+        if indicator and not self._text[start - event.start_mark.column : start].strip(" -"):  # if it begins its line
+            suspects.append(indicator[1])
+        if BYTE_ORDER_MARK in event.value:
+            suspects.append(BYTE_ORDER_MARK)
+        for character in suspects:
+            if character and is_invisible(character):
+                offset = next(offset for offset, line in enumerate(lines) if character in line)
+                raise _invisible_error(event.start_mark.line + 1 + offset, character)
 
     def _node(self, event: Any, path: Path) -> Node:
         """Read the node that begins with `event`, and consume the rest of its events."""
         if isinstance(event, yaml.AliasEvent):
             return self._alias(event)
-        if len(path) > _DEPTH_MAX:
-            raise _error(event, f"the nesting is deeper than {_DEPTH_MAX} levels")
+        if len(path) > DEPTH_MAX:
+            raise too_deep(event.start_mark.line + 1)
         if event.tag is not None and event.tag not in _KNOWN_TAGS:
             raise _error(event, "tags are not supported; remove the tag, or quote a value that begins with !")
 
@@ -206,6 +229,9 @@ class _Composer:
             node = self._table(event, path)
         if event.anchor is not None:
             self._anchors[event.anchor] = node, self._size_bytes - size_before
+            self._blank_anchors.discard(event.anchor)  # an anchor's name can be used again
+            if _is_blank(event):
+                self._blank_anchors.add(event.anchor)
         return node
 
     def _scalar(self, event: Any) -> Scalar:
@@ -260,7 +286,7 @@ class _Composer:
             if not parent.flow_style:
                 value_start = self._skip(_UP_TO_DASH)
                 start = value_start - 1
-            value = self._node(event, (*path, str(len(items))))
+            value = self._value(event, (*path, str(len(items))))
             place = self._place(event, start, value_start)
             items.append(Entry("", value, event.start_mark.line + 1, place))
         return Array(items, is_block=not parent.flow_style)
@@ -283,13 +309,15 @@ class _Composer:
             raise _error(event, "a name must be text; if this is a template's {{ }}, render or quote it")
         # Use the name as it is written. If the name is an alias, use the text of the scalar that it refers to.
         name = getattr(event, "value", name_node.text)
+        if _is_unquoted(event) and (invisible := find_invisible(name)):
+            raise _invisible_error(event.start_mark.line + 1, invisible)
         start = event.start_mark.index
         if self._text.endswith("? ", 0, start):  # YAML's marker for an explicit key
             start -= len("? ")
 
         value_start = self._skip(_UP_TO_COLON)
         value_event = next(self._events)
-        value = self._node(value_event, (*path, name))
+        value = self._value(value_event, (*path, name))
         place = self._place(value_event, start, value_start)
         return Entry(name, value, event.start_mark.line + 1, place, has_plain_name=name_node.kind is not Kind.STRING)
 
@@ -304,8 +332,18 @@ class _Composer:
 
     def _place(self, value_event: Any, start: int, value_start: int) -> Place:
         if isinstance(value_event, yaml.AliasEvent):
-            return Place(start, value_start, self._end, is_alias=True)
-        return Place(start, value_start, self._end, value_event.anchor)
+            return Place(
+                start, value_start, self._end, is_alias=True, is_blank=value_event.anchor in self._blank_anchors
+            )
+        return Place(start, value_start, self._end, value_event.anchor, is_blank=_is_blank(value_event))
+
+
+def _is_unquoted(event: Any) -> bool:
+    return isinstance(event, yaml.ScalarEvent) and not event.style
+
+
+def _is_blank(event: Any) -> bool:
+    return _is_unquoted(event) and not event.value and event.tag in (None, _TAG + "map", _TAG + "seq")
 
 
 def _merged_entries(merge: Entry) -> dict[str, Entry]:
@@ -326,6 +364,12 @@ def _error(event: Any, problem: str) -> FormatError:
     Text that looks like a tag or an alias may really be a password that begins with `!` or `*`.
     """
     return FormatError(f"line {event.start_mark.line + 1}: {problem}")
+
+
+def _invisible_error(line: int, character: str) -> FormatError:
+    return FormatError(
+        f"line {line}: remove {describe_character(character)}, or if it is meant, put the text in quotes"
+    )
 
 
 # Writing

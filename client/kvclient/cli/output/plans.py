@@ -23,12 +23,6 @@ _COLORS: Final = {"+": "green", "-": "red", "@": "cyan"}  # by the first charact
 _MATCHED_LINES_MAX: Final = 5000
 _NAMED_KEYS_MAX: Final = 10  # how many keys are listed in the message about keys that were left out
 
-
-def _should_show_values(_context: click.Context, _option: click.Parameter, is_given: bool) -> bool:
-    is_terminal = sys.stdout is not None and sys.stdout.isatty()
-    return is_given or is_terminal
-
-
 YES_OPTION: Final = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 DRY_RUN_OPTION: Final = click.option(
     "--dry-run", is_flag=True, help="Only show the changes. Needs no permission to write."
@@ -36,8 +30,7 @@ DRY_RUN_OPTION: Final = click.option(
 SHOW_VALUES_OPTION: Final = click.option(
     "--show-values",
     is_flag=True,
-    callback=_should_show_values,
-    help="Show values, which may be secret, even if the output is not a terminal.",
+    help="Show values, which may be secret. Otherwise they are shown only before a confirmation in a terminal.",
 )
 IN_STEPS_OPTION: Final = click.option(
     "--in-steps",
@@ -90,7 +83,9 @@ def show_and_commit(
         The committed plan, or `plan` itself if it is empty or `dry_run` is set.
     """
     if plan.differences and output != "json":
-        print_plan(plan, show_values=show_values)
+        # A terminal alone does not show that a person is reading, because many CI jobs have one and log its output.
+        is_asking = question is not None and not dry_run and _is_interactive()
+        print_plan(plan, show_values=show_values or is_asking)
         click.echo(_summarize(plan))
     with TemporaryKeys() as left_out:
         left_out.add(*plan.leased_keys)
@@ -190,6 +185,10 @@ def _name_keys(first: Iterable[bytes], count: int) -> str:
     names = [preview(key) for key in first]
     more = f" and {count - len(names)} more" if count > len(names) else ""
     return ", ".join(names) + more
+
+
+def _is_interactive() -> bool:
+    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout))
 
 
 def _confirm(question: str) -> bool:

@@ -238,7 +238,7 @@ def _export_tree(
     """Create or update a YAML or JSON file with the keys that have no lease."""
     values = {kv.key: kv.value for kv in kvs if not kv.lease}
     temporary_keys = {kv.key for kv in kvs if kv.lease}
-    existing = _read_existing(file)
+    existing = _read_existing(file, file_format)
     if not values:
         _report_no_keys(prefix, file)
 
@@ -260,13 +260,13 @@ def _export_tree(
         print_error(f"warning: {file} spells {preview(key)} differently, so importing it will show a change")
 
 
-def _read_existing(file: str) -> bytes:
+def _read_existing(file: str, file_format: str) -> bytes:
     """Return the contents of the file that an export will edit, or b"" if there is none."""
     if not files.has_contents(file):
         return b""
     try:
         with open(file, "rb") as existing:
-            return read_limited(existing, limit_bytes=formats.FILE_BYTES_MAX, subject=file)
+            return read_limited(existing, limit_bytes=formats.size_limit(file_format), subject=file)
     except InputTooLarge as error:
         fail(ExitCode.USAGE, f"{error}, so it was left as it is; export to another file")
     except OSError as error:
@@ -419,7 +419,7 @@ def _open_source(path: str, file_format: str | None) -> _Source:
         start = next(formats.read_lines(file), b"")
         file_format = file_format or formats.format_of(path, first_line=start)
         if file_format != "jsonl" and start:
-            start += read_limited(file, limit_bytes=formats.FILE_BYTES_MAX, subject=name)
+            start += read_limited(file, limit_bytes=formats.size_limit(file_format), subject=name)
     return _Source(name, file_format, file, start, is_piped=is_piped, is_stdin=path == "-")
 
 

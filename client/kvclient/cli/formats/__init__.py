@@ -21,14 +21,13 @@ from kvclient.cli.formats.characters import BYTE_ORDER_MARK, decode
 from kvclient.cli.formats.editor import Editor
 from kvclient.cli.formats.env import parse_env
 from kvclient.cli.formats.layers import Layer, folders_of, merge_layers, merge_trees, update_last_layer
-from kvclient.cli.formats.limits import FILE_BYTES_MAX, LimitExceeded, check_count, check_size, too_deep
+from kvclient.cli.formats.limits import LimitExceeded, check_count, check_size, size_limit, too_deep
 from kvclient.cli.formats.lines import encode_line, parse_lines, read_lines, refuse_output_of_get, write_lines
 from kvclient.cli.formats.parsers import parse_json, parse_toml
 from kvclient.cli.formats.tree import Document, FormatError, Table, describe, flatten, leaves
 from kvclient.cli.formats.yaml_syntax import parse_yaml
 
 __all__ = [
-    "FILE_BYTES_MAX",
     "READABLE",
     "WRITABLE",
     "Export",
@@ -41,6 +40,7 @@ __all__ = [
     "parse_lines",
     "read_layer",
     "read_lines",
+    "size_limit",
     "write_lines",
     "write_tree",
 ]

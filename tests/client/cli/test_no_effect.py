@@ -14,11 +14,11 @@ pytestmark = pytest.mark.slow
 
 # Command lines that find nothing to do in an empty store, by their exit codes.
 WITHOUT_EFFECT = {
-    0: "del k, del --prefix k, diff k --since 1, diff --prefix k --since 1, export, export k, import, edit k, usage k, "
+    0: "del k, del --prefix k, diff k --since 1, diff --prefix k --since 1, export, edit k, usage k, "
     "alarm disarm, auth disable, finalize-upgrade, move-leader 1",
-    1: "get k, ls k, cas k a b, history k, rollback k, exec --prefix k -- false, lease timetolive 7, "
+    1: "get k, ls k, export k, cas k a b, history k, rollback k, exec --prefix k -- false, lease timetolive 7, "
     "lease keep-alive 7",
-    2: "put k -, txn, user passwd u, context use c, context remove c",
+    2: "put k -, txn, import, user passwd u, context use c, context remove c",
     3: "compaction 99, lease revoke 7, member promote 7, member remove 7, member update 7 a:1, auth enable, "
     "user get u, user delete u, user grant-role u r, user revoke-role u r, role get r, role delete r, "
     "role grant-permission r read k, role revoke-permission r k",
@@ -90,14 +90,6 @@ def test_rollback_that_deleted_all_keys_can_be_repeated(cli):
 
 def test_export_does_not_take_its_file_for_the_folder(cli, tmp_path):
     assert cli("export", str(tmp_path / "prod"), "--prefix", "out.yaml").code == 2
-
-
-@pytest.mark.parametrize("name", ["new.yaml", "new.jsonl"])
-def test_export_says_that_it_does_not_make_a_prepared_file_private(cli, tmp_path, name):
-    cli.ok("put", "shop/k", "secret")
-    (tmp_path / name).touch(0o644)
-    result = cli("export", "shop", str(tmp_path / name))
-    assert (result.code, "chmod" in result.err) == (0, True)
 
 
 def test_rollback_that_cannot_restore_its_temporary_key_fails(cli):

@@ -28,14 +28,15 @@ from kvclient._connection.retry import validate_timeout
 from kvclient._connection.session.driver import StreamUnsupported
 from kvclient._connection.session.pending import PendingCall
 from kvclient.api.auth import AsyncAuth
+from kvclient.api.changes import AsyncChanges
 from kvclient.api.cluster import AsyncCluster
-from kvclient.api.history import Change, Diff, History, Moment, parse_moment, to_revision
+from kvclient.api.history import Diff, History, Moment, parse_moment, to_revision
 from kvclient.api.lease import DEFAULT_TTL_S, AsyncLease, list_call, time_to_live_call
 from kvclient.api.maintenance import AsyncMaintenance
 from kvclient.api.plan import KeyReader, Plan, decode_plan, put_many
 from kvclient.api.renewal import renew_once
 from kvclient.api.watch import AsyncWatch, WatchCursor
-from kvclient.errors import ClientClosed, FailedPrecondition, OutOfRange
+from kvclient.errors import ClientClosed, Code, FailedPrecondition, InvalidArgument, OutOfRange
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
 from kvclient.model.keys import KeyRange, Text, bounded_range, key_or_prefix, prefix_range, to_bytes, to_printable
 from kvclient.model.results import (
@@ -52,6 +53,7 @@ from kvclient.model.results import (
 from kvclient.model.transaction import ClientTransaction, Put, TransactionBuilder
 from kvclient.model.values import (
     BYTES,
+    VALUE_BYTES_MAX,
     Codec,
     UndecodableValue,
     check_codec,
@@ -65,6 +67,7 @@ from kvclient.model.values import (
 )
 from kvclient.options import ClientOptions, parse_environment, parse_url, refuse_context_with_endpoints
 from kvclient.recipes import _counter
+from kvclient.recipes._swap import swap_call
 from kvclient.recipes._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
 from kvclient.recipes.group import AsyncGroup
 from kvclient.recipes.locks import AsyncElection, AsyncLock
@@ -568,6 +571,11 @@ class AsyncClient(Generic[V]):
         """
         key = self._key(key)
         raw_value = encode_value(self._values, value)
+        if len(raw_value) > VALUE_BYTES_MAX:  # a request would copy the value several times, only to be refused
+            message = (
+                f"request is too large: the value has {len(raw_value):,} bytes, and the limit is {VALUE_BYTES_MAX:,}"
+            )
+            raise InvalidArgument(code=Code.INVALID_ARGUMENT, message=message, endpoint=self.endpoints[0])
         if ttl is not None:
             call = calls.transaction(TransactionBuilder().then(Put(key, raw_value, lease, ttl)))
             txn_result = await self._run(call, timeout)
@@ -641,13 +649,16 @@ class AsyncClient(Generic[V]):
         new: V | str,
         *,
         ttl: Duration | None = None,
+        keep_ttl: bool = True,
         timeout: Duration | None = None,
     ) -> bool:
         """Atomically set a key if it has the expected value. Return whether the key was set.
 
         Args:
             expected: The required current value, or None if the key must not exist.
-            ttl: Delete the key after this time, using a new lease; None for never.
+            ttl: Delete the key after this time, using a new lease.
+            keep_ttl: Without `ttl`, the key keeps its TTL or lease, which is not renewed. Pass False to make the key
+                permanent instead.
 
         Raises:
             UnknownOutcome: If the write may or may not have been applied.
@@ -657,7 +668,7 @@ class AsyncClient(Generic[V]):
         raw_expected = None if expected is None else encode_value(self._values, expected)
         deadline = monotonic() + self._context.timeout_or_default(timeout)
         while True:
-            swap = calls.compare_and_swap(key, raw_expected, raw_new, ttl)
+            swap = swap_call(key, raw_expected, raw_new, ttl=ttl, keep_ttl=keep_ttl)
             result = await self._run(swap, remaining_s(deadline, monotonic()))
             if result.succeeded:
                 return True
@@ -795,13 +806,14 @@ class AsyncClient(Generic[V]):
 
     def history(
         self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
-    ) -> AsyncIterator[Change[V]]:
+    ) -> AsyncChanges[V]:
         """Iterate over the past changes of a key or prefix, oldest first, fetching them in pages.
 
         The iteration stops at the revision that was current when the iteration began.
 
         Changes from before the last compaction are no longer available, with one exception. If a key existed at the
-        time of that compaction, the key's last put before the compaction is still returned.
+        time of that compaction, the key's last put before the compaction is still returned. The iterator's
+        `compact_revision` says whether changes may be missing, and after which revision the list is complete.
 
         Args:
             prefix: Include all keys that start with `key`.
@@ -812,12 +824,7 @@ class AsyncClient(Generic[V]):
             OutOfRange: If `since` is in the future, or a compaction discards changes that the iteration has not read
                 yet.
         """
-        return self._changes(self._history(key, timeout, prefix=prefix), since)
-
-    async def _changes(self, history: History[V], since: Moment | None) -> AsyncIterator[Change[V]]:
-        while (page := await self._dispatcher.run_on_loop(history.next_page(since))) is not None:
-            for change in page:
-                yield change
+        return AsyncChanges(self._dispatcher, self._history(key, timeout, prefix=prefix), since)
 
     async def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
         """Return the revision that was current at a point in time, such as `"15m"` for 15 minutes ago.

@@ -2,6 +2,7 @@
 
 from kvclient._connection.calls import RangeOptions
 from kvclient.api.auth import AsyncAuth, AuthStatus, Permission
+from kvclient.api.changes import AsyncChanges
 from kvclient.api.cluster import AsyncCluster
 from kvclient.api.history import Change, Diff, Moment
 from kvclient.api.lease import AsyncLease
@@ -9,7 +10,7 @@ from kvclient.api.maintenance import AsyncMaintenance
 from kvclient.api.plan import Difference, Plan
 from kvclient.api.watch import AsyncWatch
 from kvclient.async_client import AsyncNamespace, AsyncTransaction
-from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
+from kvclient.blocking.api import Auth, Changes, Cluster, Lease, Maintenance, Watch
 from kvclient.blocking.client import Namespace, Transaction
 from kvclient.blocking.recipes import (
     Election,
@@ -50,6 +51,7 @@ from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
 __all__ = [
     "Alarm",
     "AsyncAuth",
+    "AsyncChanges",
     "AsyncCluster",
     "AsyncElection",
     "AsyncGroup",
@@ -69,6 +71,7 @@ __all__ = [
     "AuthStatus",
     "CallerUsage",
     "Change",
+    "Changes",
     "ClientOptions",
     "Cluster",
     "Comparison",

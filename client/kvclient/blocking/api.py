@@ -6,25 +6,44 @@ Each wrapper holds the asyncio object as `_inner`, and runs its coroutines on th
 
 import os
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from typing import Any, Self, TypeVar
 
 from kvproto.log_pb2 import LogReadResponse
 
 from kvclient.api.auth import Access, AsyncAuth, AuthStatus, Permission
+from kvclient.api.changes import AsyncChanges
 from kvclient.api.cluster import AsyncCluster
-from kvclient.api.history import Moment
+from kvclient.api.history import Change, Moment
 from kvclient.api.lease import AsyncLeaseHolder, Use
 from kvclient.api.maintenance import AsyncMaintenance, Progress
 from kvclient.api.watch import AsyncWatch
-from kvclient.blocking._base import Blocking, BlockingIterator
+from kvclient.blocking._base import Blocking, BlockingIterator, run_inline
 from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
 from kvclient.model.results import Alarm, EndpointCallers, EndpointHash, Event, Member, PrefixUsage, V
 
 T = TypeVar("T")
+
+
+class Changes(Blocking[AsyncChanges[V]], Iterator[Change[V]]):
+    """An iterator over past changes, oldest first, returned by `Client.history`."""
+
+    def __next__(self) -> Change[V]:
+        try:
+            return run_inline(self._inner.__anext__)
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    @property
+    def compact_revision(self) -> int:
+        """The revision up to which a compaction may have discarded requested changes, or 0 if none is missing.
+
+        Read it after you have asked for the first change, or after the iteration.
+        """
+        return self._inner.compact_revision
 
 
 class Watch(BlockingIterator[Event[V]]):

@@ -13,12 +13,12 @@ from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvclient._connection.bridge.dispatcher import BlockingDispatcher
 from kvclient._connection.calls import RangeOptions
-from kvclient.api.history import Change, Diff, Moment
+from kvclient.api.history import Diff, Moment
 from kvclient.api.lease import DEFAULT_TTL_S
 from kvclient.api.plan import Plan
 from kvclient.async_client import AsyncClient, describe_client
 from kvclient.blocking._base import Blocking, Runner, iterate_inline, run_inline, started
-from kvclient.blocking.api import Auth, Cluster, Lease, Maintenance, Watch
+from kvclient.blocking.api import Auth, Changes, Cluster, Lease, Maintenance, Watch
 from kvclient.blocking.recipes import Election, Group, Lock, Mirror, ReadWriteLock, Semaphore
 from kvclient.model.arguments import Duration, LeaseRef
 from kvclient.model.keys import Text
@@ -536,18 +536,23 @@ class Client(Blocking[AsyncClient[V]]):
         new: V | str,
         *,
         ttl: Duration | None = None,
+        keep_ttl: bool = True,
         timeout: Duration | None = None,
     ) -> bool:
         """Atomically set a key if it has the expected value. Return whether the key was set.
 
         Args:
             expected: The required current value, or None if the key must not exist.
-            ttl: Delete the key after this time, using a new lease; None for never.
+            ttl: Delete the key after this time, using a new lease.
+            keep_ttl: Without `ttl`, the key keeps its TTL or lease, which is not renewed. Pass False to make the key
+                permanent instead.
 
         Raises:
             UnknownOutcome: If the write may or may not have been applied.
         """
-        return run_inline(partial(self._inner.compare_and_swap, key, expected, new, ttl=ttl, timeout=timeout))
+        return run_inline(
+            partial(self._inner.compare_and_swap, key, expected, new, ttl=ttl, keep_ttl=keep_ttl, timeout=timeout)
+        )
 
     def update(
         self, key: Text, function: Updater[V], *, ttl: Duration | None = None, timeout: Duration | None = None
@@ -600,13 +605,14 @@ class Client(Blocking[AsyncClient[V]]):
 
     def history(
         self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
-    ) -> Iterator[Change[V]]:
+    ) -> Changes[V]:
         """Iterate over the past changes of a key or prefix, oldest first, fetching them in pages.
 
         The iteration stops at the revision that was current when the iteration began.
 
         Changes from before the last compaction are no longer available, with one exception. If a key existed at the
-        time of that compaction, the key's last put before the compaction is still returned.
+        time of that compaction, the key's last put before the compaction is still returned. The iterator's
+        `compact_revision` says whether changes may be missing, and after which revision the list is complete.
 
         Args:
             prefix: Include all keys that start with `key`.
@@ -617,7 +623,7 @@ class Client(Blocking[AsyncClient[V]]):
             OutOfRange: If `since` is in the future, or a compaction discards changes that the iteration has not read
                 yet.
         """
-        return iterate_inline(self._inner.history(key, prefix=prefix, since=since, timeout=timeout))
+        return Changes(self._inner.history(key, prefix=prefix, since=since, timeout=timeout), self._run)
 
     def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
         """Return the revision that was current at a point in time, such as `"15m"` for 15 minutes ago.

@@ -10,6 +10,8 @@ from kvclient.model.results import Event, KeyValue, RangeResult, TxnResult, V
 
 __all__ = ["BYTES", "JSON", "TEXT", "Codec", "UndecodableValue"]
 
+VALUE_BYTES_MAX: Final = 32 << 20  # the highest `--max-request-bytes` that a node can have
+
 
 class UndecodableValue(ValueError):
     """The stored `value` of `key` is not in the format of the client's codec.

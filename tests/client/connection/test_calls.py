@@ -14,6 +14,7 @@ from kvclient._connection import calls
 from kvclient._connection.calls import PAGE_KEYS_MAX, Scan
 from kvclient.model.keys import bounded_range, prefix_range, single_key, to_bytes
 from kvclient.model.transaction import TransactionBuilder
+from kvclient.recipes._swap import swap_call
 from kvclient.types import KeyValue, PutResult, RangeResult
 from kvproto.etcd import rpc_pb2 as rpc
 
@@ -181,7 +182,7 @@ def test_call_classification():
         calls.status("a:1"),
         calls.members(),
     ]
-    writes = [calls.put("a", "1"), calls.delete(single_key("a")), calls.compare_and_swap("a", None, "1")]
+    writes = [calls.put("a", "1"), calls.delete(single_key("a")), swap_call(b"a", None, b"1", keep_ttl=True)]
     assert [call.is_read for call in reads + writes] == [True] * 4 + [False] * 3
     assert [call.needs_leader for call in reads + writes] == [True, False, False, True, True, True, True]
 

@@ -3,23 +3,26 @@
 import enum
 import logging
 import os
+import re
 import select
-import shlex
 import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cached_property
-from typing import Any, Final, NoReturn, TextIO
+from functools import cached_property, partial
+from typing import Any, Final, NoReturn, TextIO, TypeVar
 
 import click
 
+from kvclient._connection.calls import Call
 from kvclient._connection.endpoints import absolute_urls
 from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
 from kvclient._secrets import cut_at_key_text
+from kvclient._shell import quote
 from kvclient.api.history import Moment, parse_moment
+from kvclient.blocking._base import run_inline
 from kvclient.blocking.client import Client
 from kvclient.cli import denials, diagnosis
 from kvclient.cli.parsing.credentials import CredentialOptions
@@ -39,12 +42,17 @@ from kvclient.errors import (
 )
 from kvclient.model.keys import to_printable
 
+T = TypeVar("T")
+
 BYTES = os.fsencode  # click type that recovers an argument's raw bytes
 INT64_MAX = 2**63 - 1
 OUTPUT_FORMATS: Final = click.Choice(["plain", "json", "table"])
 PREVIEW_BYTES_MAX = 200
 SIGNAL_EXIT_BASE: Final = 128  # shells report termination by signal N as 128 + N
 
+_SEPARATORS: Final = (b"/", b":", b".", b"-", b"_", b"|", b"\\")
+_BINARY: Final = re.compile(rb"[\x00-\x08\x0e-\x1f]")  # control characters that text does not have
+_CRLF_ADVICE: Final = "if it comes from a script or file with CRLF line ends, convert that file with dos2unix"
 _STDERR_FD: Final = 2
 _OTHER_NAMES_FOR_ENDPOINTS: Final = ("--server", "--servers", "--host", "--port", "--address", "--url", "--endpoint")
 # A key of click's `Context.meta`, which all nested contexts share. `Settings.connect` sets it to True if the command
@@ -140,7 +148,7 @@ class Settings:
         """
         name = self.credentials.context_name
         cluster = ["--context", name] if name else ["--endpoints", absolute_urls(self.endpoints)]
-        return shlex.join([*cluster, *self.credentials.public_arguments()])
+        return " ".join(map(quote, [*cluster, *self.credentials.public_arguments()]))
 
     def child_variables(self) -> dict[str, str]:
         """Return the environment variables to change, so that a child process follows this command's choice of context.
@@ -272,17 +280,43 @@ def _explain_unknown_option(error: click.NoSuchOption) -> str:
     return f"{text} Write -- before a negative number" if error.option_name[1:].isdigit() else text
 
 
+def key_argument(key: bytes) -> str:
+    """Quote `key` as the last argument of a suggested command."""
+    return f"-- {quote(key)}" if key.startswith(b"-") else quote(key)
+
+
 def prefix_hint(key: bytes) -> str:
     """Return a hint to use `--prefix` if `key` looks like a folder or a pattern, and otherwise ""."""
     if not key.endswith((b"/", b"*")):
         return ""
-    stem = shlex.quote(preview(key.rstrip(b"*")))
-    return f"; for all keys that begin with {stem}, use --prefix {stem}"
+    stem = key.rstrip(b"*")
+    spelling = stem + b"*" if is_bare_name(stem) else stem
+    return f"; for all keys that begin with '{preview(stem)}', use --prefix {key_argument(spelling)}"
+
+
+def advise_on_prefix(name: bytes) -> str:
+    """Return the two ways to say which keys a prefix such as `shop` means."""
+    return (
+        f"for only the folder, use `--prefix {key_argument(name + b'/')}`, "
+        f"and for all keys that begin with '{preview(name)}', use `--prefix {key_argument(name + b'*')}`"
+    )
+
+
+def escape_unprintable(text: str) -> str:
+    """Escape the characters that a terminal would obey or hide, such as ESC or a carriage return."""
+    if text.isprintable():
+        return text
+    return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+
+
+def show_outer_spaces(text: str) -> str:
+    """Put `text` in quotes if it begins or ends with a space, which could not be seen otherwise."""
+    return text if text == text.strip(" ") else f"'{text}'"
 
 
 def print_error(text: str) -> None:
     """Print `text` as one line on stderr. A failure to print is ignored, so that it cannot change the exit code."""
-    one_line = " ".join(line.strip() for line in cut_at_key_text(text).splitlines())
+    one_line = escape_unprintable(" ".join(line.strip() for line in cut_at_key_text(text).rstrip().split("\n")))
     try:
         click.echo(f"kv-client: {one_line}", err=True)
     except OSError:
@@ -377,6 +411,11 @@ def run_writes(settings: Settings, writes: Sequence[Callable[[], object]]) -> No
             fail(ExitCode.UNKNOWN_OUTCOME, f"{settings.explain(error)}; {progress}")
 
 
+def run_call(client: Client, call: Call[T]) -> T:
+    """Send a key-value request for which `Client` has no method."""
+    return run_inline(partial(client._inner._run, call, None))  # noqa: SLF001
+
+
 def raise_interrupted(signal_number: int, _frame: object) -> NoReturn:
     """Handle a signal by raising `Interrupted`."""
     raise Interrupted(signal_number)
@@ -414,15 +453,29 @@ def _silence(stream: TextIO) -> None:
     os.close(devnull)
 
 
-def parse_lease_id(value: str) -> int:
-    """Parse a lease id, which is hexadecimal as in etcdctl, or raise `click.BadParameter`."""
-    try:
-        lease_id = int(value, 16)
-    except ValueError:
-        lease_id = 0
-    if not 0 < lease_id <= INT64_MAX:
-        raise click.BadParameter(f"invalid lease id {value!r}; expected a hexadecimal number such as 694d8a1f0c3e")
-    return lease_id
+def refuse_carriage_return(name: bytes) -> None:
+    """Raise a usage error if a key, prefix or name has a carriage return, unless it is binary data.
+
+    A script with CRLF line ends adds one to the last word of each line, and to each variable that it sets. Commands
+    that read, delete or restore keys call this function only if they find nothing, so that such keys stay reachable.
+    """
+    if b"\r" in name and not _BINARY.search(name):
+        raise click.UsageError(f"'{preview(name)}' contains a carriage return (\\r); {_CRLF_ADVICE}")
+
+
+def parse_key(text: str) -> bytes:
+    """Return the raw bytes of a key, prefix or name that the command may create (a click type)."""
+    key = os.fsencode(text)
+    refuse_carriage_return(key)
+    return key
+
+
+def parse_value(text: str) -> bytes:
+    """Return the raw bytes of a value (a click type). Refuse a single line that ends with a carriage return."""
+    value = os.fsencode(text)
+    if value.endswith(b"\r") and b"\n" not in value:  # the value is not shown, because it may be a secret
+        raise click.UsageError(f"the value ends with a carriage return (\\r); {_CRLF_ADVICE}")
+    return value
 
 
 def parse_ttl(value: str | int) -> int:
@@ -430,7 +483,9 @@ def parse_ttl(value: str | int) -> int:
     return int(click.IntRange(1, INT64_MAX)(value))
 
 
-PREFIX_OPTION: Final = click.option("--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys.")
+PREFIX_OPTION: Final = click.option(
+    "--prefix", is_flag=True, help="Treat KEY as a prefix; '' matches all keys. A final * is not part of the prefix."
+)
 ALL_OPTION: Final = click.option(
     "--all", "allows_all", is_flag=True, help="Allow an empty prefix, which matches every key."
 )
@@ -462,14 +517,17 @@ FOLDER_AS_OPTION: Final = click.option(
 )
 
 
-def choose_folder(argument: bytes, option: bytes | None) -> bytes:
+def choose_folder(argument: bytes, option: bytes | None, *, allows_carriage_return: bool = False) -> bytes:
     """Return the folder that was given as the argument or with `--prefix`, or b"" if none was given.
 
     Raise a usage error if it was given in both ways.
     """
     if argument and option is not None:
         raise click.UsageError("name the folder either as an argument or with --prefix, not both")
-    return argument or option or b""
+    folder = argument or option or b""
+    if not allows_carriage_return:
+        refuse_carriage_return(folder)
+    return folder
 
 
 def check_prefix(prefix: bytes, *, allows_all: bool) -> None:
@@ -481,16 +539,41 @@ def check_prefix(prefix: bytes, *, allows_all: bool) -> None:
         raise click.UsageError("the prefix is empty, so it matches every key; if you mean that, add --all")
 
 
-def to_folder(prefix: bytes) -> bytes:
+def is_bare_name(prefix: bytes) -> bool:
+    """Return whether `prefix` is a name such as `app` or `c++`, which ends in neither a separator nor `*`."""
+    return bool(prefix) and not prefix.endswith((*_SEPARATORS, b"*"))
+
+
+def to_folder(prefix: bytes, *, allows_carriage_return: bool = False) -> bytes:
     """Return the prefix of the keys in a folder.
 
-    A name that ends with a letter or digit gets a "/", so that `app` does not cover `app2/`. A final "*" asks for the
+    A name gets a "/" unless it ends in a separator, so that `app` does not cover `app2/`. A final "*" asks for the
     plain prefix instead: `app*` becomes `app`.
     """
-    if prefix.endswith(b"*"):
-        return prefix[:-1]
-    last_character = os.fsdecode(prefix)[-1:]
-    return prefix + b"/" if last_character.isalnum() else prefix
+    if not allows_carriage_return:
+        refuse_carriage_return(prefix)
+    return prefix + b"/" if is_bare_name(prefix) else prefix.removesuffix(b"*")
+
+
+def is_needless_star(prefix: bytes) -> bool:
+    """Return whether `prefix` ends in a `*` that does not follow a name, as in `certs/*`."""
+    return prefix == b"*" or (prefix.endswith(b"*") and prefix[:-1].endswith(_SEPARATORS))
+
+
+def to_plain_prefix(prefix: bytes) -> bytes:
+    """Return the prefix for a command that adds no "/" to a name. As in `to_folder`, `app*` becomes `app`.
+
+    `certs/*` is refused. It may be meant as the start of a key such as `certs/*.example.com`, as it is in etcdctl, and
+    a delete or a grant would then reach the whole folder.
+    """
+    if is_needless_star(prefix):
+        stem = prefix[:-1]
+        raise click.UsageError(
+            f"the prefix '{preview(prefix)}' is ambiguous; for all keys that begin with '{preview(stem)}', use "
+            f"`--prefix {key_argument(stem)}`, and if the * is part of the keys, use "
+            f"`--prefix {key_argument(prefix + b'*')}`"
+        )
+    return prefix.removesuffix(b"*")
 
 
 def check_key(key: bytes, *, prefix: bool) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from kvclient._shell import quote
 from kvclient.cli.parsing.credentials import CredentialOptions
 from kvclient.model.keys import to_printable
 
@@ -44,9 +45,10 @@ def describe(credentials: CredentialOptions) -> str:
         user = f"of the certificate {credentials.cert}"
     else:
         user = "of this connection"
+    argument = f"-- {quote(name)}" if name.startswith("-") else quote(name or "NAME")
     return (
         f"the user {user} may not run `{ctx.command_path}`{target}. "
-        f"See `kv-client user get {name or 'NAME'}` and `kv-client role get ROLE`"
+        f"See `kv-client user get {argument}` and `kv-client role get ROLE`"
     )
 
 

@@ -130,7 +130,9 @@ def test_certificates_from_options_url_and_environment(kv_cluster, monkeypatch, 
 def test_grant_of_a_pattern_names_the_prefix_option(cli):
     cli.ok("role", "add", "shop")
     for key in ("shop/*", "shop/"):
-        assert "--prefix shop/" in cli("role", "grant-permission", "shop", "read", key).err
+        result = cli("role", "grant-permission", "shop", "read", key)
+        assert (result.code, "--prefix shop/" in result.err) == (ExitCode.USAGE, True)
+    assert cli.ok("role", "get", "shop") == b""
 
 
 @pytest.mark.slow
@@ -145,13 +147,17 @@ def test_denial_names_the_user_and_the_key_but_not_the_password(cli):
 
 
 @pytest.mark.parametrize("keys", ["a", "a c", "--prefix a/", "--from-key a", "--prefix '' --all"])
-def test_grant_says_which_access_it_withdraws(cli, keys):
+def test_grant_may_reduce_access_but_does_not_swap_it(cli, keys):
     rights = {"read": {"read"}, "write": {"write"}, "readwrite": {"read", "write"}}
     cli.ok("role", "add", "shop")
     cli.ok("role", "grant-permission", "shop", "readwrite", "b", "c")  # other keys, so it stays
     held = set()
-    for access in ("write", "write", "read", "read", "write", "readwrite", "readwrite", "read", "readwrite", "write"):
+    for access in ("write", "write", "read", "readwrite", "readwrite", "read", "read", "write", "readwrite", "write"):
+        before = cli.ok("role", "get", "shop")
         result = cli("role", "grant-permission", "shop", access, *shlex.split(keys))
+        if held and not held & rights[access]:
+            assert (result.code, cli.ok("role", "get", "shop")) == (ExitCode.FAILED, before)
+            continue
         assert (result.code, result.out) == (0, b"OK\n")
         assert set(re.findall(r"withdraws (\w+)", result.err)) == held - rights[access]
         held = rights[access]

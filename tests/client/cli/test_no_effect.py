@@ -113,6 +113,9 @@ def test_watch_of_a_folder_suggests_prefix(cli, monkeypatch):
         raise SystemExit
 
     monkeypatch.setattr(Client, "watch", stop)
-    assert "--prefix shop/" in cli("watch", "shop/").err
+    refused = cli("watch", "shop/")
+    assert (refused.code, "--prefix shop/" in refused.err) == (2, True)
     cli.ok("watch", "--prefix", "shop/")
     cli.ok("watch", "shop/k")
+    cli.ok("put", "shop/", "a key with this very name")
+    cli.ok("watch", "shop/")

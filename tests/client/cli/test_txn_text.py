@@ -1,10 +1,13 @@
 """The parser for the input of `kv-client txn`."""
 
+from contextlib import suppress
+
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from kvclient import Compare, Delete, Get, Put
 from kvclient.cli.commands.txn_text import TxnSyntaxError, parse_transaction
+from kvclient.cli.lease_ids import format_lease_id
 
 
 def parse(text: bytes):
@@ -33,7 +36,8 @@ def test_blocks_may_be_empty_or_omitted():
 @example(0x10)  # has no letter
 @example(0x694DA2E2CE506203)
 def test_lease_id_is_hexadecimal(lease_id):
-    for text in (b'lease(k) = "%x"' % lease_id, b"lease(k) = %016X" % lease_id):
+    printed = format_lease_id(lease_id).encode()
+    for text in (b'lease(k) = "0x%x"' % lease_id, b"lease(k) = %017X" % lease_id, b"lease(k) = " + printed):
         assert parse(text) == ([Compare.lease("k") == lease_id], [], [])
 
 
@@ -41,6 +45,43 @@ def test_lease_id_is_hexadecimal(lease_id):
 def test_lease_id_that_is_not_a_hexadecimal_int64_is_refused(operand):
     with pytest.raises(TxnSyntaxError):
         parse(b"lease(k) = " + operand)
+
+
+@given(st.integers(-(2**63) + 1, 2**63 - 1))
+@example(16)
+@example(1_700_000_000_000_000)
+def test_decimal_lease_id_matches_or_is_refused(lease_id):
+    with suppress(TxnSyntaxError):
+        assert parse(b"lease(k) = %d" % lease_id) == ([Compare.lease("k") == lease_id], [], [])
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+@pytest.mark.parametrize("quotes", ["\u201c\u201d", "\u2018\u2019", "\u201e\u201c", "\xab\xbb", "``"])
+@pytest.mark.parametrize(
+    "line", ["version({}owner{}) = 0", "value(k) != {}v{}", "\nput k {}v{}", "\nput {}a b{}", "\ndel --prefix {}a/{}"]
+)
+def test_false_quotes_are_refused(line, quotes, encoding):
+    with pytest.raises(TxnSyntaxError):
+        parse(line.format(*quotes).encode(encoding))
+
+
+@pytest.mark.parametrize("character", ["\xa0", "\u200b", "\ufeff"])
+def test_invisible_character_needs_quotes(character):
+    for line in (f"version({character}k{character}) = 0\n\nput k {character}v", f"\nput k v{character}"):
+        with pytest.raises(TxnSyntaxError):
+            parse(line.encode())
+    assert parse(f'\nput k "{character}"'.encode())[1] == [Put("k", character)]
+
+
+def test_curly_quotes_may_be_part_of_a_value():
+    text = '\nput a "\u201cyes\u201d"\nput b it\u2019s'
+    assert parse(text.encode())[1] == [Put("a", "\u201cyes\u201d"), Put("b", "it\u2019s")]
+
+
+@pytest.mark.parametrize("text", [b'version("k") = 0\n\nput k "one\ntwo"\n', b"\nput k v\n", b"# note\n\nget k"])
+def test_byte_order_mark_and_crlf_change_nothing(text):
+    for variant in (text, text.replace(b"\n", b"\r\n")):
+        assert parse(variant) == parse(b"\xef\xbb\xbf" + variant) == parse(text)
 
 
 def test_comments_and_whitespace_are_ignored():

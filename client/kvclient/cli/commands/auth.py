@@ -1,28 +1,55 @@
 """The `kv-client user`, `role` and `auth` commands, which take the same arguments as etcdctl's."""
 
-import shlex
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
+from typing import Final
 
 import click
 
 from kvclient._connection.credentials import decode_password
 from kvclient.api.auth import ACCESS_TYPES, Access, permission_range
 from kvclient.blocking.client import Client
-from kvclient.cli.common import ALL_OPTION, BYTES, Settings, check_prefix, preview, print_error, run_writes
+from kvclient.cli.common import (
+    ALL_OPTION,
+    BYTES,
+    ExitCode,
+    Settings,
+    advise_on_prefix,
+    check_prefix,
+    fail,
+    is_bare_name,
+    is_needless_star,
+    key_argument,
+    parse_value,
+    prefix_hint,
+    preview,
+    print_error,
+    refuse_carriage_return,
+    run_writes,
+    to_plain_prefix,
+)
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
-from kvclient.errors import KvError
-from kvclient.model.keys import KeyRange
+from kvclient.model.keys import KeyRange, prefix_range, to_bytes
+
+_PASSWORD_BYTES_MAX: Final = 64 << 10
 
 
 def _read_new_password(name: str) -> str:
     """Prompt for a password, or read the first line of standard input if that is not a terminal."""
     if sys.stdin is not None and sys.stdin.isatty():
         return str(click.prompt(f"New password for {name}", hide_input=True, confirmation_prompt=True, err=True))
-    password = "" if sys.stdin is None else decode_password(sys.stdin.buffer.readline())
+    # Read only one line, because the program that writes to the pipe may keep it open.
+    line = b"" if sys.stdin is None else sys.stdin.buffer.readline(_PASSWORD_BYTES_MAX + 1)
+    if len(line) > _PASSWORD_BYTES_MAX:
+        fail(
+            ExitCode.USAGE, f"the password on standard input is longer than the limit of {_PASSWORD_BYTES_MAX:,} bytes"
+        )
+    try:
+        password = decode_password(line)
+    except ValueError as error:
+        fail(ExitCode.USAGE, f"standard input: {error}")
     if not password:
         raise click.UsageError("expected the new password on standard input")
     return password
@@ -65,7 +92,8 @@ def add_user(settings: Settings, name: str, *, no_password: bool) -> None:
     """Create the user NAME.
 
     The password is prompted for, or read from standard input if that is not a terminal. NAME:PASSWORD also works, but
-    shows the password to other users of this machine.
+    shows the password to other users of this machine. A password on standard input is the first line, which must be
+    UTF-8 and at most 64 KiB long.
 
     \b
     Examples:
@@ -78,7 +106,10 @@ def add_user(settings: Settings, name: str, *, no_password: bool) -> None:
     # With --no-password, NAME is not split: it is a certificate's common name, which may contain a colon.
     if not no_password:
         name, _, password = name.partition(":")
-        password = password or _read_new_password(name)
+        parse_value(password)  # raises if a script's line end has become part of the password
+    refuse_carriage_return(to_bytes(name))
+    if password == "":
+        password = _read_new_password(name)
     client.auth.add_user(name, password)
     render.print_ok(settings.output)
 
@@ -189,6 +220,7 @@ def add_role(settings: Settings, name: str) -> None:
     Example:
       kv-client role add shop
     """
+    refuse_carriage_return(to_bytes(name))
     settings.connect(writes=True).auth.add_role(name)
     render.print_ok(settings.output)
 
@@ -252,10 +284,12 @@ def grant_permission(
     """Give the role NAME access to keys.
 
     The permission covers the single key KEY or, if END is given, the keys from KEY up to but not including END.
-    Wildcards such as "*" have no special meaning. To cover all keys that begin with KEY, use --prefix.
+
+    With --prefix, write app/ for the folder app/, or 'app*' for all keys that begin with "app", including app2/port.
+    A bare name such as app is refused. A "*" anywhere else has no special meaning.
 
     If the role already has a permission for exactly the same keys, the new permission replaces it. For example,
-    granting write takes away an earlier read permission. To allow both, grant readwrite.
+    granting read reduces readwrite to read. Replacing read with write, or write with read, is refused.
 
     \b
     Examples:
@@ -263,40 +297,38 @@ def grant_permission(
       kv-client role grant-permission shop readwrite --prefix shop/
     """
     range_end = _range_end(end, prefix=prefix, from_key=from_key)
+    refuse_carriage_return(key)
+    refuse_carriage_return(range_end)
+    if prefix:
+        if is_bare_name(key):
+            raise click.UsageError(f"the prefix '{preview(key)}' is ambiguous; {advise_on_prefix(key)}")
+        key = to_plain_prefix(key)
     if prefix or from_key:
         check_prefix(key, allows_all=allows_all)
     elif not key:
         raise click.UsageError("KEY is empty; for all keys, use --prefix '' --all")
+    elif not range_end and (hint := prefix_hint(key)):
+        fail(ExitCode.USAGE, f"this would cover only the single key '{preview(key)}'{hint}")
+
     client = settings.connect(writes=True)
-    withdrawn = _find_withdrawn(client, name, access, permission_range(key, range_end, prefix=prefix))
+    held = _access_by_keys(client, name).get(permission_range(key, range_end, prefix=prefix))
+    if {held, access} == {"read", "write"}:
+        fail(
+            ExitCode.FAILED,
+            f"granting {access} would withdraw the role's {held} permission for these keys, so nothing was changed; "
+            "to allow both, grant readwrite, and to replace the permission, revoke it first",
+        )
     client.auth.grant_permission(name, access, key, prefix=prefix, range_end=range_end)
 
-    if withdrawn:
-        print_error(f"warning: granting {access} withdraws {withdrawn} for these keys; to allow both, grant readwrite")
-    looks_like_pattern = b"*" in key
-    looks_like_folder = key.endswith(b"/") and not prefix
-    if not range_end and (looks_like_pattern or looks_like_folder):
-        stem = shlex.quote(preview(key.partition(b"*")[0]))
-        print_error(
-            f"warning: this covers only the literal {'prefix' if prefix else 'key'} {preview(key)}; "
-            f"for all keys that begin with {stem}, use --prefix {stem}"
-        )
+    if held == "readwrite" and access != held:
+        print_error(f"granting {access} withdraws {'write' if access == 'read' else 'read'} for these keys")
+    if not range_end and b"*" in key:
+        print_error(f"the * in '{preview(key)}' is not a wildcard, and matches only itself")
     render.print_ok(settings.output)
 
 
-def _find_withdrawn(client: Client, role_name: str, access: Access, keys: KeyRange) -> str | None:
-    """Return the access, "read" or "write", that the role would lose if it were granted `access` to `keys`.
-
-    Return None if it would lose nothing. Also return None if the lookup fails, since the result is used only for a
-    warning.
-    """
-    if access == "readwrite":
-        return None
-    with suppress(KvError):
-        for old in client.auth.role_permissions(role_name):
-            if (old.key, old.range_end) == keys and old.access != access:
-                return "read" if access == "write" else "write"
-    return None
+def _access_by_keys(client: Client, role_name: str) -> dict[KeyRange, Access]:
+    return {KeyRange(each.key, each.range_end): each.access for each in client.auth.role_permissions(role_name)}
 
 
 @role.command(name="revoke-permission")
@@ -308,15 +340,31 @@ def revoke_permission(
 ) -> None:
     """Remove a permission of the role NAME.
 
-    Give KEY, END and the options exactly as you did when you granted the permission.
+    Give KEY, END and the options as you did when you granted the permission, or as kv-client role get shows them.
 
     \b
     Example:
       kv-client role revoke-permission shop --prefix shop/
     """
     range_end = _range_end(end, prefix=prefix, from_key=from_key)
-    settings.connect(writes=True).auth.revoke_permission(name, key, prefix=prefix, range_end=range_end)
+    client = settings.connect(writes=True)
+    if prefix and key.endswith(b"*") and not is_needless_star(key):
+        key = _choose_granted_prefix(client, name, key)
+    client.auth.revoke_permission(name, key, prefix=prefix, range_end=range_end)
     render.print_ok(settings.output)
+
+
+def _choose_granted_prefix(client: Client, role_name: str, pattern: bytes) -> bytes:
+    """Return the prefix that `app*` names: `app`, or `app*` itself if the role got that prefix, as from etcdctl."""
+    stem = pattern[:-1]
+    held = _access_by_keys(client, role_name)
+    if prefix_range(pattern) in held and prefix_range(stem) in held:
+        fail(
+            ExitCode.FAILED,
+            f"the role has both the prefix '{preview(stem)}' and the prefix '{preview(pattern)}'; revoke the first "
+            f"with `--prefix {key_argument(stem)}`, or the second with `--prefix {key_argument(pattern + b'*')}`",
+        )
+    return pattern if prefix_range(pattern) in held else stem
 
 
 @click.group(cls=SuggestingGroup, no_args_is_help=False)

@@ -2,8 +2,9 @@
 
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain, islice
 from typing import Final
 
 import click
@@ -24,10 +25,11 @@ from kvclient.cli.common import (
     prefix_hint,
     preview,
     print_error,
+    refuse_carriage_return,
     to_folder,
 )
 from kvclient.cli.output import plans, render, undo
-from kvclient.errors import Compacted, NotFound
+from kvclient.errors import Compacted, NotFound, PermissionDenied
 from kvclient.model.keys import to_printable
 
 _FOLDER_OPTION: Final = click.option(
@@ -59,7 +61,7 @@ def _showing_long_replays() -> Iterator[None]:
 def _select(key: bytes, *, prefix: bool) -> bytes:
     """Validate the KEY argument, and return it. With `prefix`, treat it as a folder, so that `app` becomes `app/`."""
     check_key(key, prefix=prefix)
-    selected = to_folder(key) if prefix else key
+    selected = to_folder(key, allows_carriage_return=True) if prefix else key
     denials.note_keys([(selected, prefix)])  # for the hint in case permission is denied
     return selected
 
@@ -85,6 +87,9 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
     tabs, and unprintable bytes are escaped. JSON output has one object per line, as for watch. Exits with 1 if there
     are no changes to print.
 
+    If a compaction may have discarded some of the requested changes, a line on standard error says where the complete
+    list begins.
+
     MOMENT is a point in the history: a revision, an ISO 8601 time, or a duration such as 15m, which means 15 minutes
     ago. A time without a zone is local time.
 
@@ -95,13 +100,23 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
     """
     key = _select(key, prefix=prefix)
     client = settings.connect(writes=False)
-    if since is not None:
-        _warn_if_compacted(client, key, since)
+    changes = client.history(key, prefix=prefix, since=since)
+    first = list(islice(changes, 1))
+    if not first:
+        refuse_carriage_return(key)
+        hint = "" if prefix else prefix_hint(key)
+        after = (
+            f" after revision {changes.compact_revision}, where the history begins" if changes.compact_revision else ""
+        )
+        fail(ExitCode.NEGATIVE_RESULT, f"no retained changes of '{preview(key)}'{after}{hint}")
+    if changes.compact_revision:
+        print_error(
+            f"the complete list begins after revision {changes.compact_revision}; the earlier history has been "
+            "compacted, and only the last put of each key that still existed is left of it"
+        )
 
     rows = []
-    is_empty = True
-    for event in client.history(key, prefix=prefix, since=since):
-        is_empty = False
+    for event in chain(first, changes):
         time = format_time(event.time) if event.time else None
         if settings.output == "json":
             render.print_json({**render.event_json(event), "time": time, "author": event.author})
@@ -121,18 +136,6 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
 
     if rows:
         render.print_table(("revision", "time", "author", "event", "key", "value"), rows)
-    if is_empty:
-        hint = "" if prefix else prefix_hint(key)
-        fail(ExitCode.NEGATIVE_RESULT, f"no retained changes: {preview(key)}{hint}")
-
-
-def _warn_if_compacted(client: Client, key: bytes, since: Moment) -> None:
-    # To check that a revision is still available, `revision_at` reads one key: the first key of the client's namespace.
-    # With `key` as the namespace, it reads `key` itself. The user may have no permission to read any other key.
-    try:
-        client.namespace(key).revision_at(since)
-    except Compacted as error:
-        print_error(f"warning: {error.message}; before that, only the last value of each key is retained")
 
 
 @click.command()
@@ -149,8 +152,7 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
     The output is a unified diff, in color on a terminal. MOMENT is a revision, an ISO 8601 time, or a duration such as
     15m, which means 15 minutes ago. A time without a zone is local time.
 
-    If --since is a time or a duration that reaches back into compacted history, the diff starts at the oldest available
-    revision instead, with a warning. This applies only without --until.
+    Exits with 3 if a compaction has discarded the values to compare. The error gives the oldest available revision.
 
     \b
     Examples:
@@ -162,18 +164,29 @@ def diff(settings: Settings, key: bytes, *, prefix: bool, since: Moment, until: 
     try:
         result = client.diff(key, since, until, prefix=prefix)
     except Compacted as error:
-        is_time_until_now = not isinstance(since, int) and until is None
-        if not is_time_until_now or not error.compact_revision:
-            raise
-        result = client.diff(key, error.compact_revision, prefix=prefix)
-        print_error(f"warning: showing only the changes after revision {result.since}, because {error.message}")
+        advice = (
+            f"; the oldest point to compare is `--since {error.compact_revision}`" if error.compact_revision else ""
+        )
+        fail(ExitCode.FAILED, settings.explain(error) + advice)
 
+    if not result.differences and not _exists(client, key, prefix=prefix):
+        refuse_carriage_return(key)
+        if not prefix and _lacks_prefix_option(client, key):
+            fail(ExitCode.NEGATIVE_RESULT, _describe_absent(key, prefix=prefix))
+        print_error(f"no difference, and {_describe_absent(key, prefix=prefix)}")
     if settings.output == "json":
         render.print_json({"since": result.since, "until": result.until, "differences": plans.differences_json(result)})
     else:
         plans.print_differences(result)
-    if not result.differences and not _exists(client, key, prefix=prefix):
-        print_error(f"no difference, and {_describe_absent(key, prefix=prefix)}")
+
+
+def _lacks_prefix_option(client: Client, absent_key: bytes) -> bool:
+    """Return whether `absent_key` is a folder or a pattern, about which "no difference" would be a wrong answer."""
+    if prefix_hint(absent_key):
+        return True
+    with suppress(PermissionDenied):
+        return _exists(client, absent_key + b"/", prefix=True)
+    return False
 
 
 @click.command()
@@ -245,7 +258,9 @@ def rollback(
     roll_back = partial(client.rollback, key, prefix=prefix, changes=changes, atomic=not in_steps)
     try:
         plan = roll_back(to, dry_run=True)
-    except (Compacted, NotFound) as error:
+    except (Compacted, NotFound, PermissionDenied) as error:
+        if isinstance(error, NotFound):
+            refuse_carriage_return(key)
         hint = "" if prefix else prefix_hint(key)
         fail(ExitCode.FAILED, settings.explain(error) + hint)
     if not plan.differences:
@@ -282,6 +297,8 @@ def _check_already_restored(client: Client, key: bytes, plan: Plan, *, prefix: b
     # The keys may be absent because an earlier run of the same rollback deleted them, so search the history too.
     if has_target and not is_name_known:
         is_name_known = next(client.history(key, prefix=prefix, since=plan.to), None) is not None
+    if not is_name_known or not has_target:
+        refuse_carriage_return(key)
     if not is_name_known:
         fail(ExitCode.NEGATIVE_RESULT, f"nothing to roll back: {_describe_absent(key, prefix=prefix)}")
     is_only_key_leased = bool(plan.leased_keys) and not prefix

@@ -1,15 +1,18 @@
-"""The `kv-client` commands that read, write and watch keys: put, get, del, txn, watch and incr."""
+"""The `kv-client` commands that read, write and watch keys: put, get, del, cas, txn, watch and incr."""
 
-import shlex
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import BinaryIO
 
 import click
 
+from kvclient._input import InputTooLarge, read_limited
 from kvclient.api.history import Moment
 from kvclient.blocking.api import Watch
+from kvclient.blocking.client import Client
 from kvclient.cli import denials
+from kvclient.cli.commands.guarded_delete import commit_guarded
 from kvclient.cli.commands.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.cli.common import (
     ALL_OPTION,
@@ -24,26 +27,36 @@ from kvclient.cli.common import (
     check_key,
     check_prefix,
     fail,
-    parse_lease_id,
+    is_bare_name,
+    key_argument,
+    parse_key,
     parse_ttl,
+    parse_value,
     prefix_hint,
     preview,
     print_error,
+    refuse_carriage_return,
     revision_option,
+    run_call,
+    show_outer_spaces,
     to_folder,
+    to_plain_prefix,
     until_interrupted,
 )
+from kvclient.cli.lease_ids import parse_lease_id
 from kvclient.cli.output import render, undo
 from kvclient.cli.processes.coalescing import run_after_changes
 from kvclient.cli.processes.runner import EnvironmentTooLarge, interrupt_on_termination, run_command
 from kvclient.model.keys import to_bytes
-from kvclient.model.results import Event
-from kvclient.model.transaction import Comparison, Delete, Get, Operation, Put
+from kvclient.model.results import DeleteResult, Event, RangeResult
+from kvclient.model.transaction import Comparison, Delete, Get, Operation, Put, TransactionBuilder
+from kvclient.model.values import VALUE_BYTES_MAX
+from kvclient.recipes._swap import swap_call
 
 
 @click.command()
-@click.argument("key", type=BYTES)
-@click.argument("value", type=BYTES)
+@click.argument("key", type=parse_key)
+@click.argument("value", type=parse_value)
 @click.option("--lease", "lease_id", type=parse_lease_id, metavar="ID", help="Attach the key to this lease (hex id).")
 @click.option("--ttl", type=parse_ttl, metavar="S", help="Delete the key after this many seconds.")
 @click.pass_obj
@@ -51,7 +64,8 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
     """Set KEY to VALUE.
 
     If VALUE is "-", the value is read from standard input. Empty input is refused, because it may mean that the program
-    before the pipe has failed. To store an empty value, pass '' as VALUE.
+    before the pipe has failed. To store an empty value, pass '' as VALUE. Input of more than 32 MiB is refused,
+    and by default a node accepts 1.5 MiB.
 
     Without --ttl or --lease, KEY becomes permanent, even if it had a TTL or a lease before. Prints OK.
 
@@ -117,18 +131,25 @@ def get(
 
     client = settings.connect(writes=False)
     if prefix:
+        key = to_plain_prefix(key)
         result = client.get(key, prefix=True, limit=limit, revision=rev, keys_only=keys_only, serializable=serializable)
     else:
         result = client.range(  # unlike get(), returns a RangeResult
             key, key + b"\0", limit=limit, revision=rev, keys_only=keys_only, serializable=serializable
         )
 
+    if not result.kvs:
+        refuse_carriage_return(key)
     if raw:
         click.echo(b"".join(kv.value for kv in result), nl=False)
     else:
         render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
-        fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}{_folder_hint(key)}{prefix_hint(key)}")
+        fail(ExitCode.NEGATIVE_RESULT, f"{_not_found(key)}{_folder_hint(key)}{prefix_hint(key)}")
+
+
+def _not_found(key: bytes) -> str:
+    return f"key not found: {show_outer_spaces(preview(key))}"
 
 
 def _folder_hint(key: bytes) -> str:
@@ -137,11 +158,9 @@ def _folder_hint(key: bytes) -> str:
     The server is not asked whether `key` really is a folder, because that request could be denied, or could have to
     count a million keys.
     """
-    name = preview(key)
-    if key.endswith(b"*") or to_bytes(name) != key:  # a pattern, or a name that cannot be shown exactly
+    if key.endswith(b"*") or to_bytes(preview(key)) != key:  # a pattern, or a name that cannot be shown exactly
         return ""
-    separator = "-- " if name.startswith("-") else ""
-    return f"; if it is a folder, list it with `kv-client ls {separator}{shlex.quote(name)}`"
+    return f"; if it is a folder, list it with `kv-client ls {key_argument(key)}`"
 
 
 @click.command(name="del")
@@ -152,12 +171,14 @@ def _folder_hint(key: bytes) -> str:
 def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) -> None:
     """Delete KEY and print the number of deleted keys.
 
-    As in etcd, --prefix app deletes every key that begins with "app", including app2/port. To delete only the folder,
-    write --prefix app/.
+    --prefix app/ deletes the folder app/, and --prefix 'app*' deletes every key that begins with "app", including
+    app2/port. --prefix app means the same as 'app*', but if it matches keys both inside and outside the folder app/,
+    nothing is deleted and the exit code is 3.
 
-    You can undo a delete with kv-client rollback. After a delete with a prefix such as app, which does not end in "/",
-    kv-client prints the exact rollback command on standard error. Use that command, because "rollback --prefix app"
-    would restore only the folder app/.
+    You can undo a delete with kv-client rollback. If a prefix was not a folder, kv-client prints the exact rollback
+    command on standard error.
+
+    Exits with 1 if KEY ends in "/" or "*" and does not exist, because --prefix is then probably missing.
 
     \b
     Examples:
@@ -165,19 +186,67 @@ def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) ->
       kv-client del --prefix user/
       kv-client del --prefix '' --all
     """
+    names = [key] if prefix and is_bare_name(key) else []
     if prefix:
+        key = to_plain_prefix(key)
         check_prefix(key, allows_all=allows_all)
-    result = settings.connect(writes=True).delete(key, prefix=prefix)
+    client = settings.connect(writes=True)
+    if names:
+        committed = commit_guarded(settings, client, TransactionBuilder().then(Delete(key, prefix=True)), names)
+        (deletion,) = committed.results
+        assert isinstance(deletion, DeleteResult)
+        result = replace(deletion, revision=committed.revision)
+    else:
+        result = client.delete(key, prefix=prefix)
+    if not result.deleted:
+        refuse_carriage_return(key)
     render.print_delete(result, settings.output)
 
-    # `del --prefix app` deletes `apple` as well as `app/x`, but `rollback --prefix app` would restore only the folder
-    # `app/`. So print a command that restores all the deleted keys.
-    if result.deleted and prefix and to_folder(key) != key:
+    # `del --prefix app` may have deleted `apple`, but `rollback --prefix app` would restore only the folder `app/`.
+    if result.deleted and prefix and to_folder(key, allows_carriage_return=True) != key:
         command = undo.undo_command(settings, key, [result.revision], prefix=True)
-        print_error(f"deleted every key that begins with '{preview(key)}', not only a folder; to undo: {command}")
-    hint = "" if prefix else prefix_hint(key)
-    if hint and not result.deleted:
-        print_error(f"key not found: {preview(key)}{hint}")
+        print_error(f"deleted every key that begins with '{preview(key)}'; to undo: {command}")
+    if not result.deleted and not prefix and (hint := prefix_hint(key)):
+        fail(ExitCode.NEGATIVE_RESULT, f"{_not_found(key)}{hint}")
+
+
+@click.command()
+@click.argument("key", type=parse_key)
+@click.argument("values", nargs=-1, required=True, metavar="[OLD] NEW")
+@click.option("--absent", is_flag=True, help="Require that KEY does not exist. Omit OLD.")
+@click.option(
+    "--keep-ttl/--no-keep-ttl",
+    default=True,
+    help="Keep the TTL or lease of KEY without renewing it, which is the default, or make KEY permanent.",
+)
+@click.pass_obj
+def cas(settings: Settings, key: bytes, values: tuple[str, ...], *, absent: bool, keep_ttl: bool) -> None:
+    """Compare and swap: set KEY to NEW if its value is OLD.
+
+    Prints OK on success. Otherwise reports the current value on standard error and exits with 1.
+
+    \b
+    Examples:
+      kv-client cas leader alice bob
+      kv-client cas --absent leader alice
+      kv-client cas --no-keep-ttl order/7 reserved paid
+    """
+    if absent and len(values) != 1:
+        raise click.UsageError("--absent takes KEY NEW")
+    if not absent and len(values) != 2:
+        raise click.UsageError("cas takes KEY OLD NEW, or --absent KEY NEW")
+    old = None if absent else BYTES(values[0])
+    call = swap_call(key, old, parse_value(values[-1]), keep_ttl=keep_ttl, reads_on_mismatch=True)
+
+    result = run_call(settings.connect(writes=True), call)
+    render.print_cas(result, settings.output)
+    if not result.succeeded:
+        (read,) = result.results
+        assert isinstance(read, RangeResult)
+        if not read.kvs:
+            fail(ExitCode.NEGATIVE_RESULT, _not_found(key))
+        value = show_outer_spaces(preview(read.kvs[0].value)) or "''"
+        fail(ExitCode.NEGATIVE_RESULT, f"comparison failed: {show_outer_spaces(preview(key))} is {value}")
 
 
 @click.command()
@@ -190,6 +259,9 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
     The input has three blocks, each ended by a blank line: the comparisons, the operations to run if all are true, and
     the operations to run otherwise. Blocks may be empty. Prints SUCCESS or FAILURE, followed by the results of the
     branch that ran. Exits with 0 in both cases.
+
+    The input may have up to 32 MiB and 100,000 statements, and transactions cannot be nested. Prefixes and lease ids
+    follow the same rules as in kv-client del and kv-client lease.
 
     \b
     Comparisons:  value("K") = "V"    with = != < >; false if K is absent
@@ -221,13 +293,22 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
     if not parts:
         raise click.UsageError("the input has no comparison and no operation")
     for part in parts:
-        if isinstance(part, Delete) and part.prefix:
-            check_prefix(to_bytes(part.key), allows_all=allows_all)
+        refuse_carriage_return(to_bytes(part.key))
+
+    names = set()  # the prefixes of the deletes that do not say whether they mean a folder
+    for branch in (parsed.success, parsed.failure):
+        for index, operation in enumerate(branch):
+            if isinstance(operation, Get | Delete) and operation.prefix:
+                spelling = to_bytes(operation.key)
+                branch[index] = replace(operation, key=to_plain_prefix(spelling))
+                if isinstance(operation, Delete):
+                    check_prefix(spelling, allows_all=allows_all)
+                    if is_bare_name(spelling):
+                        names.add(spelling)
 
     denials.note_keys((to_bytes(part.key), isinstance(part, Get | Delete) and part.prefix) for part in parts)
     client = settings.connect(writes=any(isinstance(part, Put | Delete) for part in parts))
-    transaction = client.txn().when(*parsed.comparisons).then(*parsed.success).otherwise(*parsed.failure)
-    render.print_txn(transaction.commit(), settings.output)
+    render.print_txn(commit_guarded(settings, client, parsed, sorted(names)), settings.output)
 
 
 @click.command()
@@ -294,10 +375,11 @@ def watch(
         raise click.UsageError(
             "--coalesce passes no events to COMMAND, so it cannot be combined with --rev, --prev-kv or --per-revision"
         )
-    if not prefix and (hint := prefix_hint(key)):
-        print_error(f"warning: watching only the key {preview(key)}{hint}")
+    if prefix:
+        key = to_plain_prefix(key)
 
     client = settings.connect(writes=False, spreads=not keep_endpoint_order)
+    _refuse_mistaken_watch(client, key, prefix=prefix)
     if coalesce:
         with until_interrupted(), interrupt_on_termination():
             run_after_changes(client, key, command, prefix=prefix)
@@ -326,6 +408,18 @@ def watch(
                 print_error(f"{preview(command[0])} exited with {exit_code} for revision {revision}; still watching")
 
 
+def _refuse_mistaken_watch(client: Client, key: bytes, *, prefix: bool) -> None:
+    """Raise a usage error if `key` looks like a mistake and does not exist, since the watch would stay silent."""
+    hint = "" if prefix else prefix_hint(key)
+    if not hint and b"\r" not in key:
+        return
+    exists = client.get(key, prefix=True, count_only=True).count > 0 if prefix else client.get(key) is not None
+    if not exists:
+        refuse_carriage_return(key)
+    if not exists and hint:
+        fail(ExitCode.USAGE, f"{_not_found(key)}{hint}")
+
+
 def _command_inputs(events: Watch, *, per_revision: bool) -> Iterator[tuple[dict[str, bytes], bytes]]:
     """Yield the variables and the standard input for each run of a watch's command."""
     lines = []
@@ -348,7 +442,7 @@ def _event_environment(event: Event) -> dict[str, bytes]:
 
 
 @click.command()
-@click.argument("key", type=BYTES)
+@click.argument("key", type=parse_key)
 @click.option(
     "--by", type=click.IntRange(-INT64_MAX - 1, INT64_MAX), default=1, metavar="N", help="Amount to add; 1 by default."
 )
@@ -372,6 +466,8 @@ def _read_input(file: BinaryIO | None) -> bytes:
     if file is None:
         raise click.UsageError("standard input is closed")
     try:
-        return file.read()
+        return read_limited(file, limit_bytes=VALUE_BYTES_MAX, subject="the input")
+    except InputTooLarge as error:
+        fail(ExitCode.USAGE, f"{error}, so nothing was written")
     except OSError as error:
         raise click.UsageError(f"cannot read the input: {error.strerror}") from None

@@ -27,11 +27,13 @@ from kvclient.cli.common import (
     ExitCode,
     Settings,
     fail,
-    parse_lease_id,
+    parse_key,
     parse_ttl,
+    parse_value,
     print_warning,
     until_interrupted,
 )
+from kvclient.cli.lease_ids import format_lease_id, parse_lease_id
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termination, load_helpers, run_while_held
@@ -68,14 +70,15 @@ def check_name(ctx: click.Context, param: click.Parameter, name: bytes) -> bytes
     return name
 
 
-NAME_ARGUMENT: Final = click.argument("name", type=BYTES, callback=check_name)
+NAME_ARGUMENT: Final = click.argument("name", type=parse_key, callback=check_name)
 
 
 @click.group(cls=SuggestingGroup, no_args_is_help=False)
 def lease() -> None:
     """Manage leases, which give keys a time to live.
 
-    Lease ids are hexadecimal, as in etcdctl.
+    Lease ids are hexadecimal, as in etcdctl, but -o json prints them as decimal numbers. An id without a letter, such
+    as 16, could be either, so it is refused unless it begins with 0 or 0x.
 
     \b
     Example: keep a key until the keep-alive process stops.
@@ -126,7 +129,7 @@ def timetolive(settings: Settings, lease_id: int, *, keys: bool) -> None:
     """
     status = settings.connect(writes=False).get_lease(lease_id, keys=keys)
     if status is None:
-        fail(ExitCode.NEGATIVE_RESULT, f"lease not found: {lease_id:x}")
+        fail(ExitCode.NEGATIVE_RESULT, f"lease not found: {format_lease_id(lease_id)}")
     render.print_time_to_live(status, settings.output)
 
 
@@ -164,7 +167,7 @@ def keep_alive(settings: Settings, lease_id: int, *, once: bool) -> None:
                 return
             timeout_s = max(settings.timeout_s, ttl_s * 2 / 3)  # keep retrying for as long as the lease can last
             time.sleep(ttl_s / 3)
-    fail(ExitCode.NEGATIVE_RESULT, f"lease not found: {lease_id:x}")
+    fail(ExitCode.NEGATIVE_RESULT, f"lease not found: {format_lease_id(lease_id)}")
 
 
 @click.command()
@@ -235,7 +238,7 @@ def lock(
 
 @click.command()
 @NAME_ARGUMENT
-@click.argument("value", type=BYTES, required=False)
+@click.argument("value", type=parse_value, required=False)
 @COMMAND_ARGUMENT
 @click.option(
     "--listen",

@@ -10,7 +10,17 @@ from typing import Final
 import click
 
 from kvclient.blocking.client import Client
-from kvclient.cli.common import BYTES, FOLDER_AS_OPTION, ExitCode, Settings, choose_folder, fail, preview
+from kvclient.cli.common import (
+    BYTES,
+    FOLDER_AS_OPTION,
+    ExitCode,
+    Settings,
+    choose_folder,
+    fail,
+    preview,
+    refuse_carriage_return,
+    show_outer_spaces,
+)
 from kvclient.cli.output import render
 from kvclient.errors import PermissionDenied
 from kvclient.model.keys import prefix_range, to_printable
@@ -41,7 +51,7 @@ def ls(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
       kv-client ls app/db/ -o json
       kv-client get --prefix app/ --keys-only    # all levels
     """
-    folder = choose_folder(folder, prefix)
+    folder = choose_folder(folder, prefix, allows_carriage_return=True)
     client = settings.connect(writes=False)
     prefix = folder.removesuffix(b"/") + b"/" if folder else b""
     names = _list_folder(client, prefix)
@@ -60,7 +70,8 @@ def ls(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
         for name in names:
             click.echo(to_printable(name))
     if folder and first_name is None:
-        fail(ExitCode.NEGATIVE_RESULT, f"no key begins with {preview(prefix)}")
+        refuse_carriage_return(folder)
+        fail(ExitCode.NEGATIVE_RESULT, f"no key begins with {show_outer_spaces(preview(prefix))}")
 
 
 def _is_readable_key(client: Client, key: bytes) -> bool:

@@ -8,21 +8,36 @@
     get k                   operations on failure
 
 A blank line ends a block, and missing blocks are empty. Quoting follows POSIX shell rules and may span lines. Lines
-starting with `#` are comments. Bytes that are not valid UTF-8 are preserved.
+starting with `#` are comments. Bytes that are not valid UTF-8 are preserved. A byte order mark at the start is
+dropped, and CRLF line ends mean the same as LF.
 """
 
+import codecs
+import io
 import operator
 import re
+import unicodedata
+from collections.abc import Iterator
+from itertools import islice
 
 from kvclient.cli.common import INT64_MAX, preview
+from kvclient.cli.lease_ids import to_lease_id
 from kvclient.model.keys import to_bytes
 from kvclient.model.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
+STATEMENTS_MAX = 100_000  # above what any node accepts
+
 _RELATIONS = {"=": operator.eq, "!=": operator.ne, "<": operator.lt, ">": operator.gt}
 
+# The repetitions are possessive (`*+`, `++`), because otherwise a match needs memory for each repetition.
+_QUOTED = r"""(?:"(?:[^"\\]++|\\.)*+"|'[^']*+')"""
 # A shell word consists of quoted strings, escapes and plain characters. `_KEY` also excludes unquoted parentheses.
-_WORD = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\])+"""
-_KEY = r"""(?:"(?:\\.|[^"\\])*"|'[^']*'|\\.|[^\s"'\\()])+"""
+_WORD = rf"""(?:{_QUOTED}|\\.|[^\s"'\\]++)++"""
+_KEY = rf"""(?:{_QUOTED}|\\.|[^\s"'\\()]++)++"""
+# A statement ends at the first line end outside quotes, or else before a quote that is never closed.
+_STATEMENT = re.compile(rf"""(?:{_QUOTED}|\\[^\n]?|[^\n"'\\]++)*+""", re.DOTALL)
+_BLANK_LINES = re.compile(r"[ \t\r\n]*+")
+_COMMENTS = re.compile(r"(?:[ \t\r]*+#[^\n]*+\n?)*+")
 _COMPARISON = re.compile(
     rf"(?P<target>value|version|create|mod|lease)\s*\(\s*(?P<key>{_KEY})\s*\)\s*"
     rf"(?P<relation>!=|[=<>])\s*(?P<operand>{_WORD})",
@@ -31,12 +46,25 @@ _COMPARISON = re.compile(
 # One piece of a line: white space, a double-quoted string, a single-quoted string, an escaped character, plain
 # characters, or a stray character that fits none of these.
 _WORD_PART = re.compile(
-    r"""(?P<space>[ \t\r\n]+)|"(?P<double>[^"\\]*(?:\\.[^"\\]*)*)"|'([^']*)'|\\(.)|([^ \t\r\n"'\\]+)|(?P<stray>.)""",
+    r"""(?P<space>[ \t\r\n]+)|"(?P<double>(?:[^"\\]++|\\.)*+)"|'(?P<single>[^']*)'|\\(?P<escaped>.)"""
+    r"""|(?P<plain>[^ \t\r\n"'\\]+)|(?P<stray>.)""",
     re.DOTALL,
+)
+# What word processors and chat programs put in place of a quote or a space. Such a character would silently become
+# part of a key or value.
+_FALSE_QUOTES = (
+    "`\xab\xb4\xbb\u2018-\u201f\u2032\u2033\u2039\u203a\u300c-\u300f\uff02\uff07"
+    "\udc84\udc91-\udc94\udcab\udcbb"  # the quotes of Windows-1252, whose bytes are not valid UTF-8
+)
+_LOOKALIKE = re.compile(
+    rf"\A[{_FALSE_QUOTES}]|[{_FALSE_QUOTES}]\Z|[\xa0\u2000-\u200b\u2028\u2029\u202f\u205f\u2060\u3000\ufeff]"
 )
 
 # The hints in error messages.
-_COMPARISON_FORM = 'expected TARGET("KEY") OP "OPERAND" (TARGET: value, version, create, mod, lease; OP: = != < >)'
+_COMPARISON_FORM = (
+    'expected TARGET("KEY") OP "OPERAND", with straight quotes '
+    "(TARGET: value, version, create, mod, lease; OP: = != < >)"
+)
 _OPERATION_FORM = "expected put KEY VALUE, get [--prefix] KEY or del [--prefix] KEY"
 
 
@@ -46,11 +74,9 @@ class TxnSyntaxError(ValueError):
 
 def parse_transaction(text: bytes) -> TransactionBuilder:
     """Parse a transaction, raising `TxnSyntaxError` if the text is invalid."""
-    blocks = [*_split_blocks(text), [], []]  # missing blocks are empty
-    comparisons, success, failure, *surplus_blocks = blocks
-    for surplus in surplus_blocks:
-        for line_number, line in surplus:
-            raise TxnSyntaxError(f"line {line_number}: unexpected {_excerpt(line)} after the third block")
+    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise TxnSyntaxError("line 1: the input is in UTF-16; save it as UTF-8")
+    comparisons, success, failure = _split_blocks(text.decode("utf-8-sig", "surrogateescape"))
 
     builder = TransactionBuilder()
     builder.when(*(_parse_comparison(line_number, line) for line_number, line in comparisons))
@@ -59,51 +85,46 @@ def parse_transaction(text: bytes) -> TransactionBuilder:
     return builder
 
 
-def _split_blocks(text: bytes) -> list[list[tuple[int, str]]]:
-    """Split the text at blank lines into blocks, each a list of (line number, statement).
+def _split_blocks(text: str) -> list[list[tuple[int, str]]]:
+    """Split the text at blank lines into three blocks, each a list of (line number, statement).
 
     A statement is normally one line. If a quote is still open at the end of a line, the statement continues on the next
     line.
     """
-    blocks: list[list[tuple[int, str]]] = [[]]
-    pieces: list[str] = []  # the lines of the current statement
-    start_line = 0
-    quote = ""  # the quote character that is open, if any
-    for line_number, line in enumerate(text.decode("utf-8", "surrogateescape").split("\n"), start=1):
-        if not pieces:
-            start_line = line_number
-            stripped = line.strip(" \t\r")
-            if not stripped:
-                blocks.append([])
-            if not stripped or stripped.startswith("#"):
-                continue
-        pieces.append(line)
-        quote = _quote_after(line, quote)
-        if not quote:
-            statement = "\n".join(pieces).strip(" \t\r")
-            blocks[-1].append((start_line, statement))
-            pieces = []
-    if pieces:
-        raise TxnSyntaxError(f"line {start_line}: unterminated {quote} quote")
+    blocks: list[list[tuple[int, str]]] = [[], [], []]
+    block_index = 0
+    line_number = 1
+    position = 0
+    while position < len(text):
+        start = _end_of(_COMMENTS, text, position)
+        blank_end = _end_of(_BLANK_LINES, text, start)
+        block_index += text.count("\n", start, blank_end)
+        line_number += text.count("\n", position, blank_end)
+        position = blank_end
+        if position == len(text) or text[position] == "#":
+            continue
+
+        end = _end_of(_STATEMENT, text, position)
+        if text.startswith(('"', "'"), end):
+            raise TxnSyntaxError(f"line {line_number}: unterminated {text[end]} quote")
+        statement = text[position:end]
+        if statement.endswith("\r"):  # the file has CRLF line ends, so the lines of a quoted value have them too
+            statement = statement.replace("\r\n", "\n")
+        statement = statement.rstrip(" \t\r")
+        if block_index >= len(blocks):
+            raise TxnSyntaxError(f"line {line_number}: unexpected {_excerpt(statement)} after the third block")
+        if sum(map(len, blocks)) == STATEMENTS_MAX:
+            raise TxnSyntaxError(f"line {line_number}: the input exceeds the limit of {STATEMENTS_MAX:,} statements")
+        blocks[block_index].append((line_number, statement))
+        line_number += statement.count("\n") + 1
+        position = end + 1
     return blocks
 
 
-def _quote_after(line: str, quote: str) -> str:
-    """Return the quotation mark of the string that is still open at the end of `line`, or "" if none is open.
-
-    `quote` is the quotation mark of the string that was open at the start of `line`, or "".
-    """
-    escaped = False
-    for character in line:
-        if escaped:
-            escaped = False
-        elif character == "\\" and quote != "'":
-            escaped = True
-        elif quote:
-            quote = "" if character == quote else quote
-        elif character in "\"'":
-            quote = character
-    return quote
+def _end_of(pattern: re.Pattern[str], text: str, start: int) -> int:
+    match = pattern.match(text, start)
+    assert match is not None, "the pattern matches the empty string"
+    return match.end()
 
 
 def _parse_comparison(line_number: int, line: str) -> Comparison:
@@ -122,16 +143,17 @@ def _parse_comparison(line_number: int, line: str) -> Comparison:
 def _parse_number(line_number: int, target: str, text: str) -> int:
     """Parse the operand of a comparison. A lease id is hexadecimal, as in etcdctl, and other numbers are decimal."""
     if target == "lease":
-        pattern, base, form = r"-?[0-9a-fA-F]{1,16}", 16, "a hexadecimal id, as `lease grant` prints it"
-    else:
-        pattern, base, form = r"-?[0-9]{1,19}", 10, "a number"
-    if not re.fullmatch(pattern, text) or abs(int(text, base)) > INT64_MAX:
-        raise TxnSyntaxError(f"line {line_number}: {target} must be compared with {form}, not with {text!r}")
-    return int(text, base)
+        try:
+            return to_lease_id(preview(to_bytes(text)))
+        except ValueError as error:
+            raise TxnSyntaxError(f"line {line_number}: {error}") from None
+    if not re.fullmatch(r"-?[0-9]{1,19}", text) or abs(int(text)) > INT64_MAX:
+        raise TxnSyntaxError(f"line {line_number}: {target} must be compared with a number, not with {_excerpt(text)}")
+    return int(text)
 
 
 def _parse_operation(line_number: int, line: str) -> Operation:
-    match _split_words(line_number, line):
+    match list(islice(_split_words(line_number, line), 4)):  # no operation has four words
         case ["put", key, value]:
             return Put(key, value)
         case ["get", key]:
@@ -146,20 +168,34 @@ def _parse_operation(line_number: int, line: str) -> Operation:
             raise TxnSyntaxError(f"line {line_number}: {_excerpt(line)}: {_OPERATION_FORM}")
 
 
-def _split_words(line_number: int, text: str) -> list[str]:
-    """Split like `shlex.split`, but without taking quadratic time in the length of a word."""
-    words: list[list[str]] = [[]]
+def _split_words(line_number: int, text: str) -> Iterator[str]:
+    """Split like `shlex.split`, but without taking quadratic time. `text` has no white space at either end."""
+    word = io.StringIO(newline="")
     for part in _WORD_PART.finditer(text):
         match part.lastgroup:
             case "space":
-                words.append([])
+                yield word.getvalue()
+                word = io.StringIO(newline="")
             case "double":
-                words[-1].append(re.sub(r'\\(["\\])', r"\1", part["double"]))
-            case "stray":  # a trailing backslash, since `_split_blocks` has checked the quotes
+                word.write(re.sub(r'\\(["\\])', r"\1", part["double"]))
+            case "single" | "escaped" as kind:
+                word.write(part[kind])
+            case "plain":
+                _refuse_lookalike(line_number, part["plain"])
+                word.write(part["plain"])
+            case _:  # a trailing backslash, since `_split_blocks` has checked the quotes
                 raise TxnSyntaxError(f"line {line_number}: {_excerpt(text)}: No escaped character")
-            case _:
-                words[-1].extend(part.groups(""))  # all groups are empty except the one that matched
-    return ["".join(parts) for parts in words if parts]
+    yield word.getvalue()
+
+
+def _refuse_lookalike(line_number: int, unquoted: str) -> None:
+    """Refuse unquoted text that has an unusual space, or that begins or ends with a false quote."""
+    if found := _LOOKALIKE.search(unquoted):
+        name = unicodedata.name(found[0], "a curly quote in Windows-1252").lower()
+        raise TxnSyntaxError(
+            f"line {line_number}: {_excerpt(unquoted)} has the character {preview(to_bytes(found[0]))} ({name}); "
+            'use only straight quotes (") and ordinary spaces, or put the character inside straight quotes'
+        )
 
 
 def _excerpt(text: str) -> str:

@@ -17,6 +17,8 @@ import click
 from kvclient._contexts import Context
 from kvclient.api.auth import AuthStatus, Permission
 from kvclient.api.cluster import describe_pending_upgrade
+from kvclient.cli.common import escape_unprintable, show_outer_spaces
+from kvclient.cli.lease_ids import format_lease_id
 from kvclient.model.keys import prefix_range, to_bytes, to_printable
 from kvclient.model.results import (
     Alarm,
@@ -65,7 +67,7 @@ def progress_bars() -> "Iterator[Progress]":
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print a table on stdout, without interpreting rich markup in the cells."""
+    """Print a table on stdout, without interpreting rich markup or control characters in the cells."""
     from rich.console import Console  # noqa: PLC0415
     from rich.table import Table  # noqa: PLC0415
     from rich.text import Text  # noqa: PLC0415
@@ -74,7 +76,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     for column in columns:
         table.add_column(column, overflow="fold")
     for row in rows:
-        table.add_row(*map(Text, row))
+        table.add_row(*(Text(show_outer_spaces(escape_unprintable(cell))) for cell in row))
     console = Console(file=sys.stdout)
     if not console.is_terminal:
         console.width = PIPE_WIDTH
@@ -162,7 +164,7 @@ def print_members(results: Sequence[Member], output: str | None, connection_opti
     if pending := describe_pending_upgrade(results):
         state, next_step = pending
         # With plain output, this line goes to stderr, because scripts parse the rows on stdout.
-        click.echo(f"{state}: {next_step} {connection_options}", err=output == "plain")
+        click.echo(escape_unprintable(f"{state}: {next_step} {connection_options}"), err=output == "plain")
 
 
 def print_contexts(contexts: Sequence[Context], in_use: str | None, output: str | None) -> None:
@@ -187,7 +189,7 @@ def print_added_member(member: Member, output: str | None) -> None:
 
 def print_names(kind: str, names: Sequence[str], output: str | None) -> None:
     """Print one name per line. `kind` is "users" or "roles"."""
-    rows = [(to_printable(name.encode()),) for name in names]
+    rows = [(name,) for name in names]
     _print_rows(output or "plain", {kind: names}, (kind,), rows)
 
 
@@ -206,7 +208,7 @@ def _permission_json(permission: Permission) -> dict[str, str]:
 
 def _describe_keys(permission: Permission) -> str:
     """Describe the keys that a permission covers. As in etcd, a `range_end` of one zero byte means no upper bound."""
-    key = to_printable(permission.key)
+    key = show_outer_spaces(to_printable(permission.key))
     end = permission.range_end
     if not end:
         return f"key {key}"
@@ -259,7 +261,7 @@ def print_leader(leader: KeyValue | None, output: str | None) -> None:
 
 def print_grant(status: LeaseStatus, output: str | None) -> None:
     """Print the id of a new lease."""
-    _print_result(output, _lease_json(status), b"%x" % status.lease_id)
+    _print_result(output, _lease_json(status), format_lease_id(status.lease_id).encode())
 
 
 def print_lease_ids(ids: Sequence[int], output: str | None) -> None:
@@ -268,7 +270,7 @@ def print_lease_ids(ids: Sequence[int], output: str | None) -> None:
         print_json({"leases": [{"ID": lease_id} for lease_id in ids]})
     else:
         for lease_id in ids:
-            click.echo(f"{lease_id:x}")
+            click.echo(format_lease_id(lease_id))
 
 
 def print_time_to_live(status: LeaseStatus, output: str | None) -> None:
@@ -334,20 +336,20 @@ def _print_rows(output: str | None, document: object, columns: Sequence[str], ro
         print_json(document)
     elif output == "plain":
         for row in rows:
-            click.echo("\t".join(row))
+            click.echo("\t".join(map(escape_unprintable, row)))
     else:
         print_table(columns, rows)
 
 
 def _key_row(kv: KeyValue) -> list[str]:
     numbers = (kv.version, kv.create_revision, kv.mod_revision)
-    return [to_printable(kv.key), to_printable(kv.value), *map(str, numbers), f"{kv.lease:x}"]
+    return [to_printable(kv.key), to_printable(kv.value), *map(str, numbers), format_lease_id(kv.lease)]
 
 
 def _caller_row(endpoint: str, caller: dict[str, Any]) -> list[str]:
     return [
         endpoint,
-        to_printable(caller["name"].encode()),
+        caller["name"],
         caller["kind"],
         str(caller["connections"]),
         f"{caller['time_share']:.1%}",

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from kvclient._shell import quote
-from kvclient.cli.common import ExitCode, Settings, fail, to_folder
+from kvclient.cli.common import ExitCode, Settings, fail, is_bare_name
 from kvclient.errors import PartlyApplied
 
 
@@ -14,8 +14,8 @@ def undo_command(settings: Settings, key: bytes, revisions: Sequence[int], *, pr
         # A shell argument cannot hold a zero byte, so cut the prefix at the first zero byte. The shorter prefix may
         # match more keys, but that is harmless, because --change undoes only what these revisions wrote.
         key = key.partition(b"\0")[0]
-        if to_folder(key) != key:
-            key += b"*"  # without the star, rollback would append a slash to the prefix
+        if is_bare_name(key) or key.endswith(b"*"):
+            key += b"*"  # without the star, rollback would append a slash to the prefix, or drop its own star
 
     options = ["--change", ",".join(map(str, revisions))]
     if not key:

@@ -7,6 +7,7 @@ from typing import Final
 import click
 
 from kvclient._secrets import is_surely_path
+from kvclient._shell import quote
 
 _DELETE: Final = ("del", "delete", "remove", "revoke")
 _LIST: Final = ("list", "get --prefix --keys-only", "get --prefix --keys-only ''", "status")
@@ -51,7 +52,7 @@ class SuggestingGroup(click.Group):
         corrected = self._correct(args) if is_unknown else None
         if corrected is not None:
             leading_words = _without_password(ctx.meta[_COMMAND_LINE][: -len(args)])
-            command = shlex.join([str(ctx.find_root().info_name), *leading_words, *corrected])
+            command = " ".join(map(quote, [str(ctx.find_root().info_name), *leading_words, *corrected]))
             ctx.fail(f"No such command {args[0]!r}. Did you mean `{command}`?")
         return super().resolve_command(ctx, args)
 

@@ -1,0 +1,74 @@
+"""Keeps `del --prefix shop` from deleting both the folder `shop/` and its neighbors, such as `shop-admin/`.
+
+The command first looks which of the two exist. It then sends the delete inside a transaction that requires the other
+kind to be still absent, so a key that is written in between is not deleted by surprise.
+"""
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from kvproto.etcd import rpc_pb2 as rpc
+
+from kvclient._connection import calls
+from kvclient.blocking.client import Client
+from kvclient.cli.common import ExitCode, Settings, advise_on_prefix, fail, preview, run_call
+from kvclient.errors import PermissionDenied
+from kvclient.model.keys import KeyRange, prefix_range
+from kvclient.model.results import TxnResult
+from kvclient.model.transaction import TransactionBuilder
+
+
+def commit_guarded(
+    settings: Settings, client: Client, transaction: TransactionBuilder, names: Collection[bytes]
+) -> TxnResult:
+    """Commit `transaction`, or exit if one of `names` is a prefix of keys both inside and outside its folder."""
+    call = calls.transaction(transaction)
+    if not names:
+        return run_call(client, call)
+
+    def parse(response: rpc.TxnResponse) -> TxnResult | None:
+        if not response.succeeded:
+            return None
+        return replace(call.parse(response.responses[0].response_txn), revision=response.header.revision)
+
+    assert isinstance(call.request, rpc.TxnRequest)
+    guards = [_is_empty(keys) for name in names for keys in _find_empty_side(settings, client, name)]
+    request = rpc.TxnRequest(compare=guards, success=[rpc.RequestOp(request_txn=call.request)])
+    result = run_call(client, calls.Call(calls.TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False))
+    if result is None:
+        advice = "; ".join(map(advise_on_prefix, names))
+        fail(ExitCode.FAILED, f"nothing was deleted, because a key has just appeared in or beside the folder; {advice}")
+    return result
+
+
+def _find_empty_side(settings: Settings, client: Client, name: bytes) -> list[KeyRange]:
+    """Return the folder `name/` if it is empty, or else the empty ranges around it. Exit if neither is empty."""
+    everything = prefix_range(name)
+    folder = prefix_range(name + b"/")
+    neighbors = [KeyRange(name, folder.key), KeyRange(folder.range_end, everything.range_end)]
+    try:
+        inside = _first_key(client, folder)
+        if inside is None:
+            return [folder]
+        outside = _first_key(client, neighbors[0]) or _first_key(client, neighbors[1])
+    except PermissionDenied as error:  # a user may be allowed to delete keys without reading them
+        fail(
+            ExitCode.FAILED,
+            f"{advise_on_prefix(name)}; cannot check which keys would be deleted: {settings.explain(error)}",
+        )
+    if outside is not None:
+        fail(
+            ExitCode.FAILED,
+            f"nothing was deleted, because the prefix '{preview(name)}' matches both '{preview(inside)}' and "
+            f"'{preview(outside)}', which is outside the folder; {advise_on_prefix(name)}",
+        )
+    return neighbors
+
+
+def _first_key(client: Client, keys: KeyRange) -> bytes | None:
+    result = run_call(client, calls.range_(keys, limit=1, keys_only=True))
+    return result.kvs[0].key if result.kvs else None
+
+
+def _is_empty(keys: KeyRange) -> rpc.Compare:
+    return rpc.Compare(key=keys.key, range_end=keys.range_end, target="VERSION", result="EQUAL", version=0)

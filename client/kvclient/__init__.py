@@ -46,6 +46,7 @@ from kvclient.recipes._update import DELETE
 from kvclient.types import (
     Alarm as Alarm,
     AsyncAuth as AsyncAuth,
+    AsyncChanges as AsyncChanges,
     AsyncCluster as AsyncCluster,
     AsyncElection as AsyncElection,
     AsyncGroup as AsyncGroup,
@@ -66,6 +67,7 @@ from kvclient.types import (
     CallerUsage as CallerUsage,
     Change as Change,
     ClientOptions as ClientOptions,
+    Changes as Changes,
     Cluster as Cluster,
     Comparison as Comparison,
     DeleteResult as DeleteResult,

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError, Message
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 
-from kvclient.model.arguments import Duration, to_lease_id, to_ttl_s
+from kvclient.model.arguments import to_lease_id, to_ttl_s
 from kvclient.model.keys import KeyRange, Text, single_key, to_bytes
 from kvclient.model.paging import Pager
 from kvclient.model.results import (
@@ -28,7 +28,7 @@ from kvclient.model.results import (
     RangeResult,
     TxnResult,
 )
-from kvclient.model.transaction import Compare, Comparison, Delete, Get, Increment, Operation, Put, TransactionBuilder
+from kvclient.model.transaction import Comparison, Delete, Get, Increment, Operation, Put, TransactionBuilder
 from kvclient.model.values import Codec, encode_value
 
 T = TypeVar("T")
@@ -210,7 +210,7 @@ def delete(key_range: KeyRange) -> Call[DeleteResult]:
 
 def new_lease_id() -> int:
     """Return a random lease id. Choosing the id on the client makes LeaseGrant safe to retry."""
-    return secrets.randbits(62) + 1
+    return secrets.randbits(62) | 0xA  # the last hex digit is a letter, so the id cannot be mistaken for a decimal one
 
 
 def grant_call(ttl_s: int, *, lease_id: int, ends_with_keys: bool = False) -> Call[LeaseStatus]:
@@ -275,12 +275,6 @@ def without_grants_and_counts(txn: rpc.TxnRequest) -> rpc.TxnRequest:
         return [op for op in branch if op.WhichOneof("request") not in ("request_lease_grant", "request_count")]
 
     return rpc.TxnRequest(compare=txn.compare, success=strip(txn.success), failure=strip(txn.failure))
-
-
-def compare_and_swap(key: Text, expected: Text | None, new: Text, ttl: Duration | None = None) -> Call[TxnResult]:
-    """Build a Txn call that puts `new` if the value equals `expected` (None: the key does not exist)."""
-    comparison = Compare.absent(key) if expected is None else Compare.value(key) == expected
-    return transaction(TransactionBuilder().when(comparison).then(Put(key, new, ttl=ttl)))
 
 
 # Namespaces: key prefixes that are added to requests and removed from results

@@ -223,6 +223,7 @@ class History(Generic[V]):
         self._values = values
         self._timeout_s = connections.context.timeout_or_default(timeout)
         self._reader = KeyReader(connections, namespace, self._timeout_s)
+        self.compact_revision = 0  # see `AsyncChanges.compact_revision`
         self._next_revision = 0  # the revision at which the next page of changes starts
         self._last_revision = 0  # the revision at which the final page ends; 0 until the first page is read
         self._notice_at = monotonic() + _NOTICE_INTERVAL_S
@@ -339,7 +340,10 @@ class History(Generic[V]):
                 self._next_revision = await self.revision_at(since) + 1
             except Compacted as error:
                 self._next_revision = error.compact_revision + 1
-                _, later_puts = await self._split_kept_puts(since, error.compact_revision)
+                earlier_puts, later_puts = await self._split_kept_puts(since, error.compact_revision)
+                # Nothing is missing if a single key had the same value from `since` until the compaction.
+                if self._keys.range_end or not earlier_puts:
+                    self.compact_revision = error.compact_revision
                 return later_puts
 
         if self._next_revision > self._last_revision:

@@ -418,4 +418,4 @@ class WritePath:
 
 def random_lease_id() -> int:
     """Return a random id for a lease whose client did not choose an id."""
-    return secrets.randbits(63) or 1
+    return secrets.randbits(63) | 0xA  # the last hex digit is a letter, so the id cannot be mistaken for a decimal one

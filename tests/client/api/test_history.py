@@ -201,21 +201,19 @@ def test_good_value_from_before_a_compaction_is_found_and_restored(address, monk
         assert cli.ok("diff", "k", "--since", "2").endswith(b"-good\n+bad\n")
         cli.ok("rollback", "k", "--yes", *to)
         assert cli.ok("get", "k") == b"good\n"
-    assert cli("history", "k", "--since", "1d").out == cli.ok("history", "k")
+    assert cli("history", "k", "--since", "1d").out == cli("history", "k").out
     assert b"2" not in [
         line.split()[0] for line in cli("history", "k", "--since", format_time(good.time)).out.splitlines()
     ]
 
 
 @pytest.mark.parametrize("keys", [["k"], ["--prefix", "k*"]])
-def test_diff_since_a_compacted_time_shows_what_is_left_but_rollback_does_not_guess(address, monkeypatch, keys):
+def test_diff_and_rollback_do_not_guess_the_values_of_a_compacted_time(address, monkeypatch, keys):
     cli = CliRunner(monkeypatch, KV_ENDPOINTS=address)
     for command in ("put k good", "put other 1", "compaction 3", "put k bad"):
         cli.ok(*command.split())
-    result = cli("diff", *keys, "--since", "1d")
-    assert (result.code, result.out.splitlines()[2:]) == (0, [b"-good", b"+bad"])
-    assert "revision 3" in result.err
-    for command in ("diff --since 1", "diff --since 2d --until 1d", "rollback --to 1d --yes", "get --rev 2"):
+    diffs = ("diff --since 1d", "diff --since 1", "diff --since 2d --until 1d")
+    for command in (*diffs, "rollback --to 1d --yes", "get --rev 2"):
         result = cli(*command.split(), *keys)
         assert (result.code, result.out) == (3, b"")
         assert "kv-client history" in result.err

@@ -1,4 +1,4 @@
-"""`kv-client edit`, and what it and `cas` do to a TTL."""
+"""`kv-client edit`."""
 
 import os
 import shlex
@@ -92,13 +92,3 @@ def test_conflict_loses_neither_side(cli, client, drafts, monkeypatch, *, old, t
     assert (result.code, cli("get", "k", "--raw").out) == (ExitCode.NEGATIVE_RESULT, theirs or b"")
     assert (draft.read_text(), draft.stat().st_mode & 0o777) == ("mine\n", 0o600)
     assert str(draft) in result.err
-
-
-def test_cas_keeps_the_ttl_or_warns(cli, client):
-    cli.ok("put", "k", "a", "--ttl", "600")
-    lease = client.get("k").lease
-    cli.ok("cas", "k", "a", "b", "--keep-ttl")
-    assert cli("cas", "k", "a", "c", "--keep-ttl").code == ExitCode.NEGATIVE_RESULT
-    assert (client.get("k").value, client.get("k").lease) == (b"b", lease)
-    assert "--keep-ttl" in cli("cas", "k", "b", "c").err
-    assert client.get("k").lease == 0

@@ -1,4 +1,4 @@
-"""`kv-client cas` and `kv-client edit`, which write a key only if it still has the value that the user expects."""
+"""`kv-client edit`, which writes a key only if it still has the value that the user has edited."""
 
 import os
 import re
@@ -6,7 +6,6 @@ import shlex
 import shutil
 import sys
 import tempfile
-from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -14,7 +13,7 @@ import click
 
 from kvclient._shell import quote
 from kvclient.blocking.client import Client
-from kvclient.cli.common import BYTES, ExitCode, Settings, fail, preview, print_error
+from kvclient.cli.common import ExitCode, Settings, fail, parse_key, preview, print_error
 from kvclient.cli.output import render
 from kvclient.model.results import KeyValue, RangeResult, TxnResult
 from kvclient.model.transaction import Compare, Get, Put
@@ -23,69 +22,7 @@ _FILE_NAME_LENGTH_MAX: Final = 100
 
 
 @click.command()
-@click.argument("key", type=BYTES)
-@click.argument("values", type=BYTES, nargs=-1, required=True, metavar="[OLD] NEW")
-@click.option("--absent", is_flag=True, help="Require that KEY does not exist. Omit OLD.")
-@click.option("--keep-ttl", is_flag=True, help="Keep the TTL or lease of KEY, without renewing it.")
-@click.pass_obj
-def cas(settings: Settings, key: bytes, values: tuple[bytes, ...], *, absent: bool, keep_ttl: bool) -> None:
-    """Compare and swap: set KEY to NEW if its value is OLD.
-
-    Prints OK on success. Otherwise reports the current value on standard error and exits with 1.
-
-    Like put, this command removes the key's TTL or lease, so the key becomes permanent. It prints a warning when that
-    happens. To keep the TTL or lease, pass --keep-ttl.
-
-    \b
-    Examples:
-      kv-client cas leader alice bob
-      kv-client cas --absent leader alice
-      kv-client cas --keep-ttl session/ada here away
-    """
-    if absent and len(values) != 1:
-        raise click.UsageError("--absent takes KEY NEW")
-    if not absent and len(values) != 2:
-        raise click.UsageError("cas takes KEY OLD NEW, or --absent KEY NEW")
-    old = None if absent else values[0]
-    new = values[-1]
-
-    result, previous_kv = _swap(settings.connect(writes=True), key, old, new, keeps_lease=keep_ttl)
-    render.print_cas(result, settings.output)
-    if not result.succeeded:
-        if previous_kv is None:
-            fail(ExitCode.NEGATIVE_RESULT, f"key not found: {preview(key)}")
-        fail(ExitCode.NEGATIVE_RESULT, f"comparison failed: {preview(key)} is {preview(previous_kv.value)}")
-    if previous_kv is not None and previous_kv.lease and not keep_ttl:
-        print_error(f"warning: {preview(key)} had a TTL or a lease, and is now permanent; --keep-ttl prevents that")
-
-
-def _swap(
-    client: Client, key: bytes, old: bytes | None, new: bytes, *, keeps_lease: bool
-) -> tuple[TxnResult, KeyValue | None]:
-    """Write `new` if the key's value is `old`. An `old` of None requires that the key is absent.
-
-    Returns:
-        A pair. The first item is the transaction's result, whose `results` are cut down to the result of the last
-        operation. The second item is the key as it was before the transaction, or None if it was absent.
-    """
-    lease = 0  # first assume that the key has no lease
-    while True:
-        is_unchanged = Compare.absent(key) if old is None else Compare.value(key) == old
-        transaction = client.txn().when(is_unchanged)
-        if keeps_lease:
-            transaction.when(Compare.lease(key) == lease)
-        result = transaction.then(Get(key), Put(key, new, lease)).otherwise(Get(key)).commit()
-
-        read = result.results[0]
-        assert isinstance(read, RangeResult)
-        previous_kv = next(iter(read), None)
-        if result.succeeded or previous_kv is None or previous_kv.value != old:
-            return replace(result, results=result.results[-1:]), previous_kv
-        lease = previous_kv.lease  # only the lease comparison failed, so try again with the key's actual lease
-
-
-@click.command()
-@click.argument("key", type=BYTES)
+@click.argument("key", type=parse_key)
 @click.pass_obj
 def edit(settings: Settings, key: bytes) -> None:
     """Change the value of KEY in your editor.

@@ -6,10 +6,10 @@ import click
 
 from kvclient.cli.commands.leases import NAME_ARGUMENT, TTL_OPTION
 from kvclient.cli.common import (
-    BYTES,
     COMMAND_ARGUMENT,
     KEEP_ORDER_OPTION,
     Settings,
+    parse_value,
     until_interrupted,
 )
 from kvclient.cli.output import render
@@ -30,7 +30,7 @@ def group() -> None:
 
 @group.command()
 @NAME_ARGUMENT
-@click.argument("data", type=BYTES)
+@click.argument("data", type=parse_value)
 @COMMAND_ARGUMENT
 @click.option("--id", "member_id", metavar="ID", help="The member's id, without a slash.  [default: random]")
 @TTL_OPTION

@@ -15,6 +15,7 @@ from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
 from kvclient.cli import denials
 from kvclient.cli.common import BYTES, FOLDER_AS_OPTION, Settings, choose_folder, preview, print_error
+from kvclient.cli.lease_ids import format_lease_id
 from kvclient.cli.output import render
 from kvclient.model.keys import NO_END, KeyRange, key_or_prefix, to_printable
 from kvclient.model.results import KeyValue, RangeResult
@@ -56,7 +57,8 @@ def locks(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
         document.append({**render.text_field("name", name), "holders": holders, "waiters": waiters})
         for kv, description, holds in contenders:
             state = "holds" if holds else "waits"
-            rows.append([to_printable(name), state, _lease(kv), str(kv.create_revision), to_printable(description)])
+            lease = format_lease_id(int(_lease(kv), 16))
+            rows.append([to_printable(name), state, lease, str(kv.create_revision), to_printable(description)])
     render.print_locks(document, rows, settings.output)
 
 

@@ -21,6 +21,7 @@ from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
 from kvclient.errors import (
     ClientClosed,
+    ClusterBehind,
     ClusterChanged,
     Compacted,
     DeadlineExceeded,
@@ -114,6 +115,7 @@ __all__ = [
     "AsyncClient",
     "Client",
     "ClientClosed",
+    "ClusterBehind",
     "ClusterChanged",
     "Codec",
     "Compacted",

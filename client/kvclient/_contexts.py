@@ -17,23 +17,44 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final
 
 from kvclient._connection.endpoints import UNIX_SCHEME, parse_endpoints, split_urls, url_scheme
+from kvclient._input import read_limited
 from kvclient._partial_files import PartialFile
 from kvclient._secrets import has_key_text
+from kvclient._variables import CLIENT_VARIABLES
 
 DEFAULT_CONTEXT: Final = "default"
 """The name that means "no context", as in Docker. The `KV_*` variables then apply, or else the default endpoint."""
 
 TLS_VARIABLES: Final = ("KV_CACERT", "KV_CERT", "KV_KEY")
-CLUSTER_VARIABLES: Final = ("KV_ENDPOINTS", *TLS_VARIABLES, "KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE")
+LOGIN_VARIABLES: Final = ("KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE")
+CLUSTER_VARIABLES: Final = ("KV_ENDPOINTS", *TLS_VARIABLES, *LOGIN_VARIABLES)
 PATH_SETTINGS: Final = ("cacert", "cert", "key", "password_file")
+FILE_BYTES_MAX: Final = 1 << 20
 
+# `tomllib` needs quadratic time for a key with very many dotted parts, so such a key is refused before parsing.
+_KEY_PARTS_MAX: Final = 32
+_LONG_KEY: Final = r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+)""" + f"{{{_KEY_PARTS_MAX}}}"
+# Frequent causes of a syntax error, each with a pattern that finds it in a line.
+_SYNTAX_MISTAKES: Final = (
+    (r"[\u2018\u2019\u201c\u201d]", "has curly quotes; use straight quotes"),
+    (
+        r"[\u00a0\u2000-\u200f\u202f\u2060\u3000\ufeff]",
+        "has an invisible character, such as a no-break space; retype it",
+    ),
+    (r'=\s*"[^"]*\\[^"\\]', "has a backslash in double quotes; put the value in single quotes"),
+    (r"""^\s*\w+\s*=\s*[^\s"'\[{]""", "has a value without quotes; put the value in quotes"),
+    (r"^\s*\w+\s*:", 'has a colon; write `name = "value"`'),
+    (r"\r.", "ends with a carriage return alone; save the file with LF or CRLF line ends"),
+    (r"^\s*```", "is a Markdown fence; delete it"),
+    (r"^\s*(//|;)", "is not a TOML comment; begin a comment with #"),
+)
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]*")
 _HEADER: Final = "# The contexts of kv-client and kv-admin. `kv-client context` rewrites this file, without comments."
 
@@ -63,11 +84,11 @@ class Context:
             )
         parse_endpoints(self.endpoints)
         for url in split_urls(self.endpoints):
-            if url_scheme(url) == "unix" and not os.path.isabs(url[len(UNIX_SCHEME) :]):
+            if url_scheme(url) == "unix" and not os.path.isabs(os.path.expanduser(url[len(UNIX_SCHEME) :])):
                 raise ValueError(f"the path of the endpoint {url} must be absolute")
         for name in PATH_SETTINGS:
             path = getattr(self, name)
-            if path and (not os.path.isabs(path) or has_key_text(path)):
+            if path and (not os.path.isabs(os.path.expanduser(path)) or has_key_text(path)):
                 raise ValueError(f"{name} must be the absolute path of a file")
         if ":" in self.user:
             raise ValueError("a context holds no password; give only the user's name, and a password file")
@@ -125,7 +146,10 @@ def choose_context(
     if option is not None:
         if has_endpoints_option and option != DEFAULT_CONTEXT:
             raise ValueError(f"{option_name} cannot be combined with endpoints, because a context has its own")
-        return _find_named(option, source=option_name)
+        context = _find_named(option, source=option_name)
+        if context is None and not has_endpoints_option:
+            _refuse_blank_endpoints()
+        return context
     if has_endpoints_option:
         return None
 
@@ -133,20 +157,45 @@ def choose_context(
         context = _find_named(os.environ["KV_CONTEXT"], source="KV_CONTEXT")
         source = "KV_CONTEXT selects"
         way_out = "unset KV_CONTEXT"
-    elif os.environ.get("KV_ENDPOINTS"):
+    elif "KV_ENDPOINTS" in os.environ:
+        _refuse_blank_endpoints()
         return None
     else:
         context = _find_selected()
         source = "you have selected"
         way_out = f"set KV_CONTEXT={DEFAULT_CONTEXT}"
 
-    if context is not None and (variables := variables_set(CLUSTER_VARIABLES)):
+    if context is None:
+        _refuse_blank_endpoints()
+    elif variables := variables_set(CLUSTER_VARIABLES):
         names = " ".join(variables)
         raise ValueError(
             f"{source} the context {context.name}, but the environment has settings of its own: {names}. "
             f"To use the context, run `unset {names}`; to use the variables, {way_out}"
         )
     return context
+
+
+def _refuse_blank_endpoints() -> None:
+    # After `KV_ENDPOINTS=$STAGING` with a typo in `STAGING`, a command must not fall back to another cluster.
+    if os.environ.get("KV_ENDPOINTS") == "":
+        raise ValueError(
+            "KV_ENDPOINTS is empty; give it endpoints, or run `unset KV_ENDPOINTS` to use the selected context or the "
+            "default endpoint"
+        )
+
+
+def variables_in_effect(option: str | None, *, overridden: Collection[str]) -> set[str]:
+    """Return the environment variables that a client heeds.
+
+    Args:
+        option: The value of `--context`, or of the argument `context` of a client.
+        overridden: The variables for which an option or an argument was given.
+    """
+    variables = set(CLIENT_VARIABLES).difference(overridden)
+    if option is not None or "KV_ENDPOINTS" in overridden:
+        variables.discard("KV_CONTEXT")
+    return variables if option in (None, DEFAULT_CONTEXT) else variables.difference(CLUSTER_VARIABLES)
 
 
 def variables_set(names: tuple[str, ...]) -> list[str]:
@@ -174,11 +223,6 @@ def _find_selected() -> Context | None:
             f"the selected context {file.selected!r} is not in {contexts_path()}; "
             f"run `kv-client context use` with another name, or with {DEFAULT_CONTEXT} for none"
         )
-    # The caller has already handled a `KV_ENDPOINTS` that has a value, so here the variable can only be set and empty.
-    # That happens after `KV_ENDPOINTS=$STAGING` with a typo in `STAGING`, for example. Falling back to the selected
-    # context could send a command that was meant for staging to production.
-    if "KV_ENDPOINTS" in os.environ:
-        raise ValueError(f"KV_ENDPOINTS is empty; give it endpoints, or unset it to use the context {file.selected}")
     return file.contexts[file.selected]
 
 
@@ -201,7 +245,8 @@ def read_contexts() -> ContextsFile:
     if not path.is_absolute() or not os.path.lexists(path.parent):
         return ContextsFile()
     try:
-        return _parse(path.read_text(encoding="utf-8"))
+        with path.open("rb") as file:
+            return _parse(read_limited(file, limit_bytes=FILE_BYTES_MAX, subject="it"))
     except OSError as error:
         if isinstance(error, FileNotFoundError) and not path.is_symlink():
             return ContextsFile()
@@ -210,14 +255,43 @@ def read_contexts() -> ContextsFile:
         raise ValueError(f"cannot use {path}: {error}; correct the file, or delete it") from None
 
 
-def _parse(text: str) -> ContextsFile:
+def _parse_toml(content: bytes) -> dict[str, Any]:
     import tomllib  # noqa: PLC0415  # deferred, so that users without contexts do not pay for this import
 
-    document = tomllib.loads(text)
+    if b"\0" in content:
+        raise ValueError("it contains a zero byte, as text in UTF-16 does, but it must be UTF-8")
+    try:
+        text = content.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line_number = error.object.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line_number} is not valid UTF-8") from None
+    if re.search(_LONG_KEY, text):
+        raise ValueError(f"a key is nested deeper than the limit of {_KEY_PARTS_MAX} levels")
+    try:
+        return tomllib.loads(text)
+    except RecursionError:
+        raise ValueError("a value is nested too deeply; each setting must be a string") from None
+    except tomllib.TOMLDecodeError as error:
+        raise ValueError(f"{error}{_describe_syntax_mistake(text)}") from None
+
+
+def _describe_syntax_mistake(text: str) -> str:
+    """Return a clause about the first frequent mistake in `text`, or "" if there is none."""
+    for number, line in enumerate(text.split("\n"), start=1):
+        setting, _, _ = line[:1000].partition("#")
+        for pattern, cause in _SYNTAX_MISTAKES if setting else ():
+            if re.search(pattern, setting):
+                return f"; line {number} {cause}"
+    return ""
+
+
+def _parse(content: bytes) -> ContextsFile:
+    document = _parse_toml(content)
     selected = document.pop("selected", DEFAULT_CONTEXT)
     tables = document.pop("contexts", {})
     if document or not isinstance(selected, str) or not isinstance(tables, dict):
-        raise ValueError('expected only `selected = "NAME"` and tables [contexts.NAME]')
+        unexpected = next(iter(document), "contexts" if isinstance(selected, str) else "selected")
+        raise ValueError(f'cannot understand {unexpected!r}; expected `selected = "NAME"` and tables [contexts.NAME]')
     contexts = {}
     for name, table in tables.items():
         try:
@@ -228,14 +302,20 @@ def _parse(text: str) -> ContextsFile:
 
 
 def _parse_context(name: str, table: Any) -> Context:
-    if not isinstance(table, dict) or "endpoints" not in table:
-        raise ValueError("endpoints is missing")
+    if not isinstance(table, dict):
+        raise ValueError("endpoints is missing")  # a mistake in the file
     known = [each.name for each in fields(Context) if each.name != "name"]
     for setting, value in table.items():
+        if isinstance(value, dict):
+            full_name = _quote(f"{name}.{setting}")
+            raise ValueError(f"{setting!r} is a table; a name with a dot needs quotes, as in [contexts.{full_name}]")
         if setting not in known:
             raise ValueError(f"{setting!r} is not a known setting; the settings are {', '.join(known)}")
         if not isinstance(value, str) or not value:
-            raise ValueError(f"{setting} must be a string that is not empty")
+            advice = "; separate several endpoints with commas" if setting == "endpoints" else ""
+            raise ValueError(f"{setting} must be a string that is not empty{advice}")
+    if "endpoints" not in table:
+        raise ValueError("endpoints is missing")
     return Context(name, **table)
 
 

@@ -187,7 +187,16 @@ class ClusterChanged(KvError):
     calls go to the new cluster.
 
     A write that fails with a plain `ClusterChanged` was not applied. A write that may have been applied fails with the
-    subclass `ClusterChangedUnknownOutcome` instead.
+    subclass `ClusterChangedUnknownOutcome` instead. If the new cluster has a lower revision than the client has seen,
+    the client does not follow it, and raises the subclass `ClusterBehind`.
+    """
+
+
+class ClusterBehind(ClusterChanged, Unavailable):
+    """The cluster has lost data: its revision is lower than a revision that this client has seen.
+
+    The client refuses to use this cluster, and a write was not applied. The client works again once the original
+    cluster is back, or a backup has been restored. To accept the loss, create a new client.
     """
 
 

@@ -3,25 +3,27 @@
 Throughout this module, `overrides` are the keyword arguments that the user passed. They take precedence.
 """
 
-import logging
 import os
-import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypedDict, cast
 from urllib.parse import parse_qsl, unquote
 
 from kvclient._connection.credentials import read_password
-from kvclient._connection.endpoints import DEFAULT_ENDPOINTS, split_urls, url_scheme
-from kvclient._contexts import TLS_VARIABLES, Context, choose_context, variables_set
+from kvclient._connection.endpoints import DEFAULT_ENDPOINTS, EnvironmentEndpoints, split_urls, url_scheme
+from kvclient._contexts import (
+    LOGIN_VARIABLES,
+    TLS_VARIABLES,
+    Context,
+    choose_context,
+    variables_in_effect,
+    variables_set,
+)
+from kvclient._variables import refuse_misspelled_variables
 from kvclient.model.arguments import Duration
 
 __all__ = ["ClientOptions"]
 
-logger = logging.getLogger(__name__)
-
 _CONTEXT_ARGUMENT: Final = "the argument `context`"
-# KV_CACERT and its likely misspellings.
-_CA_VARIABLE: Final = re.compile(r"KV_?CA_?(CE?RTS?)?(_?(FILE|PATH))?", re.IGNORECASE)
 
 
 class ClientOptions(TypedDict, total=False):
@@ -80,6 +82,8 @@ _CONTEXT_SETTINGS: Final[_Sources] = {
 
 def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], ClientOptions]:
     """Return the endpoints and options in the environment. See `Client.from_env`."""
+    overridden = [name for name, (option, _) in _VARIABLES.items() if option in overrides]
+    refuse_misspelled_variables(variables_in_effect(overrides.get("context"), overridden=overridden))
     context = choose_context(overrides.get("context"), option_name=_CONTEXT_ARGUMENT)
     overrides = overrides.copy()
     # Leave `context` out of the returned options. They are passed to a client together with the returned endpoints, and
@@ -87,20 +91,23 @@ def parse_environment(overrides: ClientOptions) -> tuple[str | tuple[str, ...], 
     overrides.pop("context", None)
     if context is not None:
         options = _parse(dict(os.environ), _TIMEOUT_VARIABLE, overrides)
-        return context.endpoints, options | _parse_context(context, overrides) | overrides
+        return EnvironmentEndpoints(context.endpoints), options | _parse_context(context, overrides) | overrides
 
-    options = _parse(dict(os.environ), _VARIABLES, overrides)
+    options = blank_certificates() | _parse(dict(os.environ), _VARIABLES, overrides)
     name, colon, password = (options.get("user") or "").partition(":")
     if colon:
         options["user"] = name
         options["password"] = password
 
     options.update(overrides)
-    if not options.get("user") and "password" not in overrides:
+    if "user" not in overrides:
+        refuse_blank_user()
+    if not options.get("user") and not colon and "password" not in overrides:
         options.pop("password", None)
-    endpoints = os.environ.get("KV_ENDPOINTS") or DEFAULT_ENDPOINTS
+    endpoints = EnvironmentEndpoints(os.environ.get("KV_ENDPOINTS", "")) or DEFAULT_ENDPOINTS
     refuse_http_with(endpoints, [name for name in variables_set(TLS_VARIABLES) if _VARIABLES[name][0] not in overrides])
-    warn_of_ignored_ca(endpoints, options)
+    if options.get("password") and "password" not in overrides:
+        refuse_password_without_tls(endpoints, options)
     return endpoints, options
 
 
@@ -120,34 +127,60 @@ def _parse_context(context: Context, overrides: ClientOptions) -> ClientOptions:
             f"the context {context.name} has no password file; "
             "add the context again with a password file, or pass `password`"
         )
+    has_certificates = context.cacert or context.cert
+    if "password" in options and has_certificates and _is_plaintext(context.endpoints, options | overrides):
+        raise ValueError(
+            f"the password of the context {context.name} is not sent without TLS; do not pass an empty certificate"
+        )
     return options
 
 
 def refuse_http_with(endpoints: str | Iterable[str], tls_variables: Sequence[str]) -> None:
     """Raise ValueError if an endpoint uses `http://` although the variables `tls_variables` turn TLS on."""
     if tls_variables and "http" in map(url_scheme, split_urls(endpoints)):
-        # The advice includes unsetting KV_USER. If the user unset only the certificate variables, the client would send
-        # the password that is meant for the TLS cluster to this `http://` endpoint, unencrypted.
-        names = " ".join([*tls_variables, *variables_set(("KV_USER",))])
+        # The advice includes the login. If the user unset only the certificate variables, the client would send the
+        # password that is meant for the TLS cluster to this `http://` endpoint, unencrypted.
+        names = " ".join([*tls_variables, *variables_set(LOGIN_VARIABLES)])
         raise ValueError(
             f"http:// endpoints cannot be combined with the certificates in the environment; run `unset {names}`, "
             "or give each cluster a context with `kv-client context add`"
         )
 
 
-def warn_of_ignored_ca(endpoints: str | Iterable[str], options: ClientOptions) -> None:
-    """Warn if `KV_CACERT` is empty or its name is misspelled, and the connection is less secure as a result."""
-    variables = sorted(filter(_CA_VARIABLE.fullmatch, os.environ))
-    if options.get("ca_cert") or not variables:
-        return
-    schemes = set(map(url_scheme, split_urls(endpoints)))
-    if "https" in schemes or options.get("cert"):
-        effect = "every CA of this machine is trusted"
-    elif "" in schemes and options.get("user"):
-        effect = "the password is sent without TLS"
-    else:
-        return
-    logger.warning("ignoring %s, so %s; set KV_CACERT to the path of a CA certificate", ", ".join(variables), effect)
+def refuse_password_without_tls(endpoints: str | Iterable[str], options: ClientOptions) -> None:
+    """Raise ValueError if the environment's password is for a cluster with TLS, and this client would not use TLS."""
+    is_for_tls = variables_set(TLS_VARIABLES) or _has_https(os.environ.get("KV_ENDPOINTS", ""))
+    if is_for_tls and _is_plaintext(endpoints, options):
+        names = " ".join(variables_set(LOGIN_VARIABLES))
+        raise ValueError(
+            f"the environment's user and password are for a cluster with TLS, so they are not sent to "
+            f"{','.join(split_urls(endpoints))} without TLS; begin the endpoints with https://, run `unset {names}`, "
+            "or give each cluster a context with `kv-client context add`"
+        )
+
+
+def _has_https(endpoints: str | Iterable[str]) -> bool:
+    return "https" in map(url_scheme, split_urls(endpoints))
+
+
+def _is_plaintext(endpoints: str | Iterable[str], options: ClientOptions) -> bool:
+    """Return whether a client with these settings would use a network without TLS."""
+    uses_tls = _has_https(endpoints) or options.get("ca_cert") or options.get("cert")
+    return not uses_tls and any(url_scheme(url) != "unix" for url in split_urls(endpoints))
+
+
+def refuse_blank_user() -> None:
+    """Raise ValueError if `KV_USER` is empty beside a password, because the client would silently not log in."""
+    if os.environ.get("KV_USER") == "" and (passwords := " ".join(variables_set(LOGIN_VARIABLES))):
+        raise ValueError(
+            f"KV_USER is empty, but a password is set; give it the user's name, or run `unset KV_USER {passwords}`"
+        )
+
+
+def blank_certificates() -> ClientOptions:
+    """Return an empty option for each certificate variable that is empty, for `ClientContext` to judge."""
+    blanks = {_VARIABLES[name][0]: "" for name in ("KV_CACERT", "KV_CERT") if os.environ.get(name) == ""}
+    return cast("ClientOptions", blanks)
 
 
 def parse_url(url: str, overrides: ClientOptions) -> tuple[list[str], ClientOptions]:

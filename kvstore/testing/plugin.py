@@ -11,7 +11,7 @@ keeps start-up fast and avoids importing kvstore's modules before coverage measu
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -58,7 +58,8 @@ def kv_cluster(
 ) -> "Iterator[TestCluster]":
     """Start a fresh cluster of three nodes, and point the `KV_*` environment variables at it.
 
-    All existing `KV_*` variables are removed, and the cluster's `client_environment` is set in their place.
+    All existing `KV_*` variables are removed, and the cluster's `client_environment` is set in their place. A
+    client that got its endpoints from the environment earlier, for example at import, raises `RequestRejected`.
 
     `@pytest.mark.kv_cluster(nodes=5, secure=True)` changes the size, and enables mutual TLS and authentication. Other
     keywords are settings of `kv-server`, such as `election_timeout_ms=500`.
@@ -101,13 +102,35 @@ def kv_client_session(kv_cluster_session: "TestCluster") -> "Iterator[Client]":
 @contextmanager
 def _client_environment(cluster: "TestCluster") -> Iterator[None]:
     """Replace the developer's `KV_*` variables, which may point to a real cluster, with the variables of `cluster`."""
-    with pytest.MonkeyPatch.context() as patch:
-        for name in [name for name in os.environ if name.startswith("KV_")]:
+    from kvclient._connection.endpoints import parse_endpoints  # noqa: PLC0415
+    from kvclient._connection.isolation import isolated  # noqa: PLC0415
+    from kvclient._variables import find_meant_variable  # noqa: PLC0415
+
+    with (
+        isolated(test_endpoints=parse_endpoints(cluster.endpoints), real_endpoints=_find_real_endpoints()),
+        pytest.MonkeyPatch.context() as patch,
+    ):
+        for name in [name for name in os.environ if name.startswith("KV_") or find_meant_variable(name)]:
             patch.delenv(name)
         for name, value in cluster.client_environment.items():
             if value:
                 patch.setenv(name, value)
         yield
+
+
+def _find_real_endpoints() -> list[str]:
+    """Return the endpoints that the developer's `KV_ENDPOINTS` and context name."""
+    from kvclient._connection.endpoints import parse_endpoints  # noqa: PLC0415
+    from kvclient._contexts import choose_context  # noqa: PLC0415
+
+    endpoints: list[str] = []
+    # A mistake in the developer's settings must not fail a test that does not use them.
+    with suppress(ValueError):
+        endpoints += parse_endpoints(os.environ.get("KV_ENDPOINTS", ""))
+    with suppress(ValueError):
+        if context := choose_context():
+            endpoints += parse_endpoints(context.endpoints)
+    return endpoints
 
 
 def _connect(cluster: "TestCluster") -> "Client":

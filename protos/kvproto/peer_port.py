@@ -9,11 +9,16 @@ node serves plaintext clients at the same IP address. Otherwise the value includ
 Besides the client port, the value holds the caller's source port as the node sees it. If that differs from the caller's
 real source port, the connection goes through a tunnel or a proxy. The caller then ignores the client port, because on
 the caller's side of the tunnel that port number would lead to some other server.
+
+The two source ports can be equal by chance. So every port of a node also sends a second setting, the *process token*,
+which is a random number that the node draws when it starts. A caller uses the client port only if that port sends the
+same token as the peer port did.
 """
 
 from typing import Final
 
 PEER_PORT_SETTING: Final = 0xF6B7
+PROCESS_TOKEN_SETTING: Final = 0xF6B8
 
 
 def encode_client_port(client_port: int, *, caller_port: int) -> int:

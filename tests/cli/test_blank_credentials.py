@@ -1,7 +1,9 @@
 """Gives the certificates and directories of the tools as empty or misspelled. None may be dropped without a word."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
+import click
 import pytest
 from click.testing import CliRunner
 from kvclient import Client
@@ -24,24 +26,30 @@ def test_empty_url_parameter_is_refused(name: str) -> None:
         Client.from_url(f"https://a:1?{name}=")
 
 
-@pytest.mark.parametrize(("variable", "value"), [("KV_CACERT", ""), ("KV_CA_CERT", "ca.crt"), ("KV_CACERTS", "ca.crt")])
 @pytest.mark.parametrize(
-    ("endpoint", "user", "is_at_risk"),
+    ("variable", "endpoint", "user", "is_at_risk"),
     [
-        ("a:1", "ann:secret", True),  # the password is sent without TLS
-        ("https://a:1", "", True),  # all of the machine's CAs are trusted
-        ("http://a:1", "ann:secret", False),
-        ("a:1", "", False),
+        ("KV_CACERT", "a:1", "ann:secret", True),  # the password would be sent without TLS
+        ("KV_CERT", "a:1", "ann:secret", True),
+        ("KV_CACERT", "https://a:1", "", True),  # all of the machine's CAs would be trusted
+        ("KV_CACERT", "http://a:1", "ann:secret", False),
+        ("KV_CACERT", "127.0.0.1:1", "ann:secret", False),
+        ("KV_CACERT", "a:1", "", False),
     ],
 )
-def test_ca_variable_without_effect_is_reported(monkeypatch, caplog, *, variable, value, endpoint, user, is_at_risk):
-    monkeypatch.setattr("ssl.SSLContext.load_default_certs", lambda _context: None)  # slow
-    for name, text in {variable: value, "KV_ENDPOINTS": endpoint, "KV_USER": user, "KV_CERTS_DIR": "certs"}.items():
+def test_empty_certificate_is_refused_if_it_lowers_security(monkeypatch, *, variable, endpoint, user, is_at_risk):
+    for name, text in {variable: "", "KV_ENDPOINTS": endpoint, "KV_USER": user, "KV_CERTS_DIR": "certs"}.items():
         monkeypatch.setenv(name, text)
-    for connect in (Client.from_env, lambda: CredentialOptions(user=user).connect(Client, endpoint)):
-        caplog.clear()
-        connect().close()
-        assert [variable in message for message in caplog.messages] == [True] * is_at_risk
+    arguments = {"ca_cert" if variable == "KV_CACERT" else "cert": ""}
+    if user:
+        arguments |= {"user": "ann", "password": "secret"}
+    for connect in (
+        Client.from_env,
+        lambda: Client(endpoint, **arguments),
+        lambda: CredentialOptions(user=user or None).connect(Client, endpoint),
+    ):
+        with pytest.raises((ValueError, click.UsageError), match=variable) if is_at_risk else nullcontext():
+            connect().close()
 
 
 def test_empty_directory_is_not_the_working_directory(monkeypatch, tmp_path: Path) -> None:

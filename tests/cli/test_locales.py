@@ -119,10 +119,11 @@ def test_every_way_of_setting_a_password_sets_the_same_password(latin1, secured,
     check("argument")
     assert type_at_prompts(variables, "kv-client", "user", "add", "prompt", lines=[typed, typed]) == 0
     check("prompt")
-    for encoding in ("utf-8", "latin-1"):
+    for encoding in ("utf-8", "utf-8-sig"):
         for verb in ("add", "passwd"):
             run(variables, "kv-client", "user", verb, encoding, stdin=f"{PASSWORD}\r\nrest".encode(encoding))
             check(encoding)
+    assert b"UTF-8" in run(variables, "kv-client", "user", "add", "latin-1", stdin=typed, status=2).stderr
     run(secured | {"PYTHONIOENCODING": "latin-1"}, "kv-client", "user", "add", "stream", stdin=PASSWORD.encode())
     check("stream")
 
@@ -141,7 +142,7 @@ def test_every_way_of_giving_a_password_logs_in(latin1, secured, endpoint, tmp_p
     run(variables | {"KV_USER": b"web:" + typed}, *log_in)
     run(variables | {"KV_PASSWORD": typed}, *log_in)
     assert type_at_prompts(variables, *log_in, lines=[typed]) == 0
-    for content in (password.encode(), PASSWORD.encode("latin-1"))[: 2 if password == PASSWORD else 1]:
+    for content in (password.encode(), password.encode("utf-8-sig")):
         (tmp_path / "file").write_bytes(content + b"\n")
         run(variables, *log_in, "--password-file", tmp_path / "file")
         run(variables | {"KV_PASSWORD_FILE": str(tmp_path / "file")}, *log_in)
@@ -164,7 +165,7 @@ def test_every_way_of_resetting_the_root_password_sets_the_same_password(latin1,
 
     assert type_at_prompts(latin1, *reset, lines=[PASSWORD.encode("latin-1")] * 2) == 0
     check()
-    for encoding in ("utf-8", "latin-1"):
+    for encoding in ("utf-8", "utf-8-sig"):
         file.write_text(f"{PASSWORD}\n", encoding)
         for path in (file, "-"):
             run(latin1, *reset, "--password-file", path, stdin=file.read_bytes())

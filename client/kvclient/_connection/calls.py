@@ -38,6 +38,7 @@ _Keyed = TypeVar("_Keyed", Comparison, Operation[Any])
 REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
 TXN_METHOD: Final = PATHS["KV/Txn"]
+_KEY_METHODS: Final = frozenset({TXN_METHOD, PATHS["KV/Range"], PATHS["KV/Put"], PATHS["KV/DeleteRange"]})
 TXN_OPERATIONS_MAX: Final = 128  # the default of --max-txn-ops, in both kvstore and etcd
 
 # The page sizes of a `Scan`.
@@ -67,6 +68,11 @@ class Call(Generic[T]):
     needs_leader: bool = True
     wants_error_details: bool = False
     grants_leases: bool = False
+
+    @property
+    def uses_keys(self) -> bool:
+        """Whether the call reads or writes keys."""
+        return self.method in _KEY_METHODS
 
     def decode(self, payload: bytes) -> T:
         """Parse a serialized response, raising ValueError if it is malformed."""

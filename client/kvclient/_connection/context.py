@@ -10,17 +10,21 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, TypeVar
 
+from kvclient._connection import isolation
 from kvclient._connection.credentials import Credentials
 from kvclient._connection.endpoints import (
     DEFAULT_ENDPOINTS,
     UNIX_SCHEME,
+    EnvironmentEndpoints,
+    is_local,
     parse_endpoints,
     split_urls,
     try_parse_endpoint,
     url_scheme,
 )
 from kvclient._connection.failover import Failover
-from kvclient._connection.retry import Failure, cluster_change_failure, to_error, validate_timeout
+from kvclient._connection.identity import ClusterIdentity
+from kvclient._connection.retry import validate_timeout
 from kvclient.model.arguments import Duration, to_seconds
 from kvclient.model.results import Member
 
@@ -49,40 +53,6 @@ class RevisionRead(NamedTuple):
 
     revision: int
     requested_at: float
-
-
-class ClusterIdentity:
-    """Tracks which cluster a client is talking to. Used only on the client's event loop.
-
-    Attributes:
-        id: The cluster id in the latest response from a node with a leader; 0 before the first one.
-        id_change_listeners: Callbacks that receive a description of each change of `id`.
-    """
-
-    def __init__(self) -> None:
-        self.id = 0
-        self.id_change_listeners: set[Callable[[Failure], None]] = set()
-
-    def record_and_check_id(self, cluster_id: int, *, endpoint: str, expected: int = 0) -> None:
-        """Record the cluster id of a response and notify the listeners if it changed.
-
-        Args:
-            cluster_id: The id in the response; 0 is ignored.
-            endpoint: The server that responded.
-            expected: The cluster that the caller's watch or lease belongs to, or 0 for any.
-
-        Raises:
-            ClusterChanged: If the response is not from the expected cluster.
-        """
-        if not cluster_id:
-            return
-        previous_id = self.id
-        self.id = cluster_id
-        if previous_id not in (0, cluster_id):
-            for listener in list(self.id_change_listeners):
-                listener(cluster_change_failure(old=previous_id, new=cluster_id, endpoint=endpoint))
-        if expected not in (0, cluster_id):
-            raise to_error(cluster_change_failure(old=expected, new=cluster_id, endpoint=endpoint))
 
 
 class ClientContext:
@@ -137,9 +107,13 @@ class ClientContext:
         self.uses_tls = has_certificates or "https" in schemes
         if self.uses_tls and "http" in schemes:
             raise ValueError(f"http:// endpoints cannot be combined with https:// or certificates: {','.join(urls)}")
+        self._refuse_blank_certificates(schemes)
         if refresh_interval_s and self.credentials.user and not self.uses_tls:
             raise ValueError("refresh_members with a password needs TLS, to verify the servers that it discovers")
 
+        is_from_environment = self.has_default_endpoints or isinstance(endpoints, EnvironmentEndpoints)
+        self._read_environment_during = tuple(isolation.active) if is_from_environment else None
+        self._configured = frozenset(self.endpoints)
         self._advertised: set[str] = set()  # the voters' addresses in the latest member list
         self.shuffles_endpoints = shuffles_endpoints
         self.preferred_endpoint = ""
@@ -170,6 +144,26 @@ class ClientContext:
         is_single = len(self.endpoints) == 1 and refresh_interval_s is None
         self.stall_timeout_s = STALL_TIMEOUT_SINGLE_S if is_single else self._failover_timeout_s
         self.rng = random.Random()  # noqa: S311  # only for spreading load
+
+    def _refuse_blank_certificates(self, schemes: set[str]) -> None:
+        """Raise ValueError if a certificate's path is empty, and the connection would be less secure as a result.
+
+        An empty path usually comes from a shell variable that is not set. Where it changes nothing, it is accepted.
+        """
+        credentials = self.credentials
+        if self.uses_tls and credentials.has_blank_ca_cert:
+            raise ValueError(
+                "KV_CACERT or ca_cert is empty, so every CA of this machine would be trusted; give it the path of the "
+                "cluster's CA certificate, or leave it out"
+            )
+        is_blank = credentials.has_blank_ca_cert or credentials.has_blank_cert
+        may_expose = not self.uses_tls and "" in schemes and not all(map(is_local, self.endpoints))
+        if is_blank and may_expose and credentials.user:
+            name = "KV_CACERT or ca_cert" if credentials.has_blank_ca_cert else "KV_CERT or cert"
+            raise ValueError(
+                f"{name} is empty, so the password would be sent without TLS; give it a path, or begin the endpoints "
+                "with http:// if the cluster has no TLS"
+            )
 
     def reseed(self) -> None:
         """Redo the random choices after a fork. Otherwise all children would use one node and retry simultaneously."""
@@ -225,6 +219,19 @@ class ClientContext:
         if self.credentials.user and not self.uses_tls:
             return [address for address in addresses if address in self.endpoints]
         return addresses
+
+    def may_be_unrelated(self, endpoint: str) -> bool:
+        """Return whether `endpoint` is a loopback address that the client knows only because a member advertises it.
+
+        If the client reaches its cluster through a tunnel, such an address can belong to a cluster on its own machine.
+        """
+        has_configured_endpoint = not self._configured.isdisjoint(self.endpoints)
+        return has_configured_endpoint and endpoint not in self._configured and is_local(endpoint)
+
+    def require_test_cluster(self) -> None:
+        """Raise `RequestRejected` if a pytest fixture runs a cluster, and this client would use a real cluster."""
+        if isolation.active:
+            isolation.require_test_cluster(self.endpoints, read_environment_during=self._read_environment_during)
 
     def stall_timeout_after(self, stalls: int, endpoint: str) -> float:
         """Return how long `endpoint` may stay silent, given that the last `stalls` attempts timed out in a row.

@@ -6,18 +6,24 @@ separate thread, and passes the result to `reload_if_changed`.
 A password that comes from a file can be rotated too. After a failed login, the pool calls `read_password_again`.
 """
 
+import codecs
 import logging
 import os
+import re
 import ssl
-import sys
-from pathlib import Path
+import stat
 from typing import Any, Final, NoReturn, TypeAlias, cast
 
+from kvclient._input import read_limited
 from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text, is_surely_path
+from kvclient._shell import quote
 
 logger = logging.getLogger(__name__)
 
 File: TypeAlias = str | os.PathLike[str] | None
+
+PASSWORD_FILE_BYTES_MAX: Final = 1 << 20
+PEM_FILE_BYTES_MAX: Final = 4 << 20  # a bundle of all public CAs has about 250 kB
 
 _UNKNOWN_ISSUER_CODES: Final = (2, 7, 18, 19, 20, 21)  # OpenSSL's X509_V_ERR_* numbers
 _NOT_TLS: Final = "the server does not use TLS; use an http:// endpoint without certificates"
@@ -39,11 +45,11 @@ _CAUSES: Final = {  # each key is a suffix of OpenSSL's name for an error
 
 
 def _absolute_path(path: File) -> str | None:
-    """Make a path absolute, because daemons change their working directory.
+    """Expand a leading `~`, and make the path absolute, because daemons change their working directory.
 
     Symlinks are not resolved, because certificate rotation may replace them.
     """
-    return os.path.abspath(path) if path else None
+    return os.path.abspath(os.path.expanduser(path)) if path else None
 
 
 class _FilePassword(str):
@@ -54,16 +60,18 @@ class _FilePassword(str):
 
 
 def decode_password(content: bytes) -> str:
-    """Return the first line of a password file or of standard input, or raise `UnicodeDecodeError`.
+    """Return the first line of a password file or of standard input, without a byte order mark.
 
-    The line is read as UTF-8, so that a file gives the same password in every locale. A line that is not UTF-8 is read
-    in the locale's encoding, like a password in an argument or an environment variable.
+    Raises:
+        ValueError: If the line is not UTF-8 text. The message names the cause, and never quotes the password.
     """
     line = content.splitlines()[0] if content else b""
+    if b"\0" in line:
+        raise ValueError("the password contains a zero byte, as text in UTF-16 does; save it as UTF-8")
     try:
-        return line.decode()
+        return line.decode("utf-8-sig")
     except UnicodeDecodeError:
-        return line.decode(sys.getfilesystemencoding())
+        raise ValueError("the password is not valid UTF-8; save it as UTF-8") from None
 
 
 def read_password(path: str) -> str:
@@ -72,15 +80,49 @@ def read_password(path: str) -> str:
     The returned string records the file's path. If it is passed to a client as the password, the client reads the file
     again when a login fails.
     """
+    path = os.path.expanduser(path)
     try:
-        password = _FilePassword(decode_password(Path(path).read_bytes()))
+        with open(path, "rb") as file:
+            content = read_limited(file, limit_bytes=PASSWORD_FILE_BYTES_MAX, subject="it")
+        password = _FilePassword(decode_password(content))
     except OSError as error:
-        shown = path if is_surely_path(path) else "the password file (its path is not shown, as it may be the password)"
+        shown = (
+            quote(path)
+            if is_surely_path(path)
+            else "the password file (its path is not shown, as it may be the password)"
+        )
         raise ValueError(f"cannot read {shown}: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise ValueError(f"{path} is not UTF-8 text") from None
+    except ValueError as error:
+        raise ValueError(f"cannot use the password file {quote(path)}: {error}") from None
     password.path = os.path.abspath(path) if os.path.isfile(path) else None  # a pipe cannot be read again
     return password
+
+
+def _read_pem_file(path: str, subject: str) -> bytes:
+    """Return the contents of a certificate or key file, or raise ValueError. Errors call the file `subject`."""
+    try:
+        if not stat.S_ISREG(os.stat(path).st_mode):  # OpenSSL opens the file again, and so does each new connection
+            raise ValueError(f"it must be a regular file of at most {PEM_FILE_BYTES_MAX:,} bytes")
+        with open(path, "rb") as file:
+            return read_limited(file, limit_bytes=PEM_FILE_BYTES_MAX, subject="it")
+    except (OSError, ValueError) as error:
+        cause = error.strerror if isinstance(error, OSError) else error
+        raise ValueError(f"cannot use {subject} {quote(path)}: {cause}") from None
+
+
+def _find_pem_mistake(content: bytes, label: bytes) -> str | None:
+    """Say why OpenSSL cannot find a PEM block in `content` whose label ends with `label`, or return None."""
+    text = content.removeprefix(codecs.BOM_UTF8)
+    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return "it is UTF-16 text; save it as UTF-8"
+    begin = rb"-----BEGIN [A-Z0-9 ]{0,32}" + label + rb"-----"
+    if not re.search(begin, text):
+        return f"it holds no {label.decode().lower()} in PEM format"
+    if re.search(rb"(?m)^(?:[ \t]|\xc2\xa0)+(?:" + begin + rb"|-----END )", text):
+        return "its lines are indented; remove the spaces at the start of each line"
+    if not re.search(rb"(?m)^" + begin + rb"[ \t\r]*$", text):
+        return "its BEGIN marker is not on a line of its own; remove any quotes, and restore the line breaks"
+    return None
 
 
 class Credentials:
@@ -105,7 +147,7 @@ class Credentials:
                 raise ValueError(f"the path of {name} {KEY_TEXT_PROBLEM}")
         if key and not cert:
             raise ValueError("a private key was given without its certificate")
-        if key and not is_surely_path(key):
+        if key and not is_surely_path(os.path.expanduser(key)):
             raise ValueError("the private key's file does not exist; its path is not shown, as it may be a secret")
         if user and password is None:
             # The command-line tools accept NAME:PASSWORD, so `user` may contain a password. Keep it out of the message.
@@ -117,6 +159,8 @@ class Credentials:
         self.ca_cert = _absolute_path(ca_cert)
         self.cert = _absolute_path(cert)
         self.key = _absolute_path(key)
+        self.has_blank_ca_cert = ca_cert == ""
+        self.has_blank_cert = cert == ""
         self.user = user
         self.password = password
         self.password_file = password.path if isinstance(password, _FilePassword) else None
@@ -132,15 +176,16 @@ class Credentials:
             self._context = self._load()
         return self._context
 
-    def read_files(self) -> list[bytes]:
-        """Return the contents of the certificate and key files, or an empty list if any file is unreadable.
+    def read_files(self) -> dict[str, bytes] | str:
+        """Return the contents of the certificate and key files by their paths, or the reason why a file is unreadable.
 
         This call blocks for as long as the file system hangs.
         """
+        files = {"the CA certificate": self.ca_cert, "the certificate": self.cert, "the private key": self.key}
         try:
-            return [Path(path).read_bytes() for path in (self.ca_cert, self.cert, self.key) if path]
-        except OSError:
-            return []
+            return {path: _read_pem_file(path, subject) for subject, path in files.items() if path}
+        except ValueError as error:
+            return str(error)
 
     def read_password_again(self) -> str | None:
         """Return the password in `password_file`, or None if no file is set or the file is unusable.
@@ -152,7 +197,7 @@ class Credentials:
         except ValueError:
             return None
 
-    def reload_if_changed(self, contents: list[bytes]) -> None:
+    def reload_if_changed(self, contents: dict[str, bytes] | str) -> None:
         """Reload the certificates if `contents`, a result of `read_files`, has changed.
 
         If the new files are invalid, the previous certificates stay in use.
@@ -171,25 +216,44 @@ class Credentials:
 
     def _load(self) -> ssl.SSLContext:
         """Build a TLS context from the files. Raise ValueError if a file cannot be used."""
+        contents = self._contents
+        if isinstance(contents, str):
+            raise ValueError(contents)  # the string says why a file is unreadable
         context = self._create_context()
         # In a client certificate, the common name is the name of a user. If the common name were accepted as a host
         # name, a user's certificate could pass for a server's certificate.
         context.hostname_checks_common_name = False
         context.set_alpn_protocols(["h2"])
 
-        files = f"the CA certificate {self.ca_cert}"
         try:
             if self.ca_cert:
                 context.load_verify_locations(self.ca_cert)
             else:
                 context.load_default_certs()
-            if self.cert:
-                files = f"the certificate {self.cert} with the key {self.key or 'in the same file'}"
-                context.load_cert_chain(self.cert, self.key, password=self._reject_encrypted_key)
         except OSError as error:
-            cause = explain_tls_error(error) if isinstance(error, ssl.SSLError) else error.strerror
-            raise ValueError(f"cannot use {files}: {cause}") from None
+            mistake = _find_pem_mistake(contents[self.ca_cert], b"CERTIFICATE") if self.ca_cert else None
+            subject = f"the CA certificate {quote(self.ca_cert)}" if self.ca_cert else "this machine's CA certificates"
+            raise ValueError(f"cannot use {subject}: {mistake or _explain_file_error(error)}") from None
+        if self.cert:
+            try:
+                context.load_cert_chain(self.cert, self.key, password=self._reject_encrypted_key)
+            except OSError as error:
+                raise ValueError(self._explain_bad_pair(self.cert, contents, error)) from None
         return context
+
+    def _explain_bad_pair(self, cert: str, contents: dict[str, bytes], error: OSError) -> str:
+        """Say which of the certificate and its key is unusable, because OpenSSL reports the same error for both."""
+        key = self.key or cert
+        if mistake := _find_pem_mistake(contents[cert], b"CERTIFICATE"):
+            return f"cannot use the certificate {quote(cert)}: {mistake}"
+        try:
+            self._create_context().load_verify_locations(cert)
+        except OSError as certificate_error:
+            return f"cannot use the certificate {quote(cert)}: {_explain_file_error(certificate_error)}"
+        cause = _find_pem_mistake(contents[key], b"PRIVATE KEY") or _explain_file_error(error)
+        if self.key:
+            return f"cannot use the private key {quote(key)} for the certificate {quote(cert)}: {cause}"
+        return f"cannot use {quote(cert)} as the private key, and no other key was given: {cause}"
 
     def _create_context(self) -> ssl.SSLContext:
         """Create a context that verifies the chain and the host name, and requires TLS 1.2 or later.
@@ -212,7 +276,13 @@ class Credentials:
 
     def _reject_encrypted_key(self) -> NoReturn:
         """Raise ValueError when OpenSSL asks for the key's passphrase, so that it does not prompt on the terminal."""
-        raise ValueError(f"the private key {self.key or self.cert} is encrypted; decrypt it with `openssl pkey`")
+        raise ValueError(
+            f"the private key {quote(self.key or self.cert or '')} is encrypted; decrypt it with `openssl pkey`"
+        )
+
+
+def _explain_file_error(error: OSError) -> str | None:
+    return explain_tls_error(error) if isinstance(error, ssl.SSLError) else error.strerror
 
 
 def explain_tls_error(error: ssl.SSLError) -> str:

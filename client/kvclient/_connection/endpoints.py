@@ -24,6 +24,12 @@ BAD_CONFIGURED_HINT_TTL_S: Final = 2.0
 BAD_HINTS_MAX: Final = 64
 
 
+class EnvironmentEndpoints(str):
+    """Endpoints that come from `KV_ENDPOINTS` or from a context, rather than from the program."""
+
+    __slots__ = ()
+
+
 def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
     """Normalize comma-separated endpoints to unique `host:port` or `unix:///path` strings, or raise ValueError."""
     parsed = tuple(map(_parse_endpoint, split_urls(endpoints)))
@@ -49,7 +55,7 @@ def _parse_endpoint(endpoint: str) -> str:
     if scheme.lower() == "unix" and separator:
         if not rest:
             raise ValueError(f"endpoint {endpoint!r} has no path; expected one such as unix:///run/kv.sock")
-        return UNIX_SCHEME + os.path.abspath(rest)
+        return UNIX_SCHEME + os.path.abspath(os.path.expanduser(rest))
 
     if "@" in endpoint:  # the error does not quote the endpoint, which may hold a password
         raise ValueError("an endpoint cannot contain a user or a password; pass them separately")
@@ -114,6 +120,14 @@ def is_host_name(endpoint: str) -> bool:
     except ValueError:
         return True
     return "%" in endpoint  # in a link-local address such as fe80::1%eth0, the interface name needs resolving
+
+
+def is_local(endpoint: str) -> bool:
+    """Return whether `endpoint` is a Unix socket or a loopback address."""
+    if endpoint.startswith(UNIX_SCHEME):
+        return True
+    host, _ = split_endpoint(endpoint)
+    return host.lower() == "localhost" if is_host_name(endpoint) else ipaddress.ip_address(host).is_loopback
 
 
 class LeaderHints:

@@ -83,6 +83,7 @@ class Failover:
         self._rng = rng
         self._failure_count = 0
         self._most_informative: Failure | None = None
+        self._behind: set[str] = set()  # the endpoints whose latest attempt found a cluster that has lost data
         self._in_doubt_failure: Failure | None = None  # the failure of the latest attempt that may have been applied
 
     @property
@@ -98,6 +99,7 @@ class Failover:
     def on_connected(self, endpoint: str) -> None:
         """Prefer `endpoint` and reset the backoff."""
         self._failure_count = 0
+        self._behind.clear()
         self.move_to(endpoint)
 
     def move_to(self, endpoint: str) -> None:
@@ -126,6 +128,8 @@ class Failover:
             if leaves_write_in_doubt(failure):
                 self._in_doubt_failure = failure
 
+        self._fail_if_all_are_behind(failure)
+
         rounds = self._failure_count // len(self._endpoints)  # complete passes through the endpoints
         step = next_step(failure, request, has_tried_all=rounds > 0, left_s=left_s)
         # A rejection shows that the endpoint works. So raise without moving on to the next endpoint, and the client's
@@ -147,3 +151,13 @@ class Failover:
         if self._in_doubt_failure:
             raise self._in_doubt_failure.as_error(UnknownOutcome)
         raise to_error(failure if step is Step.FAIL else self._most_informative)
+
+    def _fail_if_all_are_behind(self, failure: Failure) -> None:
+        """Give up once every endpoint leads to a cluster that has lost data. Until then, the right one may answer."""
+        if failure.cause is not Cause.CLUSTER_BEHIND:
+            self._behind.discard(failure.endpoint)
+            return
+        self._behind.add(failure.endpoint)
+        if self._behind.issuperset(self._endpoints):
+            self._behind.clear()
+            raise failure.as_error(ClusterChangedUnknownOutcome) if self._in_doubt_failure else to_error(failure)

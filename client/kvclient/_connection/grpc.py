@@ -29,7 +29,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, Final, Self, TypeAlias, cast
+from typing import Any, Final, NamedTuple, Self, TypeAlias, cast
 from urllib.parse import unquote
 
 from h2 import events
@@ -39,7 +39,7 @@ from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes
 from kvproto.error_details import ErrorDetails
-from kvproto.peer_port import PEER_PORT_SETTING, decode_client_port
+from kvproto.peer_port import PEER_PORT_SETTING, PROCESS_TOKEN_SETTING, decode_client_port
 
 from kvclient._connection import frames
 from kvclient._connection.credentials import Credentials, explain_tls_error
@@ -87,6 +87,7 @@ _GOAWAY_DEBUG_DATA: Final = slice(8, 300)  # in the payload, it follows the last
 # (empty SETTINGS frames) that track an upload's progress. So the count of marks sent starts at 2.
 _PREFACE_MARKS: Final = 2
 _TLS_ALERT: Final = b"\x15\x03"  # the first bytes of a TLS alert record
+_PEER_PORT_PROBLEM: Final = "this is a peer port; use the client address that the node prints when it is ready"
 _IP_FAMILIES: Final = (socket.AF_INET, socket.AF_INET6)
 # The error code for a response that has an HTTP status but no gRPC status.
 _HTTP_STATUSES: Final = {
@@ -329,6 +330,14 @@ class Stream:
             self._reader.set_result(None)
 
 
+class Redirect(NamedTuple):
+    """The client port that a node's peer port has named. `kvproto.peer_port` explains `process_token`."""
+
+    family: int
+    address: Any
+    process_token: int
+
+
 class Connection(asyncio.BufferedProtocol):
     """A connection to one address. It starts to connect when created.
 
@@ -337,31 +346,35 @@ class Connection(asyncio.BufferedProtocol):
         address: One of the socket addresses that the host resolves to.
         tls: The certificates, or None for plaintext.
         check: See `ClientContext.check_connection`.
+        required_token: If `address` comes from a `Redirect`, the process token that the server must send.
 
     Attributes:
         handshake: Done once the server has sent its HTTP/2 settings or the connection has failed.
         failure: Why the connection ended; None until then.
-        redirect: If `address` turned out to be the peer port of a node on this machine, the family and address of
-            that node's client port. Otherwise None.
+        redirect: If `address` turned out to be the peer port of a node on this machine, that node's client port.
+            Otherwise None.
         task: Runs until the socket is closed.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0917
         self,
         endpoint: str,
         family: int,
         address: Any,
         tls: Credentials | None,
         check: Callable[[socket.socket], None] | None = None,
+        required_token: int | None = None,
     ) -> None:
         self._check = check
+        self._required_token = required_token
+        self._process_token: int | None = None
         self.endpoint = endpoint
         self.address = address
         self.loop = asyncio.get_running_loop()
         self.started_at = self.loop.time()
         self.handshake: asyncio.Future[None] = self.loop.create_future()
         self.failure: Failure | None = None
-        self.redirect: tuple[int, Any] | None = None
+        self.redirect: Redirect | None = None
         self._family = family
         self._tls = tls
         self._transport: asyncio.Transport | None = None
@@ -802,11 +815,17 @@ class Connection(asyncio.BufferedProtocol):
         is_local = self._tls is None and ipaddress.ip_address(host).is_loopback
         if is_local:
             client_port = decode_client_port(setting, caller_port=caller_port)
-            if client_port:
-                self.redirect = (self._family, (host, client_port, *scope))
-        self.close("this is a peer port; use the client address that the node prints when it is ready")
+            if client_port and self._process_token is not None:
+                self.redirect = Redirect(self._family, (host, client_port, *scope), self._process_token)
+        self.close(_PEER_PORT_PROBLEM)
 
     def _on_settings(self, event: events.RemoteSettingsChanged) -> None:
+        token = event.changed_settings.get(PROCESS_TOKEN_SETTING)
+        if token is not None:
+            self._process_token = token.new_value
+        if self._required_token not in (None, self._process_token):  # the peer port was reached through a tunnel
+            self.close(_PEER_PORT_PROBLEM)
+            return
         peer_port = event.changed_settings.get(PEER_PORT_SETTING)
         if peer_port is not None and self._family in _IP_FAMILIES:
             self._on_peer_port(peer_port.new_value)

@@ -26,10 +26,11 @@ from kvclient._connection.backoff import (
 )
 from kvclient._connection.calls import REQUIRE_LEADER
 from kvclient._connection.clock import monotonic
+from kvclient._connection.cluster_check import ClusterChecks
 from kvclient._connection.context import CONNECT_TIMEOUT_MIN_S, ClientContext
 from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint
 from kvclient._connection.failover import Failover
-from kvclient._connection.grpc import Connection, Metadata, Stream
+from kvclient._connection.grpc import Connection, Metadata, Redirect, Stream
 from kvclient._connection.outage import Outage
 from kvclient._connection.process import Refresher, start_task, unpatched_by_gevent
 from kvclient._connection.retry import (
@@ -216,14 +217,15 @@ class Channel:
             return self._failure(f"all {CONNECTIONS_MAX} connections are at their limit of concurrent calls")
 
         try:
-            addresses = redirects or await self._resolve()
+            addresses = [(each.family, each.address) for each in redirects] or await self._resolve()
         except (OSError, UnicodeError) as error:
             return self._failure(f"cannot resolve the host name: {error}")
         await self._refresh_certificates()
 
         attempts = []
         for family, address in addresses:
-            attempt = Connection(self._endpoint, family, address, self._tls, self._context.check_connection)
+            token = next((each.process_token for each in redirects if each.address == address), None)
+            attempt = Connection(self._endpoint, family, address, self._tls, self._context.check_connection, token)
             attempts.append(attempt)
             self.connections.append(attempt)
             handshakes = [connection.handshake for connection in self.connections if not connection.handshake.done()]
@@ -254,7 +256,7 @@ class Channel:
             if not connection.handshake.done():
                 connection.drain()
 
-    def _take_redirects(self) -> list[tuple[int, Any]]:
+    def _take_redirects(self) -> list[Redirect]:
         """Return and clear the addresses to which this client has been redirected.
 
         If a client connects to a node's peer port, the node redirects it to the client port. Each redirect is used only
@@ -317,6 +319,7 @@ class ConnectionPool:
         self.channels: dict[str, Channel] = {}
         self.is_closed = False
         self.context = context
+        self.checks = ClusterChecks(context)
         self._token = None if context.credentials.user else ""  # None if a login is needed; empty if no token is needed
         self._asked: WeakSet[Connection] = WeakSet()  # the connections on which a login has been answered
         self._login: asyncio.Task[Failure | None] | None = None
@@ -338,6 +341,7 @@ class ConnectionPool:
         is_safe_to_retry: bool,
         timeout_s: float = math.inf,
         can_fail_over: bool = True,
+        checks_cluster: bool = False,
         patience_s: float | None = None,
         on_message: Callable[[bytes], None] | None = None,
     ) -> Stream | Failure:
@@ -348,6 +352,8 @@ class ConnectionPool:
             timeout_s: The time limit for connecting and logging in.
             can_fail_over: Whether the caller can try another endpoint. If so, this method may give up before
                 `timeout_s`.
+            checks_cluster: Whether to make sure first that the endpoint's cluster has not lost data. That may need a
+                leader.
             patience_s: The upper limit on the endpoint's backoff. Pass None if an application is waiting for the
                 result.
             on_message: If given, it is called with each response, and the caller does not read the responses from the
@@ -358,7 +364,9 @@ class ConnectionPool:
 
         Raises:
             ClientClosed: If the pool is closed.
+            RequestRejected: If a test would reach a real cluster.
         """
+        self.context.require_test_cluster()
         deadline = monotonic() + timeout_s
         connect_timeout_s = timeout_s
         login_deadline = deadline
@@ -382,9 +390,14 @@ class ConnectionPool:
                 # log in again on each new connection.
                 self._token = None
             if self._token is not None:
-                if self._token:
-                    metadata = (*metadata, ("token", self._token))
-                return connection.open(method, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
+                token = (("token", self._token),) if self._token else ()
+                if not checks_cluster or self.checks.has_passed(connection):
+                    metadata = (*metadata, *token)
+                    return connection.open(method, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
+                failure = await self._check_cluster(connection, token, deadline)
+                if failure is not None:
+                    return failure
+                continue
 
             login = self._shared_login(connection)
             await asyncio.wait([login], timeout=login_deadline - monotonic())
@@ -395,8 +408,18 @@ class ConnectionPool:
             if failure is not None:
                 return replace(failure, maybe_processed=False)
 
+    async def _check_cluster(self, connection: Connection, token: Metadata, deadline: float) -> Failure | None:
+        timeout_s = min(self.context.stall_timeout_s, deadline - monotonic())
+        failure = await self.checks.check_connection(connection, token, timeout_s, on_failure=self.on_failure)
+        if failure is not None and failure.cause is Cause.CLUSTER_BEHIND and not self.checks.is_refused(connection):
+            # The endpoint may be a load balancer, and a new connection may reach a node of the right cluster.
+            self.channels[connection.endpoint].on_unavailable(connection, failure)
+        return failure
+
     def on_failure(self, stream: Stream, failure: Failure) -> Failure:
-        """Note that an RPC has failed. Return `failure`, made retryable if a stale auth token caused it."""
+        """Note that an RPC has failed. Return `failure`, made retryable if a login or a cluster check may help."""
+        if failure.new_cluster_id:
+            return self.checks.check_new_cluster_id(stream.connection, failure)
         if self.context.credentials.user and is_stale_token(failure):
             rejected_token = dict(stream.metadata).get("token", "")
             if rejected_token == self._token:
@@ -447,7 +470,7 @@ class ConnectionPool:
     async def close(self) -> None:
         """Fail all RPCs and close all connections."""
         self.is_closed = True
-        tasks: list[asyncio.Task[Any]] = [*self._password_file.cancel()]
+        tasks: list[asyncio.Task[Any]] = [*self._password_file.cancel(), *self.checks.tasks]
         for channel in self.channels.values():
             tasks += channel.close()
         if self._login is not None:

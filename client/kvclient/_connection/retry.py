@@ -76,6 +76,10 @@ class Cause(enum.Enum):
     CONNECT_TIMEOUT = enum.auto()  # while connecting, logging in or opening a stream
     TLS_HANDSHAKE = enum.auto()
     PASSWORD_OUTDATED = enum.auto()
+    CLUSTER_BEHIND = enum.auto()
+
+
+_CAUSES_FROM_SERVER = (Cause.TLS_HANDSHAKE, Cause.PASSWORD_OUTDATED, Cause.CLUSTER_BEHIND)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,6 +119,8 @@ def _specific_error_type(failure: Failure) -> type[KvError] | None:
         return _REJECTIONS_BY_REASON[failure.reason]
     if failure.cause is Cause.PASSWORD_OUTDATED:
         return errors.PasswordOutdated
+    if failure.cause is Cause.CLUSTER_BEHIND:
+        return errors.ClusterBehind
     if failure.message.startswith(AUTH_FAILED):
         return errors.AuthenticationFailed
     if failure.cause is Cause.TLS_HANDSHAKE:
@@ -147,6 +153,16 @@ def cluster_change_failure(*, old: int, new: int, endpoint: str) -> Failure:
     return Failure(Code.FAILED_PRECONDITION, message, endpoint, reason=Reason.CLUSTER_CHANGED, new_cluster_id=new)
 
 
+def cluster_behind_failure(cluster_id: int, revision: int, *, seen_revision: int, endpoint: str) -> Failure:
+    """Build the failure with which the client refuses a cluster that was found at `revision`."""
+    message = (
+        f"cluster {cluster_id:x} was found at revision {revision}, but this client has seen revision {seen_revision}, "
+        "so the cluster has lost data or is the wrong cluster; bring back its data directories or restore a backup, "
+        "or restart this program to accept the loss"
+    )
+    return Failure(Code.UNAVAILABLE, message, endpoint, maybe_processed=False, cause=Cause.CLUSTER_BEHIND)
+
+
 def is_stale_token(failure: Failure) -> bool:
     """Return whether the server rejected a request because its token is missing or no longer valid."""
     return failure.message in STALE_TOKEN_MESSAGES
@@ -176,7 +192,7 @@ def more_informative_failure(earlier: Failure | None, later: Failure) -> Failure
             return 0
         if failure.cause is Cause.CONNECT_TIMEOUT:
             return 1
-        if not failure.maybe_processed and failure.cause not in (Cause.TLS_HANDSHAKE, Cause.PASSWORD_OUTDATED):
+        if not failure.maybe_processed and failure.cause not in _CAUSES_FROM_SERVER:
             return 2
         return 3
 

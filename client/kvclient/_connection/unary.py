@@ -8,9 +8,10 @@ the first answer is used.
 
 import asyncio
 import math
+from dataclasses import replace
 from typing import Generic, NamedTuple, TypeVar
 
-from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse
+from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse, ResponseHeader
 
 from kvclient._connection.calls import REQUIRE_LEADER, Call
 from kvclient._connection.clock import monotonic
@@ -28,7 +29,7 @@ class Answer(NamedTuple, Generic[T]):
     """The outcome of a successful attempt."""
 
     result: T
-    cluster_id: int
+    header: ResponseHeader
     stream: Stream
 
 
@@ -58,6 +59,8 @@ class UnaryCall(Generic[T]):
         self._deadline = monotonic() + timeout_s
         self._cluster_id = cluster_id
         self._patience_s = patience_s
+        # A linearizable call must not find an older state than the client has already seen.
+        self._min_revision = self._context.cluster.revision if call.uses_keys and call.needs_leader else 0
         if call.is_read:
             self._request = Request.READ
         elif is_idempotent:
@@ -100,6 +103,8 @@ class UnaryCall(Generic[T]):
     def _accept(self, answer: Answer[T]) -> None:
         """Note which endpoint and cluster have answered. Raises `ClusterChanged` for a read from the wrong cluster."""
         endpoint = answer.stream.connection.endpoint
+        cluster = self._context.cluster
+        header = answer.header
         self._failover.move_to(endpoint)
         if self._call.needs_leader:
             self._pool.on_retries_ended(self._failover)
@@ -108,7 +113,11 @@ class UnaryCall(Generic[T]):
             # cluster has answered a read, raise an error. For a write, it is too late to raise, because that cluster
             # has already applied the write.
             expected = self._cluster_id if self._call.is_read else 0
-            self._context.cluster.record_and_check_id(answer.cluster_id, endpoint=endpoint, expected=expected)
+            cluster.record_and_check_id(header.cluster_id, endpoint=endpoint, expected=expected)
+        elif not cluster.id:
+            # A node without a leader may be a leftover of a replaced cluster, so it cannot change a known id.
+            cluster.record_and_check_id(header.cluster_id, endpoint=endpoint)
+        cluster.record_revision(header.cluster_id, header.revision)
 
     def _left_s(self) -> float:
         return remaining_s(self._deadline, monotonic())
@@ -177,9 +186,13 @@ class UnaryCall(Generic[T]):
             self._streams.remove(stream)
             return self._pool.on_failure(stream, response)
         try:
-            return Answer(self._call.decode(response), _parse_cluster_id(self._call, response), stream)
+            answer = Answer(self._call.decode(response), _parse_header(self._call, response), stream)
         except ValueError as error:  # Use the code INTERNAL, which makes a write raise `UnknownOutcome`.
             return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
+        if not can_fail_over or not answer.header.cluster_id:  # a call to one given endpoint may reach any cluster
+            return answer
+        refusal = self._pool.checks.check_response(stream.connection, answer.header, min_revision=self._min_revision)
+        return answer if refusal is None else replace(refusal, maybe_processed=not self._call.is_read)
 
     async def _open(self, endpoint: str, *, can_fail_over: bool) -> Stream | Failure:
         return await self._pool.open(
@@ -189,6 +202,7 @@ class UnaryCall(Generic[T]):
             is_safe_to_retry=can_fail_over and self._request is not Request.WRITE,
             timeout_s=self._left_s(),
             can_fail_over=can_fail_over,
+            checks_cluster=can_fail_over and self._call.needs_leader,
             patience_s=self._patience_s,
         )
 
@@ -206,8 +220,10 @@ class UnaryCall(Generic[T]):
         return await stream.call(self._call.request.SerializeToString(), self._left_s())
 
 
-def _parse_cluster_id(call: Call[T], response: bytes) -> int:
-    """Return the cluster id in a response. For a call that needs no leader, return 0 without parsing it."""
+def _parse_header(call: Call[T], response: bytes) -> ResponseHeader:
+    """Return the header of a response, or an empty header for a call that only asks a node about itself."""
+    if not call.needs_leader and not call.uses_keys:
+        return ResponseHeader()
     # Every response has its header in field 1. `LeaseRevokeResponse` has no other field, so that class can parse the
     # header of any response.
-    return LeaseRevokeResponse.FromString(response).header.cluster_id if call.needs_leader else 0
+    return LeaseRevokeResponse.FromString(response).header

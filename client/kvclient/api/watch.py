@@ -437,6 +437,7 @@ class _WatchTask:
             _WATCH_METHOD,
             REQUIRE_LEADER,
             is_safe_to_retry=True,
+            checks_cluster=True,
             timeout_s=timeout_s,
             patience_s=self._patience_s,
         )
@@ -483,8 +484,13 @@ class _WatchTask:
 
         Return a failure if the server has canceled the watch.
         """
+        header = response.header
         if response.created:
-            self._check_cluster(response.header.cluster_id, endpoint)
+            refusal = self._connections.pool().checks.check_response(stream.connection, header)
+            if refusal is not None:
+                return refusal
+            self._check_cluster(header.cluster_id, endpoint)
+        self._connections.context.cluster.record_revision(self._cursor.cluster_id, header.revision)
         events = self._cursor.advance(response, endpoint=endpoint)
         if isinstance(events, Failure):
             return events

@@ -21,7 +21,15 @@ from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.outage import Outage
 from kvclient.api.keep_alive import clock
 from kvclient.api.watch import AsyncWatch, WatchCursor
-from kvclient.errors import ClientClosed, DeadlineExceeded, KvError, PermissionDenied, Unauthenticated, Unavailable
+from kvclient.errors import (
+    ClientClosed,
+    ClusterBehind,
+    DeadlineExceeded,
+    KvError,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
 from kvclient.model.keys import Text, prefix_range, to_printable
 from kvclient.model.results import Event, KeyValue, V
 
@@ -211,8 +219,8 @@ class Informer(Generic[V]):
     async def back_off(self, error: KvError) -> None:
         """Record a failure, and wait before the next attempt."""
         # Unavailability and timeouts are not logged here, because the connection pool reports them once for the whole
-        # client.
-        if not isinstance(error, Unavailable | DeadlineExceeded):
+        # client. The pool reports only what it retries, and it does not retry `ClusterBehind`.
+        if isinstance(error, ClusterBehind) or not isinstance(error, Unavailable | DeadlineExceeded):
             self._outage.on_failure(error)
         self.error = copy(error)  # without the traceback
         await asyncio.sleep(restart_delay_s(self._connections.context.rng))

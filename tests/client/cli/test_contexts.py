@@ -264,6 +264,9 @@ def test_add_list_use_and_remove(cli, outcome, monkeypatch, tmp_path):
     assert outcome(Client) == ("a:1", {"ca_cert": "ca.crt", "user": "ada", "password": "hunter2"})
     for variable, value in {"KV_ENDPOINTS": "b:1", "KV_CONTEXT": "dev", "KV_USER": "ann"}.items():
         assert variable in CliRunner(monkeypatch, **{variable: value})("context", "use", "eu.prod").err
+    for variable, value in {"KV_ENDPOINTS": "b:1", "KV_CONTEXT": "eu.prod"}.items():
+        assert CliRunner(monkeypatch, **{variable: value})("context", "use", "dev").code == ExitCode.USAGE
+    assert read_contexts().selected == "eu.prod"
 
     assert "warning" in cli("context", "remove", "eu.prod").err
     assert outcome(Client) == REFUSED

@@ -167,6 +167,7 @@ def test_name_is_resolved_again_for_each_connection(connect, server, dns):
         dns[:] = [old.port]
         client.put("a", "1")
     dns[:] = [server.port]
+    connect(server.endpoint).put("b", "1")  # the client would refuse a server that has a lower revision
     assert client.get("a") is None
 
 

@@ -5,11 +5,11 @@ The fixtures `endpoint` and `server` do not use TLS. A `exactly_once` client bat
 
 import asyncio
 import logging
-import os
 import shutil
 import ssl
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -150,13 +150,21 @@ def test_rotated_files_are_used_unless_they_are_invalid(tls_endpoint, certs, tmp
     assert "keeping the previous" in caplog.text
 
 
-def test_hanging_file_leaves_the_loaded_certificates_in_use(tls_endpoint, certs, tmp_path):
-    paths = tls_options(certs) | {"key": Path(shutil.copy(tls_options(certs)["key"], tmp_path / "key"))}
-    with Client(tls_endpoint, timeout=WAIT_S, **paths) as client:
-        paths["key"].unlink()
-        os.mkfifo(paths["key"])  # opening it blocks
-        client.put("a", "1")
-    os.close(os.open(paths["key"], os.O_WRONLY))
+def test_hanging_file_leaves_the_loaded_certificates_in_use(tls_endpoint, certs, monkeypatch):
+    has_hung, may_return = threading.Event(), threading.Event()
+
+    def hang(*_arguments, **_options) -> bytes:
+        has_hung.set()
+        may_return.wait()
+        return b""
+
+    with Client(tls_endpoint, timeout=WAIT_S, **tls_options(certs)) as client:
+        monkeypatch.setattr("kvclient._connection.credentials.read_limited", hang)
+        try:
+            client.put("a", "1")
+            assert has_hung.wait(WAIT_S)
+        finally:
+            may_return.set()
 
 
 FORK_THEN_PATCH_SCRIPT = """

@@ -239,11 +239,12 @@ def test_write_fails_over_after_idle_disconnect(connect):
     with api_server() as first, api_server() as second:
         client = connect([first.endpoint, second.endpoint])
         client.put("a", "1")
+        connect(second.endpoint).put("a", "1")  # the two servers share no data, so replicate the write by hand
         block_until(lambda: is_connected(client, first.endpoint))
         first.stop()
         block_until(lambda: not is_connected(client, first.endpoint))
         client.put("a", "2")
-        assert (first.proposed_writes, second.proposed_writes) == (1, 1)
+        assert (first.proposed_writes, second.proposed_writes) == (1, 2)
 
 
 def test_reconnects_after_server_restart(connect, server):

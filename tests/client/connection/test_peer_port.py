@@ -4,8 +4,10 @@ from pathlib import Path
 
 import pytest
 from kvclient import AsyncClient, KvError, Unavailable
+from kvproto.peer_port import PROCESS_TOKEN_SETTING, decode_client_port
 
 from benchmarks.tcp_proxy import HOST, TcpProxy
+from kvstore.net.http2.frames import encode_setting
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S
 
@@ -43,6 +45,27 @@ async def test_client_port_is_not_followed_through_a_tunnel(virtual_cluster: Vir
     async with proxy.listening() as tunnel, AsyncClient(tunnel) as client:
         with pytest.raises(Unavailable, match="peer port"):
             await client.put("key", "value")
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("other_token", [b"", encode_setting(PROCESS_TOKEN_SETTING, 7)], ids=["etcd", "kvstore"])
+async def test_client_port_of_another_process_is_not_used(virtual_cluster, monkeypatch, other_token: bytes) -> None:
+    """If a tunnel's source port happens to equal the client's, the hint leads to a server on the client's machine."""
+
+    def decode_and_change_process(value: int, *, caller_port: int) -> int:
+        monkeypatch.setattr("kvclient._connection.grpc.decode_client_port", lambda *_, **__: 0)
+        monkeypatch.setattr("kvstore.net.http2.connection._PROCESS_TOKEN", other_token)
+        hints.append(decode_client_port(value, caller_port=caller_port))
+        return hints[0]
+
+    hints: list[int] = []
+    monkeypatch.setattr("kvclient._connection.grpc.decode_client_port", decode_and_change_process)
+    async with AsyncClient(virtual_cluster.peer_address(1)) as client:
+        with pytest.raises(Unavailable, match="peer port"):
+            await client.put("key", "value")
+    assert virtual_cluster.endpoint(1).endswith(f":{hints[0]}")
+    assert await virtual_cluster.client().get("key") is None
 
 
 @pytest.mark.slow

@@ -21,6 +21,7 @@ from google.protobuf.message import DecodeError
 from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
+from kvclient._connection import isolation
 from kvclient._connection.clock import since_boot
 from kvclient._connection.context import ClientContext
 from kvclient._connection.endpoints import LeaderHints
@@ -31,7 +32,7 @@ from kvclient._connection.process import start_task
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure
 from kvclient._connection.session.engine import DisconnectReason, SessionEngine
 from kvclient._connection.session.pending import PendingCall
-from kvclient.errors import ClientClosed, Code, KvError
+from kvclient.errors import ClientClosed, Code, KvError, RequestRejected
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +96,10 @@ class SessionDriver:
 
         Raises:
             ResourceExhausted: If the queue is full.
+            RequestRejected: If a test would reach a real cluster.
         """
+        if isolation.active:  # tested here too, to save a call on the hot path
+            self._context.require_test_cluster()
         self._engine.submit(call)
         if flush_soon and not self._flush_scheduled:
             self._schedule_flush()
@@ -178,6 +182,8 @@ class SessionDriver:
         """Handle a batch of responses. If the batch says that another node leads, try to switch to that node."""
         if stream is not self._stream:
             return
+        header = batch.header
+        self._context.cluster.record_revision(header.cluster_id, header.revision)
         self._engine.on_batch(batch, self.loop.time())
         if batch.HasField("leader"):
             self._follow_leader(batch.leader)
@@ -416,6 +422,8 @@ class _SessionStream:
         self.first_batch: ServerBatch | None = None  # the server's answer to `open_request`; None until it arrives
         self._driver = driver
         self._pool = pool
+        # Opening a new session is a write, so the answer includes every revision that the client has seen.
+        self._min_revision = 0 if open_request.open.session else pool.context.cluster.revision
         self._rpc: Stream  # set once connected
         self._task = start_task(self._run(open_request))
 
@@ -443,12 +451,13 @@ class _SessionStream:
         return self._task
 
     async def _run(self, open_request: ClientBatch) -> None:
-        with suppress(ClientClosed):
+        with suppress(ClientClosed, RequestRejected):  # the calls fail by themselves in both cases
             rpc = await self._pool.open(
                 self.endpoint,
                 STREAM_METHOD,
                 metadata=(),
                 is_safe_to_retry=True,  # servers deduplicate the writes that are resent on a new stream
+                checks_cluster=True,
                 on_message=self._on_message,
             )
             if isinstance(rpc, Failure):
@@ -489,6 +498,11 @@ class _SessionStream:
             if self.first_batch is None:
                 if not batch.HasField("opened"):
                     raise DecodeError("no session was opened")
+                connection = self._rpc.connection
+                refusal = self._pool.checks.check_response(connection, batch.header, min_revision=self._min_revision)
+                if refusal is not None:
+                    self._rpc.fail(refusal.code, refusal.message, cause=refusal.cause)
+                    return
                 self.first_batch = batch
                 self._driver.on_opened(self, batch)
             self._driver.on_batch(self, batch)

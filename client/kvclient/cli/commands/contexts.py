@@ -19,6 +19,7 @@ from kvclient._contexts import (
     editing_contexts,
     read_contexts,
 )
+from kvclient._shell import quote
 from kvclient.async_client import AsyncClient
 from kvclient.cli.common import ExitCode, Settings, fail, print_error
 from kvclient.cli.output import render
@@ -86,7 +87,9 @@ def add(settings: Settings, name: str) -> None:
         _check_usable(new)
         with editing_contexts() as file:
             if name in file.contexts:
-                raise ValueError(f"the context {name} exists; to replace it, run `kv-client context remove {name}`")
+                raise ValueError(
+                    f"the context {name} exists; to replace it, run `kv-client context remove {quote(name)}`"
+                )
             file.contexts[name] = new
     render.print_ok(settings.output)
 
@@ -98,7 +101,7 @@ def _check_usable(new: Context) -> None:
     """
     if new.password_file:
         read_password(new.password_file)
-    AsyncClient(new.endpoints, ca_cert=new.cacert, cert=new.cert, key=new.key)
+    AsyncClient(new.endpoints, ca_cert=new.cacert or None, cert=new.cert or None, key=new.key or None)
 
 
 @context.command(name="list")
@@ -124,7 +127,8 @@ def use(settings: Settings, name: str) -> None:
     """Select a context, or "default" for none.
 
     The selection applies in all your shells, to every command and program that does not specify a cluster itself. To
-    switch only the current shell, export KV_CONTEXT instead.
+    switch only the current shell, export KV_CONTEXT instead. This command fails if KV_CONTEXT or KV_ENDPOINTS would
+    override the selection in the current shell.
 
     \b
     Example:
@@ -132,7 +136,11 @@ def use(settings: Settings, name: str) -> None:
     """
     with _reporting_errors(), editing_contexts() as file:
         file.selected = name if name == DEFAULT_CONTEXT else file.find(name).name
-    _name_in_use(settings, selected=name)  # called only to warn if a variable overrides the selection
+        if variable := _find_overriding_variable(name):
+            raise ValueError(
+                f"{variable} is set, so commands in this shell would not use {name}; run `unset {variable}` first"
+            )
+    _name_in_use(settings, selected=name)  # called only to warn if other variables conflict with the selection
     render.print_ok(settings.output)
 
 
@@ -157,6 +165,13 @@ def remove(settings: Settings, name: str) -> None:
             f"or run `kv-client context use {DEFAULT_CONTEXT}`"
         )
     render.print_ok(settings.output)
+
+
+def _find_overriding_variable(selected: str) -> str | None:
+    """Return the environment variable that would send commands to another cluster than the `selected` context's."""
+    if "KV_CONTEXT" in os.environ:
+        return "KV_CONTEXT" if os.environ["KV_CONTEXT"] != selected else None
+    return "KV_ENDPOINTS" if os.environ.get("KV_ENDPOINTS") and selected != DEFAULT_CONTEXT else None
 
 
 def _name_in_use(settings: Settings, *, selected: str) -> str | None:

@@ -12,11 +12,18 @@ import click
 from click.core import ParameterSource
 
 from kvclient._connection.credentials import read_password
-from kvclient._contexts import TLS_VARIABLES, choose_context, variables_set
+from kvclient._contexts import TLS_VARIABLES, choose_context, variables_in_effect, variables_set
 from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text
+from kvclient._variables import refuse_misspelled_variables
 from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
-from kvclient.options import ClientOptions, refuse_http_with, warn_of_ignored_ca
+from kvclient.options import (
+    ClientOptions,
+    blank_certificates,
+    refuse_blank_user,
+    refuse_http_with,
+    refuse_password_without_tls,
+)
 
 _AnyClient = TypeVar("_AnyClient", Client, AsyncClient)
 
@@ -25,7 +32,7 @@ _OPTIONS: Final = {
     "cacert": "CA certificates that verify the servers. Enables TLS.",
     "cert": "Client certificate. Enables TLS.",
     "key": "Private key of the client certificate.",
-    "user": "User to log in as. The password comes from NAME:PASSWORD, --password-file, KV_PASSWORD or a prompt.",
+    "user": "User to log in as. The password comes from --password-file, KV_PASSWORD or a prompt.",
     "password_file": "File whose first line is the password.",
 }
 
@@ -39,7 +46,7 @@ class CredentialOptions:
     key: str | None = field(default=None, repr=False)  # hidden: a user may pass the key's text instead of a path
     user: str | None = field(default=None, repr=False)  # hidden: it may be NAME:PASSWORD
     password_file: str | None = field(default=None, repr=False)
-    # The names of the options that were given on the command line: any of the fields above, and "endpoints".
+    # The names of the options that were given on the command line: the fields above, "endpoints", "timeout".
     on_command_line: frozenset[str] = frozenset()
     context_option: str | None = None  # the value of --context
     context_name: str | None = None  # the context that applies; set by `apply_context`
@@ -53,7 +60,9 @@ class CredentialOptions:
         Raises:
             click.UsageError: If it is not certain which cluster is meant.
         """
+        overridden = [_variable_of(name) for name in self.on_command_line]
         try:
+            refuse_misspelled_variables(variables_in_effect(self.context_option, overridden=overridden))
             context = choose_context(self.context_option, has_endpoints_option="endpoints" in self.on_command_line)
         except ValueError as error:
             raise click.UsageError(str(error)) from None
@@ -81,23 +90,42 @@ class CredentialOptions:
         Raises:
             click.UsageError: If an endpoint or a file is invalid, or the password is missing.
         """
-        options.update({"ca_cert": self.cacert or None, "cert": self.cert or None, "key": self.key or None})
+        blanks = ClientOptions() if self.context_name else blank_certificates()
+        options["ca_cert"] = self.cacert or blanks.get("ca_cert")
+        options["cert"] = self.cert or blanks.get("cert")
+        options["key"] = self.key or None
         options.setdefault("shuffle_endpoints", False)
         if self.password_file and not self.user:
             raise click.UsageError("--password-file needs --user")
         try:
             refuse_http_with(endpoints, self.tls_variables())
+            self._check_login(endpoints, options)
             if self.user:
                 options["user"], options["password"] = self._user_and_password
                 if re.search(r"[\ud800-\udfff]", ":".join(self._user_and_password)):  # bytes that are not UTF-8
                     raise click.UsageError("names and passwords must be valid UTF-8")
-            if not self.context_name:
-                warn_of_ignored_ca(endpoints, options)
             return client_class(endpoints, **options)
         except ValueError as error:
             raise click.UsageError(
                 f"context {self.context_name}: {error}" if self.context_name else str(error)
             ) from None
+
+    def _check_login(self, endpoints: str | Sequence[str], options: ClientOptions) -> None:
+        """Raise ValueError if the user's name is empty by mistake, or the environment's password would be exposed."""
+        if self.context_name or self.user == "":  # `--user ""` turns off the login of KV_USER
+            return
+        if self.user is None:
+            refuse_blank_user()
+            return
+
+        if "user" not in self.on_command_line:
+            is_from_environment = ":" in self.user or "password_file" not in self.on_command_line
+        elif ":" in self.user or "password_file" in self.on_command_line:
+            is_from_environment = False
+        else:
+            is_from_environment = bool(self.password_file or os.environ.get("KV_PASSWORD"))
+        if is_from_environment:
+            refuse_password_without_tls(endpoints, options)
 
     @property
     def in_context(self) -> str:
@@ -155,7 +183,8 @@ def credential_options(command: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(command)
     def wrapper(*arguments: Any, **options: Any) -> None:
         source_of = click.get_current_context().get_parameter_source
-        given = frozenset(name for name in (*_OPTIONS, "endpoints") if source_of(name) is ParameterSource.COMMANDLINE)
+        names = (*_OPTIONS, "endpoints", "timeout")
+        given = frozenset(name for name in names if source_of(name) is ParameterSource.COMMANDLINE)
         values = {name: options.pop(name) for name in _OPTIONS}
         credentials = CredentialOptions(**values, on_command_line=given, context_option=options.pop("context"))
         command(*arguments, credentials=credentials, **options)
@@ -173,10 +202,10 @@ def credential_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _check(_ctx: click.Context, option: click.Parameter, value: str | None) -> str | None:
-    """Reject two mistakes in the value of a credential option (a click callback).
+    """Reject two mistakes in the value of a credential option, and expand a leading `~` (a click callback).
 
-    One is the text of a key or certificate in place of a file's path. The other is an empty path for a TLS file, which
-    would turn off TLS. etcdctl rejects an empty path too.
+    One mistake is the text of a key or certificate in place of a file's path. The other is an empty path for a TLS
+    file, which would turn off TLS. etcdctl rejects an empty path too.
     """
     # With an unquoted `--key $KEY`, the shell splits the text of a PEM key into words, and the option gets only the
     # first word.
@@ -185,7 +214,7 @@ def _check(_ctx: click.Context, option: click.Parameter, value: str | None) -> s
         raise click.BadParameter(f"it {KEY_TEXT_PROBLEM}")
     if option.name in ("cacert", "cert", "key") and value == "":
         raise click.BadParameter("it is empty; give it a path, or leave it out")
-    return value
+    return os.path.expanduser(value) if value and option.name != "user" else value
 
 
 def _variable_of(name: str) -> str:

@@ -24,10 +24,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvclient._connection.endpoints import UNIX_SCHEME, parse_endpoints, split_urls, url_scheme
+from kvclient._connection.variables import CLIENT_VARIABLES
 from kvclient._input import read_limited
 from kvclient._partial_files import PartialFile
 from kvclient._secrets import has_key_text
-from kvclient._variables import CLIENT_VARIABLES
 
 DEFAULT_CONTEXT: Final = "default"
 """The name that means "no context", as in Docker. The `KV_*` variables then apply, or else the default endpoint."""

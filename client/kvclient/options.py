@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl, unquote
 
 from kvclient._connection.credentials import read_password
 from kvclient._connection.endpoints import DEFAULT_ENDPOINTS, EnvironmentEndpoints, split_urls, url_scheme
+from kvclient._connection.variables import refuse_misspelled_variables
 from kvclient._contexts import (
     LOGIN_VARIABLES,
     TLS_VARIABLES,
@@ -18,7 +19,6 @@ from kvclient._contexts import (
     variables_in_effect,
     variables_set,
 )
-from kvclient._variables import refuse_misspelled_variables
 from kvclient.model.arguments import Duration
 
 __all__ = ["ClientOptions"]

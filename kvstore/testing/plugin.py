@@ -104,7 +104,7 @@ def _client_environment(cluster: "TestCluster") -> Iterator[None]:
     """Replace the developer's `KV_*` variables, which may point to a real cluster, with the variables of `cluster`."""
     from kvclient._connection.endpoints import parse_endpoints  # noqa: PLC0415
     from kvclient._connection.isolation import isolated  # noqa: PLC0415
-    from kvclient._variables import find_meant_variable  # noqa: PLC0415
+    from kvclient._connection.variables import find_meant_variable  # noqa: PLC0415
 
     with (
         isolated(test_endpoints=parse_endpoints(cluster.endpoints), real_endpoints=_find_real_endpoints()),

@@ -39,6 +39,7 @@ REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 
 TXN_METHOD: Final = PATHS["KV/Txn"]
 _KEY_METHODS: Final = frozenset({TXN_METHOD, PATHS["KV/Range"], PATHS["KV/Put"], PATHS["KV/DeleteRange"]})
+_LOG_READ_METHOD: Final = PATHS["Log/LogRead"]
 TXN_OPERATIONS_MAX: Final = 128  # the default of --max-txn-ops, in both kvstore and etcd
 
 # The page sizes of a `Scan`.
@@ -73,6 +74,15 @@ class Call(Generic[T]):
     def uses_keys(self) -> bool:
         """Whether the call reads or writes keys."""
         return self.method in _KEY_METHODS
+
+    @property
+    def accepts_any_cluster(self) -> bool:
+        """Whether even a cluster that has lost data may answer.
+
+        That is so for a question about a node itself, such as its status. It is also so for the archiver's reads of the
+        log, because the archiver compares the log with its archive, which reveals more than a revision does.
+        """
+        return self.method == _LOG_READ_METHOD or not (self.needs_leader or self.uses_keys)
 
     def decode(self, payload: bytes) -> T:
         """Parse a serialized response, raising ValueError if it is malformed."""

@@ -411,9 +411,12 @@ class ConnectionPool:
     async def _check_cluster(self, connection: Connection, token: Metadata, deadline: float) -> Failure | None:
         timeout_s = min(self.context.stall_timeout_s, deadline - monotonic())
         failure = await self.checks.check_connection(connection, token, timeout_s, on_failure=self.on_failure)
-        if failure is not None and failure.cause is Cause.CLUSTER_BEHIND and not self.checks.is_refused(connection):
+        channel = self.channels[connection.endpoint]
+        if self.checks.is_refused(connection):
+            channel.on_served()  # so that an earlier failure, such as an election, does not retire the connection
+        elif failure is not None and failure.cause is Cause.CLUSTER_BEHIND:
             # The endpoint may be a load balancer, and a new connection may reach a node of the right cluster.
-            self.channels[connection.endpoint].on_unavailable(connection, failure)
+            channel.on_unavailable(connection, failure)
         return failure
 
     def on_failure(self, stream: Stream, failure: Failure) -> Failure:

@@ -202,7 +202,7 @@ class UnaryCall(Generic[T]):
             is_safe_to_retry=can_fail_over and self._request is not Request.WRITE,
             timeout_s=self._left_s(),
             can_fail_over=can_fail_over,
-            checks_cluster=can_fail_over and self._call.needs_leader,
+            checks_cluster=can_fail_over and self._call.needs_leader and not self._call.accepts_any_cluster,
             patience_s=self._patience_s,
         )
 
@@ -221,8 +221,8 @@ class UnaryCall(Generic[T]):
 
 
 def _parse_header(call: Call[T], response: bytes) -> ResponseHeader:
-    """Return the header of a response, or an empty header for a call that only asks a node about itself."""
-    if not call.needs_leader and not call.uses_keys:
+    """Return the header of a response, or an empty header if any cluster may answer the call."""
+    if call.accepts_any_cluster:
         return ResponseHeader()
     # Every response has its header in field 1. `LeaseRevokeResponse` has no other field, so that class can parse the
     # header of any response.

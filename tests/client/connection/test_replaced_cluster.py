@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -199,10 +200,10 @@ async def test_advertised_loopback_address_of_another_cluster_is_not_used(virtua
     """Through a tunnel, the loopback addresses that members advertise lead to the client's own machine."""
     async with VirtualCluster(tmp_path / "other", nodes=1) as local:
         await write_keys(local.client())
-        virtual_cluster.settings["advertise_client"] = local.endpoint(1)
-        await virtual_cluster.restart(1)
-        client = virtual_cluster.client(refresh_members=0.05)
-        await until(lambda: local.endpoint(1) in client.endpoints)
+        client = virtual_cluster.client()
+        (member,) = await client.members()
+        client._context.update_endpoints([replace(member, client_urls=(local.endpoint(1),))])
+        assert local.endpoint(1) in client.endpoints
         await virtual_cluster.terminate(1)
         with pytest.raises(Unavailable):
             await client.get("config/0", timeout=0.5)

@@ -16,7 +16,7 @@ from kvclient._shell import quote
 _OTHER_NAMES: Final = {
     "KV_ENDPOINTS": r"(CLIENT|CLUSTER|SERVER)ENDPOINTS?|ENDPOINTS?(LIST|URLS?)",
     "KV_CONTEXT": r"CTX|CONTEXTNAME",
-    "KV_TIMEOUT": r"TIMEOUT(SECS?|SECONDS)",
+    "KV_TIMEOUT": r"TIMEOUT(MS|SECS?|SECONDS)",
     "KV_CACERT": r"CA(CE?RTS?|CERTIFICATE|BUNDLE)?(FILE|PATH)?",
     "KV_CERT": r"CLIENTCE?RT|CERTIFICATE|CERTPATH",
     "KV_KEY": r"CLIENTKEY",
@@ -48,6 +48,8 @@ def find_meant_variable(name: str) -> str:
     for variable, pattern in _OTHER_NAMES.items():
         if letters == _letters(variable) or re.fullmatch(pattern, letters):
             return variable
+    if name[2:3].isalnum():  # another prefix, as in KVM_USER
+        return ""
     for variable in _OTHER_NAMES:
         right = _letters(variable)
         if _is_within_typos(letters, right, typos=2 if len(right) >= _LONG_NAME else 1):

@@ -36,7 +36,7 @@ class _Probe:
     """Sends the requests of one check."""
 
     connection: Connection
-    token: Metadata
+    metadata: Metadata
     on_failure: _OnFailure
 
     async def call(self, call: calls.Call[Any]) -> Any:
@@ -44,8 +44,8 @@ class _Probe:
         connection = self.connection
         if not connection.is_usable:
             return connection.failure or Failure(Code.UNAVAILABLE, "the connection is busy", connection.endpoint)
-        metadata = (*self.token, *calls.REQUIRE_LEADER) if call.needs_leader else self.token
-        stream = connection.open(call.method, metadata, is_safe_to_retry=True)
+        metadata = dict(self.metadata) | dict(calls.REQUIRE_LEADER if call.needs_leader else ())
+        stream = connection.open(call.method, tuple(metadata.items()), is_safe_to_retry=True)
         response = await stream.call(call.request.SerializeToString(), _CHECK_TIMEOUT_S)
         if isinstance(response, Failure):
             return self.on_failure(stream, response)
@@ -90,7 +90,7 @@ class ClusterChecks:
         return connection in self._refused
 
     async def check_connection(
-        self, connection: Connection, token: Metadata, timeout_s: float, *, on_failure: _OnFailure
+        self, connection: Connection, metadata: Metadata, timeout_s: float, *, on_failure: _OnFailure
     ) -> Failure | None:
         """Return None if `connection` leads to an acceptable cluster. Concurrent callers share one check.
 
@@ -101,7 +101,7 @@ class ClusterChecks:
             return self._refused[connection]
         task = self._running.get(connection)
         if task is None or task.done():
-            task = start_task(self._check(_Probe(connection, token, on_failure)))
+            task = start_task(self._check(_Probe(connection, metadata, on_failure)))
             self._running[connection] = task
             self.tasks.add(task)
             task.add_done_callback(self.tasks.discard)

@@ -394,7 +394,9 @@ class ConnectionPool:
                 if not checks_cluster or self.checks.has_passed(connection):
                     metadata = (*metadata, *token)
                     return connection.open(method, metadata, is_safe_to_retry=is_safe_to_retry, on_message=on_message)
-                failure = await self._check_cluster(connection, token, deadline)
+                # If the RPC would be rejected without a leader, the check is too, so an outage costs no extra requests.
+                leader = tuple(header for header in metadata if header in REQUIRE_LEADER)
+                failure = await self._check_cluster(connection, (*token, *leader), deadline)
                 if failure is not None:
                     return failure
                 continue
@@ -408,9 +410,9 @@ class ConnectionPool:
             if failure is not None:
                 return replace(failure, maybe_processed=False)
 
-    async def _check_cluster(self, connection: Connection, token: Metadata, deadline: float) -> Failure | None:
+    async def _check_cluster(self, connection: Connection, metadata: Metadata, deadline: float) -> Failure | None:
         timeout_s = min(self.context.stall_timeout_s, deadline - monotonic())
-        failure = await self.checks.check_connection(connection, token, timeout_s, on_failure=self.on_failure)
+        failure = await self.checks.check_connection(connection, metadata, timeout_s, on_failure=self.on_failure)
         channel = self.channels[connection.endpoint]
         if self.checks.is_refused(connection):
             channel.on_served()  # so that an earlier failure, such as an election, does not retire the connection

@@ -102,6 +102,8 @@ def expected_source(*, option, has_endpoints, variables, selected):
         return "option"
     name = option or variables.get("KV_CONTEXT", "default" if variables.get("KV_ENDPOINTS") else selected)
     if name == "default":
+        if variables.get("KV_ENDPOINTS") == "":
+            return REFUSED
         return "variable" if variables.get("KV_ENDPOINTS") else None
     is_mixed = any(value for variable, value in variables.items() if variable != "KV_CONTEXT")
     is_blank = "KV_CONTEXT" not in variables and "KV_ENDPOINTS" in variables

@@ -9,10 +9,12 @@ the client does not take those either, the write buffer keeps growing, and the n
 
 import asyncio
 import contextlib
+import secrets
 import sys
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar, cast
 
+from kvproto.peer_port import PROCESS_TOKEN_SETTING
 from kvproto.status import Code
 
 from kvstore.callers import UNMETERED
@@ -21,6 +23,7 @@ from kvstore.net.http2.stream import ResponseData
 from kvstore.net.scheduled import scheduled_transport
 from kvstore.system.platform import limit_unsent_bytes
 
+_PROCESS_TOKEN: Final = secrets.randbits(32)  # see `kvproto.peer_port`
 # The maximum number of events that are parsed in one slice for a caller that has not logged in. Each event may start a
 # task, and such callers are allowed little memory.
 _ANONYMOUS_EVENTS_MAX: Final = 32
@@ -75,6 +78,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
     _transport: asyncio.Transport  # set by `connection_made`, which precedes every other call
 
     def __init__(self, connection: ServerConnection, on_closed: Callable[[], None]) -> None:
+        connection.add_initial_setting(PROCESS_TOKEN_SETTING, _PROCESS_TOKEN)
         self._connection = connection
         self._calls = connection.calls
         self._on_closed = on_closed

@@ -174,4 +174,5 @@ class ClusterChecks:
             self._passed[connection] = header.cluster_id
         elif header.cluster_id == cluster.id:
             self._refused[connection] = failure
+            connection.stays_open = True
         return failure

@@ -387,6 +387,7 @@ class Connection(asyncio.BufferedProtocol):
         self._streams: dict[int, Stream] = {}
         self._streams_max = 0  # stays 0 until the handshake is done
         self.is_draining = False  # see `drain`
+        self.stays_open = False  # whether to keep the connection even while it has no streams
         self._flush_scheduled = False
         self._window_used_bytes = 0  # bytes received since the connection's last WINDOW_UPDATE
         self._handshake_duration_s = 0.0
@@ -531,7 +532,7 @@ class Connection(asyncio.BufferedProtocol):
             return
 
         self._silent_s += LIVENESS_TICK_S
-        if not self._streams and self._silent_s >= IDLE_PROBE_AFTER_S:
+        if not self._streams and self._silent_s >= IDLE_PROBE_AFTER_S and not self.stays_open:
             self.drain()
         elif self._probe_timeout_at_s is None:
             has_reader = any(stream.awaits_data for stream in self._streams.values())

@@ -13,11 +13,8 @@ be completed. Flow control therefore does not bound the connection's memory. The
 `held_bytes` to the client's account.
 """
 
-import secrets
 from collections.abc import Callable, Hashable
 from typing import Final, NamedTuple
-
-from kvproto.peer_port import PROCESS_TOKEN_SETTING
 
 from kvstore.net.http2.calls import STREAMS_MAX, Calls
 from kvstore.net.http2.frames import (
@@ -58,7 +55,6 @@ UPLOAD_PROGRESS_BYTES: Final = 64 << 10
 
 # The highest possible stream id. A GOAWAY with this id lets all open calls continue (RFC 9113, section 6.8).
 _ANY_STREAM: Final = (2**31 - 1).to_bytes(4, "big")
-_PROCESS_TOKEN: Final = encode_setting(PROCESS_TOKEN_SETTING, secrets.randbits(32))  # see `kvproto.peer_port`
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
 _STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
 _STREAM_ID_BYTES: Final = 100  # approximate memory of an entry in `Calls.closed_locally`
@@ -93,14 +89,21 @@ class ServerConnection:
         self._has_preface = False
         self._has_settings = False
         self._partial_headers: _PartialHeaders | None = None
+        self._write_preface(b"")
 
-        settings = encode_settings(
+    def add_initial_setting(self, identifier: int, value: int) -> None:
+        """Add a setting that does not affect the protocol to the first SETTINGS frame. Call this method first."""
+        self._sender.take_output()
+        self._write_preface(encode_setting(identifier, value))
+
+    def _write_preface(self, extra_settings: bytes) -> None:
+        settings = extra_settings + encode_settings(
             streams_max=STREAMS_MAX,
             stream_window=self.calls.initial_receive_window,
             header_list_bytes_max=HEADER_LIST_BYTES_MAX,
         )
         self._sender.write_frame(
-            frame(SETTINGS, 0, 0, settings + _PROCESS_TOKEN) + window_update(0, _RECEIVE_WINDOW_BYTES - WINDOW_DEFAULT)
+            frame(SETTINGS, 0, 0, settings) + window_update(0, _RECEIVE_WINDOW_BYTES - WINDOW_DEFAULT)
         )
 
     def receive(self, data: bytes, should_stop: Callable[[], bool] = lambda: False) -> list[Event]:

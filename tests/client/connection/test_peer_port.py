@@ -4,10 +4,9 @@ from pathlib import Path
 
 import pytest
 from kvclient import AsyncClient, KvError, Unavailable
-from kvproto.peer_port import PROCESS_TOKEN_SETTING, decode_client_port
+from kvproto.peer_port import decode_client_port
 
 from benchmarks.tcp_proxy import HOST, TcpProxy
-from kvstore.net.http2.frames import encode_setting
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S
 
@@ -49,13 +48,13 @@ async def test_client_port_is_not_followed_through_a_tunnel(virtual_cluster: Vir
 
 @pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=1)
-@pytest.mark.parametrize("other_token", [b"", encode_setting(PROCESS_TOKEN_SETTING, 7)], ids=["etcd", "kvstore"])
-async def test_client_port_of_another_process_is_not_used(virtual_cluster, monkeypatch, other_token: bytes) -> None:
+@pytest.mark.parametrize("constant", ["PROCESS_TOKEN_SETTING", "_PROCESS_TOKEN"], ids=["no token", "another token"])
+async def test_client_port_of_another_process_is_not_used(virtual_cluster, monkeypatch, constant: str) -> None:
     """If a tunnel's source port happens to equal the client's, the hint leads to a server on the client's machine."""
 
     def decode_and_change_process(value: int, *, caller_port: int) -> int:
         monkeypatch.setattr("kvclient._connection.grpc.decode_client_port", lambda *_, **__: 0)
-        monkeypatch.setattr("kvstore.net.http2.connection._PROCESS_TOKEN", other_token)
+        monkeypatch.setattr(f"kvstore.net.http2_socket.{constant}", 0xF000)
         hints.append(decode_client_port(value, caller_port=caller_port))
         return hints[0]
 

@@ -102,7 +102,7 @@ async def test_mirror_and_observer_keep_their_values(virtual_cluster, prepare_lo
     await until(lambda: isinstance(mirror.error, ClusterBehind))
     await until(lambda: "follow the keys under 'group/'" in caplog.text)
     await write_keys(virtual_cluster.client(), 3 * WRITES, "other/")
-    await asyncio.sleep(10)
+    await asyncio.sleep(60)
     assert (len(mirror), type(mirror.error), next_members.done()) == (WRITES, ClusterBehind, False)
 
     await members.close()

@@ -89,8 +89,15 @@ class ServerConnection:
         self._has_preface = False
         self._has_settings = False
         self._partial_headers: _PartialHeaders | None = None
+        self._write_preface(b"")
 
-        settings = encode_settings(
+    def add_initial_setting(self, identifier: int, value: int) -> None:
+        """Add a setting that does not affect the protocol to the first SETTINGS frame. Call this method first."""
+        self._sender.take_output()
+        self._write_preface(encode_setting(identifier, value))
+
+    def _write_preface(self, extra_settings: bytes) -> None:
+        settings = extra_settings + encode_settings(
             streams_max=STREAMS_MAX,
             stream_window=self.calls.initial_receive_window,
             header_list_bytes_max=HEADER_LIST_BYTES_MAX,

@@ -102,6 +102,8 @@ def expected_source(*, option, has_endpoints, variables, selected):
         return "option"
     name = option or variables.get("KV_CONTEXT", "default" if variables.get("KV_ENDPOINTS") else selected)
     if name == "default":
+        if variables.get("KV_ENDPOINTS") == "":
+            return REFUSED
         return "variable" if variables.get("KV_ENDPOINTS") else None
     is_mixed = any(value for variable, value in variables.items() if variable != "KV_CONTEXT")
     is_blank = "KV_CONTEXT" not in variables and "KV_ENDPOINTS" in variables
@@ -264,6 +266,9 @@ def test_add_list_use_and_remove(cli, outcome, monkeypatch, tmp_path):
     assert outcome(Client) == ("a:1", {"ca_cert": "ca.crt", "user": "ada", "password": "hunter2"})
     for variable, value in {"KV_ENDPOINTS": "b:1", "KV_CONTEXT": "dev", "KV_USER": "ann"}.items():
         assert variable in CliRunner(monkeypatch, **{variable: value})("context", "use", "eu.prod").err
+    for variable, value in {"KV_ENDPOINTS": "b:1", "KV_CONTEXT": "eu.prod"}.items():
+        assert CliRunner(monkeypatch, **{variable: value})("context", "use", "dev").code == ExitCode.USAGE
+    assert read_contexts().selected == "eu.prod"
 
     assert "warning" in cli("context", "remove", "eu.prod").err
     assert outcome(Client) == REFUSED

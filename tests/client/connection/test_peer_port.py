@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 from kvclient import AsyncClient, KvError, Unavailable
+from kvproto.peer_port import decode_client_port
 
 from benchmarks.tcp_proxy import HOST, TcpProxy
 from tests.virtual.cluster import VirtualCluster
@@ -43,6 +44,27 @@ async def test_client_port_is_not_followed_through_a_tunnel(virtual_cluster: Vir
     async with proxy.listening() as tunnel, AsyncClient(tunnel) as client:
         with pytest.raises(Unavailable, match="peer port"):
             await client.put("key", "value")
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.parametrize("constant", ["PROCESS_TOKEN_SETTING", "_PROCESS_TOKEN"], ids=["no token", "another token"])
+async def test_client_port_of_another_process_is_not_used(virtual_cluster, monkeypatch, constant: str) -> None:
+    """If a tunnel's source port happens to equal the client's, the hint leads to a server on the client's machine."""
+
+    def decode_and_change_process(value: int, *, caller_port: int) -> int:
+        monkeypatch.setattr("kvclient._connection.grpc.decode_client_port", lambda *_, **__: 0)
+        monkeypatch.setattr(f"kvstore.net.http2_socket.{constant}", 0xF000)
+        hints.append(decode_client_port(value, caller_port=caller_port))
+        return hints[0]
+
+    hints: list[int] = []
+    monkeypatch.setattr("kvclient._connection.grpc.decode_client_port", decode_and_change_process)
+    async with AsyncClient(virtual_cluster.peer_address(1)) as client:
+        with pytest.raises(Unavailable, match="peer port"):
+            await client.put("key", "value")
+    assert virtual_cluster.endpoint(1).endswith(f":{hints[0]}")
+    assert await virtual_cluster.client().get("key") is None
 
 
 @pytest.mark.slow

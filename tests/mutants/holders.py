@@ -5,6 +5,7 @@ A seed of the model does not fix the order of I/O, so each bug names a scripted 
 
 from typing import Final
 
+from kvclient.api.cancel_scope import CancelScope
 from kvclient.api.keep_alive import KeepAlive
 from kvclient.api.lease import AsyncLeaseHolder
 from kvclient.api.renewal import _Renewal
@@ -17,10 +18,16 @@ from tests.mutants.mutant import Edit, Mutant
 _HOLDING: Final = "tests/client/recipes/test_holding.py"
 _KEY_IS_GONE: Final = f"{_HOLDING}::test_holder_learns_within_a_renewal_interval_that_its_key_is_gone"
 _SHARED: Final = f"{_HOLDING}::test_shared_holder_has_one_lease_until_its_last_block_ends"
+_LOST: Final = "tests/client/recipes/test_lost_blocks.py"
 _QUIET: Final = "tests/client/test_quiet_clients.py"
 _THREADING: Final = "tests/client/recipes/test_threading_lock.py::test_lock_behaves_like_threading_lock"
 
 MUTANTS: Final = (
+    Mutant(
+        "lets a holder interrupt the cleanup of a lost block",
+        Edit(CancelScope._find_working, "if self._is_cleaning_up(task):", "if False:"),
+        test=f"{_LOST}::test_cleanup_is_not_interrupted[directly-with_finally]",
+    ),
     Mutant(
         "lets a holder hide a loss from its other blocks",
         Edit(KeepAlive.stop, "self._mark_lost()", "pass"),

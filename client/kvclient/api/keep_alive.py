@@ -37,6 +37,7 @@ from kvclient._connection.clock import since_boot
 from kvclient._connection.context import RevisionRead, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient._connection.retry import TIMEOUT_MAX_S, Failure
+from kvclient.api.cancel_scope import CancelScope
 from kvclient.api.renewal import Renewer, renew_once
 from kvclient.errors import (
     ClientClosed,
@@ -57,7 +58,6 @@ RENEWALS_PER_TTL: Final = 3  # renewing after a third of the TTL leaves two thir
 # The longest sleep between two readings of `clock`. asyncio's timers stop while the machine is suspended, so one long
 # sleep could end long after the lease has expired.
 CLOCK_CHECK_S: Final = 1.0
-CLEANUP_S: Final = 30.0  # how long a cancelled block may clean up before it is cancelled again
 
 T = TypeVar("T")
 
@@ -76,52 +76,6 @@ class LeaseDeadline:
         """Restart the TTL from the time the request was sent. A TTL of 0 means that the lease no longer exists."""
         self.expires_at = requested_at + ttl_s
         self.renew_at = requested_at + ttl_s / RENEWALS_PER_TTL
-
-
-class CancelScope:
-    """Cancels a block of the current task on demand, the way `asyncio.timeout` does at a deadline."""
-
-    def __init__(self) -> None:
-        task = asyncio.current_task()
-        assert task is not None, "CancelScope must be created inside a task"
-        self._task = task
-        self._cancelling = task.cancelling()  # the number of cancellations requested before the scope began
-        self._has_exited = False
-        self._was_cancelled = False
-
-    def cancel(self, *, repeat: bool = True) -> None:
-        """Cancel the task, unless it has already left the scope.
-
-        With `repeat`, cancel it again every `CLEANUP_S` until it has left the scope. One cancellation may not stop the
-        task, because `asyncio.wait_for`, `asyncio.TaskGroup` and anyio can swallow it.
-        """
-        if not self._has_exited and not self._task.done():
-            if self._was_cancelled:
-                self._task.uncancel()  # all repetitions count as one cancellation, which `exit` withdraws
-            self._was_cancelled = True
-            self._task.cancel()
-            if repeat:
-                self._task.get_loop().call_later(CLEANUP_S, self.cancel)
-
-    async def exit(self, exc_type: type[BaseException] | None) -> bool:
-        """Leave the scope, and return whether the block was interrupted by `cancel` alone.
-
-        `exc_type` is the type of the exception that ended the block, if any. The result is false if other code has also
-        cancelled the task since the scope began.
-        """
-        self._has_exited = True
-        if not self._was_cancelled:
-            return False
-
-        self._task.uncancel()
-        if exc_type is None or not issubclass(exc_type, asyncio.CancelledError):
-            try:
-                await asyncio.sleep(0)  # absorb a cancellation that has not been delivered yet
-            except asyncio.CancelledError:
-                if self._task.cancelling() > self._cancelling:  # other code may have cancelled it during the sleep
-                    raise
-            return False
-        return self._task.cancelling() <= self._cancelling
 
 
 class KeepAlive:
@@ -485,6 +439,6 @@ class KeepAlive:
             is_unintended = self._was_given_up or self.is_lost  # false if the client or its loop is just closing
             self.stopped.set()
             for scope in self._scopes:
-                scope.cancel(repeat=is_unintended)  # an orderly shutdown must not interrupt the block's cleanup
+                scope.cancel()
             if self.subject and is_unintended:
                 background_log.warn(logger, "no longer holding %s: %s", self.subject, str(self.lease_lost_error()))

@@ -21,7 +21,8 @@ from kvclient._connection.backoff import (
 )
 from kvclient._connection.calls import Call
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.keep_alive import CancelScope, KeepAlive
+from kvclient.api.cancel_scope import CancelScope
+from kvclient.api.keep_alive import KeepAlive
 from kvclient.errors import (
     DeadlineExceeded,
     LeaseLost,

@@ -9,7 +9,8 @@ import time
 import pytest
 from kvclient import AsyncClient, LeaseLost, NotFound, Put, RequestRejected
 from kvclient._connection.session.pending import STREAM_REQUEST_BYTES_MAX
-from kvclient.api.keep_alive import CancelScope, LeaseDeadline
+from kvclient.api.cancel_scope import CancelScope
+from kvclient.api.keep_alive import LeaseDeadline
 from kvclient.types import Event
 
 from kvstore.api.lease import LeaseService

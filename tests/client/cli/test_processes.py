@@ -582,7 +582,7 @@ def test_end_of_the_first_process_decides_about_the_others(start, client, holder
             os.kill(first, signal.SIGKILL)
     if ending != "told to stop":
         named = set(map(int, re.findall(r"\d+", read_line(process))))
-        assert named == ({*workers, daemon} if ending == "killed" else {*workers})
+        assert named == ({*workers} if ending == "success" else {*workers, daemon})
     if ending == "success":
         if holder == "group":
             wait_for_release(client)
@@ -592,8 +592,8 @@ def test_end_of_the_first_process_decides_about_the_others(start, client, holder
             os.kill(worker, signal.SIGKILL)
     assert process.wait(WAIT_S) == {"error": 7, "killed": -signal.SIGKILL}.get(ending, 0)
     assert not any(map(is_alive, workers))
-    assert is_alive(daemon) == (ending != "killed")
-    if ending != "killed":
+    assert is_alive(daemon) == (ending == "success")
+    if ending == "success":
         assert re.findall(r"\d+", read_line(process)) == [str(daemon)]
     wait_for_release(client)
 
@@ -603,21 +603,17 @@ def test_end_of_the_first_process_decides_about_the_others(start, client, holder
     ("target", "number"),
     [("client", signal.SIGTERM), ("job", signal.SIGINT), ("job", signal.SIGHUP), ("script", signal.SIGTERM)],
 )
-def test_interrupted_script_keeps_its_daemon_but_not_its_current_step(start, client, target, number):
+def test_interrupted_script_leaves_neither_its_daemon_nor_its_current_step(start, client, target, number):
     sleeper = "sh -c 'echo $$; exec sleep 600'"
     process = start(*under("lock"), "sh", "-c", f"echo $$; setsid -f {sleeper}; read line; setsid {sleeper} & wait")
     script = int(read_line(process))
     daemon = int(read_line(process))
-    if target == "job":  # only a daemon that the supervisor has known for a while counts
-        supervisor = psutil.Process(script).parent()
-        polls = supervisor.num_ctx_switches().voluntary
-        block_until(lambda: supervisor.num_ctx_switches().voluntary > polls + 5)
     process.stdin.write(b"\n")
     step = int(read_line(process))
     os.kill({"client": process.pid, "job": -process.pid, "script": script}[target], number)
     assert process.wait(WAIT_S) == -number
     assert not is_alive(step)
-    assert is_alive(daemon) == (target != "script")
+    assert not is_alive(daemon)
     assert not client.lock("x").locked()
 
 
@@ -635,16 +631,53 @@ def test_interrupted_wait_for_background_work_is_no_success(start, background, s
 
 @needs_root
 @pytest.mark.needs("su")
-def test_step_that_su_abandons_at_a_timeout_is_named(start):
+def test_step_that_su_abandons_at_a_timeout_is_stopped_before_the_release(start, client):
     script = "sh -c 'echo $$; exec sleep 600'; :"
     process = start(*under("lock"), "timeout", "600", "su", "nobody", "--shell=/bin/sh", "-c", script)
     step = psutil.Process(int(read_line(process)))
     timeout = next(parent for parent in step.parents() if parent.name() == "timeout")
     timeout.send_signal(signal.SIGALRM)  # its time is up
-    exit_code = process.wait(WAIT_S)
-    step.kill()
-    assert exit_code == 124
-    assert str(step.pid) in process.stdout.read().decode()
+    wait_for_release(client)
+    assert not is_alive(step.pid)
+    assert process.wait(WAIT_S) == 124
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("send", "number"), [(os.kill, signal.SIGTERM), (os.killpg, signal.SIGINT)])
+def test_step_of_a_script_that_traps_a_request_to_stop_is_stopped(start, send, number):
+    script = "trap 'exit 0' TERM INT; setsid sh -c 'echo $$; exec sleep 600' & wait"
+    process = start(*under("lock"), "sh", "-c", script)
+    step = int(read_line(process))
+    send(process.pid, number)
+    assert process.wait(WAIT_S) == 0
+    assert not is_alive(step)
+
+
+@needs_root
+@pytest.mark.needs("setpriv")
+def test_failed_command_does_not_wait_for_a_daemon_that_cannot_be_signaled(start):
+    holder = ["setpriv", "--bounding-set=-kill", "--inh-caps=-kill", *under("lock")]
+    script = "setsid -f setpriv --reuid=65534 /bin/sh -c 'echo $$; exec sleep 600'; read line; exit 7"
+    process = start(*holder, "sh", "-c", script)
+    daemon = psutil.Process(int(read_line(process)))
+    try:
+        process.stdin.write(b"\n")
+        assert process.wait(WAIT_S) == 7
+        assert str(daemon.pid) in read_line(process)
+    finally:
+        daemon.kill()
+
+
+@pytest.mark.slow
+def test_first_process_ends_if_both_the_client_and_its_supervisor_are_killed(start):
+    process = start(*under("lock"), "sh", "-c", "trap '' HUP TERM; echo $$; exec sleep 600")
+    first = psutil.Process(int(read_line(process)))
+    supervisor = first.parent()
+    supervisor.suspend()  # so that it cannot react to the death of `kv-client`
+    wait_until_suspended(supervisor.pid)
+    process.kill()
+    supervisor.kill()
+    block_until(lambda: not is_alive(first.pid))
 
 
 @pytest.mark.slow

@@ -15,18 +15,15 @@ Terms:
 
 How the first process ends decides what happens to the other processes:
 
-    the first process                            daemons         the rest
-    exits with 0                                 left running    waited for
-    exits with an error, or was told to stop     left running    stopped
-    dies of a signal                             stopped         stopped
+    the first process                        daemons         the rest
+    exits with 0                             left running    waited for
+    fails, or was told to stop               stopped         stopped
 
-The last row has an exception if `kv-client` got the same signal, as after Ctrl-C. A shell script without a trap dies of
-such a signal, although it was only asked to stop and has not crashed. So the daemons that were already orphans before
-the signal are left running. A daemon whose parent was still alive is stopped, because it is probably a step of the
-script. For example, `su -c` runs its program in a new session.
+After a failure, daemons are stopped too, because a step of the command can look just like a daemon. For example,
+`su -c` runs its program in a new session, and that program survives if `timeout` kills `su`. The exception is a daemon
+of another user, which the supervisor can neither stop nor expect to exit.
 
-A warning lists the processes that are left running, because they may not be real daemons. For example, if `su -c` has
-exited while its program still runs, that program looks just like a daemon.
+A warning lists the daemons that are left running.
 
 At the deadline, or if `kv-client` dies, all processes are stopped.
 
@@ -63,7 +60,9 @@ REPORT = struct.Struct("ii256s")
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 """The signals that ask a job to stop. SIGHUP and SIGQUIT are left out, because servers give them other meanings."""
 
-_PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
+# From <linux/prctl.h>.
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 # The longest timeout for `poll`. While the machine is suspended, the timeout of `poll` does not advance, but the lease
 # keeps running out. So the supervisor wakes up at least this often to compare the deadline with the clock.
 _CLOCK_CHECK_S = 0.1
@@ -132,10 +131,14 @@ class _Process:
 
 def adopt_orphans(*, is_enabled: bool) -> None:
     """Choose whether this process, instead of init, becomes the parent of its orphaned descendants."""
+    _prctl(_PR_SET_CHILD_SUBREAPER, is_enabled)
+
+
+def _prctl(option: int, value: int) -> None:
     import ctypes  # noqa: PLC0415  # most commands of `kv-client` need not wait for this import
 
-    arguments = map(ctypes.c_ulong, (is_enabled, 0, 0, 0))
-    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, *arguments):
+    arguments = map(ctypes.c_ulong, (value, 0, 0, 0))
+    if ctypes.CDLL(None, use_errno=True).prctl(option, *arguments):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
@@ -180,6 +183,16 @@ def _signal(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
+def _may_signal(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except PermissionError:
+        return False
+    except ProcessLookupError:
+        pass
+    return True
+
+
 def _descendants() -> list[_Process]:
     """Return the descendants of this process, parents first."""
     children: dict[int, list[_Process]] = {}
@@ -194,13 +207,6 @@ def _descendants() -> list[_Process]:
 
 def _children() -> list[_Process]:
     return [process for process in _descendants() if process.parent == os.getpid()]
-
-
-def _child_pids() -> list[int]:
-    """Return the children's pids without scanning /proc. The list is empty if the kernel lacks CONFIG_PROC_CHILDREN."""
-    with suppress(OSError), open("/proc/thread-self/children", "rb") as children:
-        return [int(pid) for pid in children.read().split()]
-    return []
 
 
 def is_suspended(pid: int) -> bool:
@@ -268,11 +274,6 @@ class _Job:
         # `first_pid` is included because the first process may start a new session, and the id of that session would be
         # `first_pid`.
         self._job_sessions = {os.getsid(0), first_pid}
-        # When each child was first seen, by pid. This is updated only in the phase RUNNING.
-        self._adopted_at: dict[int, float] = {}
-        # Maps each signal that `kv-client` got to the session ids that the supervisor's children had before that
-        # signal. If the first process dies of the signal, the daemons in these sessions are left running.
-        self._spared_sessions: dict[int, set[int]] = {}
 
         # For stopping orphans.
         self._orphans: list[_Process] = []  # excludes the daemons that are left running
@@ -287,9 +288,8 @@ class _Job:
 
         If the signal was sent to the whole process group, the processes in that group have it already, and are skipped.
         """
-        may_precede_exit = self._phase in (_Phase.RUNNING, _Phase.COLLECTING_SIGNALS)
-        if may_precede_exit and number not in self._spared_sessions:
-            self._spared_sessions[number] = self._sessions_before_signal(was_sent_to_group=was_sent_to_group)
+        if number in STOP_SIGNALS:
+            self._was_told_to_stop = True
 
         if self._phase is _Phase.RUNNING:
             targets = {self._first_pid}
@@ -305,7 +305,6 @@ class _Job:
             already_signaled = {process.pid for process in _descendants() if process.group == self._group}
 
         if number in STOP_SIGNALS:
-            self._was_told_to_stop = True
             recipients = _look_up([*targets, *already_signaled])
             # Remember which processes have been told to stop, so that `_stop_orphans` does not signal them a second
             # time. Leave out a process that ignores this signal, because it still needs a SIGTERM. For example, the
@@ -343,25 +342,24 @@ class _Job:
         If the job's first process has exited and left orphans, this also decides whether to stop them or to wait for
         them.
         """
-        # `_adopted_at` must list only processes that became children while the first process was still running. So list
-        # the children first, and reap afterwards. If the first process turns out to be still running, it was also
-        # running when the list was made. In the opposite order, it could exit between the two calls, and its orphans
-        # would get into the list.
-        child_pids = _child_pids()
         exit_codes, has_children = _reap()
         if self._phase is _Phase.RUNNING:
             if self._first_pid not in exit_codes:
-                self._adopted_at = {pid: self._adopted_at.get(pid, _now()) for pid in child_pids}
                 return True
             self.exit_code = exit_codes[self._first_pid]
 
-        if not has_children or self._are_only_daemons_left():
+        if not has_children:
             return False
-
         if self._phase is _Phase.RUNNING:
             self._phase = _Phase.COLLECTING_SIGNALS
             _report(self._channel, Event.FIRST_ENDED)
-        elif self._phase is _Phase.SETTLING and self._settling_ends_at <= _now():
+        # Even daemons may have to be stopped, if the first process got Ctrl-C before `kv-client` could forward it.
+        if self._phase is _Phase.COLLECTING_SIGNALS:
+            return True
+
+        if self._are_only_daemons_left():
+            return False
+        if self._phase is _Phase.SETTLING and self._settling_ends_at <= _now():
             self._phase = _Phase.HANDLING_ORPHANS
 
         if self._phase is _Phase.HANDLING_ORPHANS:
@@ -385,23 +383,7 @@ class _Job:
         assert self.exit_code is not None, "the end of the first process decides"
         if process.session in self._job_sessions:
             return True
-        if not self._died_of_signal:
-            return False
-        fatal_signal = -self.exit_code
-        return process.session not in self._spared_sessions.get(fatal_signal, ())
-
-    def _sessions_before_signal(self, *, was_sent_to_group: bool) -> set[int]:
-        """Return the session ids of the supervisor's children, as they were before the signal that is being forwarded.
-
-        If the first process dies of that signal, the daemons in these sessions are left running.
-        """
-        if self._phase is _Phase.RUNNING and not was_sent_to_group:
-            return {child.session for child in _children()}
-        # The signal may have reached the job before `kv-client` forwarded it here. If it has already killed a process
-        # of the job, the supervisor has adopted that process's children. They were not the supervisor's children before
-        # the signal, so leave out all children that were adopted in the last `_CLOCK_CHECK_S`.
-        pids = [pid for pid, adopted_at in self._adopted_at.items() if adopted_at < _now() - _CLOCK_CHECK_S]
-        return {child.session for child in _look_up(pids)}
+        return self._must_stop_orphans and _may_signal(process.pid)
 
     def _are_only_daemons_left(self) -> bool:
         """Update `_orphans`, and return whether all remaining children may be left running.
@@ -460,11 +442,16 @@ def _start(channel: int, command: list[str], *, blocked: list[int], grace_s: flo
     """
     adopt_orphans(is_enabled=True)
     gate, gate_opener = os.pipe()
+    supervisor_pid = os.getpid()
     child = os.fork()
     if child == 0:
         try:
+            # If SIGKILL hits both `kv-client` and the supervisor, only the kernel is left to stop the command.
+            _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
             os.close(gate_opener)
             os.read(gate, 1)  # Block until the parent has left the process group and closed its end of the pipe.
+            if os.getppid() != supervisor_pid:  # the supervisor died before the call of prctl
+                os._exit(1)
             restore_signals()
             signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
             error_number = execute([os.fsencode(argument) for argument in command])

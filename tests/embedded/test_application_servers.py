@@ -94,6 +94,35 @@ def test_uwsgi_without_fork_hooks_is_refused(kv_client, tmp_path, options, start
 
 
 @pytest.mark.needs(module="pyuwsgi")
+@pytest.mark.parametrize(
+    "start",
+    [
+        CONNECT + "; settings = kv.mirror('app/'); len(settings)",
+        CONNECT + "; lock = kv.lock('a'); lock.acquire()",
+        CONNECT + "; lease = kv.lease(); lease.acquire(); idle = kvclient.Client(kv.endpoints); idle.get('a')",
+        CONNECT + "; member = kv.group('a').join(); 1 / 0",
+        CONNECT + "; lease = kv.lease(1); lease.acquire(); kv.revoke_lease(lease.lease_id); lease.wait_until_lost()"
+        "; settings = kv.mirror('app/'); len(settings)",
+        OPEN + "; settings = kv.mirror('app/'); len(settings)",
+        OPEN + "; import subprocess; other = subprocess.Popen([{python!r}, '-c', {other!r}], stdout=-1)"
+        "; other.stdout.readline()",
+    ],
+    ids=["mirror", "lock", "two clients", "failed import", "after a warning", "store", "shared store"],
+)
+def test_no_thread_survives_the_refusal_of_uwsgi(kv_client, tmp_path, start):
+    """Without `--need-app`, uWSGI forks its workers although the import has failed."""
+    other = "import kvstore, signal; kv = kvstore.open('data'); print(flush=True); signal.pause()"
+    start = start.format(endpoint=kv_client.endpoints[0], python=sys.executable, other=other)
+    # The application's module is discarded, so keep its objects alive, as a module that it had imported would.
+    source = WEB.format(start=f"kvclient.kept = globals()\n{start}")
+    with serving(tmp_path, source, [*UWSGI[:-1], "--master", "-p", "4", "--pidfile", "pid"]) as get:
+        block_until(lambda: "spawned uWSGI worker 4" in (tmp_path / "output").read_text())
+        assert "--py-call-uwsgi-fork-hooks" in (tmp_path / "output").read_text()
+        assert psutil.Process(int((tmp_path / "pid").read_text())).num_threads() == 1
+        assert get() == "Internal Server Error"
+
+
+@pytest.mark.needs(module="pyuwsgi")
 @pytest.mark.parametrize("calls", ["kv.get('a')", "with kv.lock('a'): kv.put('a', 'b')"])
 def test_uwsgi_needs_no_options_if_the_import_leaves_its_client_idle(kv_client, tmp_path, calls):
     source = WEB.format(start=f"{CONNECT.format(endpoint=kv_client.endpoints[0])}\n{calls}")

@@ -15,6 +15,7 @@ import signal
 import socket
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
@@ -24,12 +25,14 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 T = TypeVar("T")
 
 _PAUSE_TIMEOUT_S: Final = 1.0  # after this time, a fork goes ahead even if a background thread is stuck
+_THREAD_EXIT_TIMEOUT_S: Final = 5.0  # a thread that looks up a name cannot be stopped
+_POLL_S: Final = 0.005
 _UWSGI_ADVICE: Final = (
     "an open kvstore client or store has a background thread, which can make the workers hang when uWSGI forks them. "
     "Start uWSGI with '--enable-threads --py-call-uwsgi-fork-hooks' or with '--enable-threads --lazy-apps'"
 )
 _loading: list[FrameType] = []  # while uWSGI loads the application, the frame whose return ends the loading
-_threads_before_fork: list[Callable[[], bool]] = []  # the arguments of `check_uwsgi_options`
+_thread_stoppers: list[Callable[[], bool]] = []  # the arguments of `check_uwsgi_options`
 
 
 def unpatched_by_gevent(module: str, name: str) -> Any:
@@ -94,23 +97,24 @@ def signals_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
-def check_uwsgi_options(keeps_thread: Callable[[], bool]) -> None:
+def check_uwsgi_options(stop_thread: Callable[[], bool]) -> None:
     """Make the loading of the application fail if uWSGI would fork a background thread without Python's fork hooks.
 
     If a background thread holds the GIL or waits for it during such a fork, the new worker hangs forever. A thread
     that has exited by then is harmless, so the decision waits until the application's import or factory function ends.
 
+    At that time, all threads are stopped, even if the loading fails, because uWSGI may fork its workers regardless.
+
     Args:
-        keeps_thread: Is called at that time. It may stop the caller's background thread, and returns whether that
-            thread keeps running.
+        stop_thread: Stops the caller's background thread, and returns whether the thread still had work to do.
 
     Raises:
         RuntimeError: Normally from the import or the factory function, and not from this call. It is raised here if
             this is not the main thread, or if a profiler is running.
     """
-    if not _is_before_unsafe_fork():
+    if not is_before_unsafe_fork():
         return
-    _threads_before_fork.append(keeps_thread)
+    _thread_stoppers.append(stop_thread)
     if sys.getprofile() not in (None, _check_when_loaded) or threading.current_thread() is not threading.main_thread():
         raise RuntimeError(_UWSGI_ADVICE)
     # uWSGI calls no Python code between the loading and the fork, so only a profile function can see the loading end.
@@ -119,7 +123,7 @@ def check_uwsgi_options(keeps_thread: Callable[[], bool]) -> None:
         sys.setprofile(_check_when_loaded)
 
 
-def _is_before_unsafe_fork() -> bool:
+def is_before_unsafe_fork() -> bool:
     """Return whether this process is a uWSGI master that will fork its workers without Python's fork hooks."""
     uwsgi = sys.modules.get("uwsgi")
     if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() != 0:
@@ -142,12 +146,27 @@ def _loading_frame(frame: FrameType) -> FrameType:
 
 
 def _check_when_loaded(frame: FrameType, event: str, _argument: object) -> None:
-    """Raise `RuntimeError` if the loading of the application ends while a background thread keeps running."""
+    """Stop the background threads when the loading of the application ends. Raise `RuntimeError` if any had work."""
     if event == "return" and frame is _loading[0]:
         _loading.clear()
         sys.setprofile(None)
-        if any(keeps_thread() for keeps_thread in _threads_before_fork):
+        threads = _background_threads.copy()
+        had_work = False
+        while _thread_stoppers:  # newest first, so that a client is closed before its embedded store
+            had_work |= _thread_stoppers.pop()()
+        _wait_for_exit(threads)
+        if had_work:
             raise RuntimeError(_UWSGI_ADVICE)
+
+
+def _wait_for_exit(threads: set[int]) -> None:
+    """Wait until these threads have left the interpreter. A thread still needs the GIL after its last piece of work."""
+    sleep = unpatched_by_gevent("time", "sleep")
+    deadline = time.monotonic() + _THREAD_EXIT_TIMEOUT_S
+    is_running = True
+    while is_running and time.monotonic() < deadline:
+        is_running = bool((threads | _background_threads) & sys._current_frames().keys())  # noqa: SLF001
+        sleep(_POLL_S)  # also after the last check, since a thread frees its objects after its last frame has ended
 
 
 async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:

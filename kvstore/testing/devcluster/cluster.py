@@ -9,6 +9,7 @@ import enum
 import fcntl
 import json
 import os
+import shlex
 import signal
 import ssl
 from collections.abc import Iterator, Mapping, Sequence
@@ -347,7 +348,7 @@ class LocalCluster(Cluster):
             return
         raise ClusterError(
             f"a cluster is already running in {self.data_dir} ({detail}): "
-            f"stop it with kv-cluster down --data-dir {self.data_dir}"
+            f"stop it with kv-cluster down --data-dir {shlex.quote(str(self.data_dir))}"
         )
 
 

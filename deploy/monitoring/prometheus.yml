@@ -1,4 +1,5 @@
 # Monitors the cluster that `kv-cluster up` starts. For another cluster, list the address of every node.
+# If the cluster uses TLS, list the addresses that the nodes have in --listen-metrics-urls.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

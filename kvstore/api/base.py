@@ -91,6 +91,7 @@ class Service:
                 # Record the first check's denial. Otherwise a client could avoid the audit record by disconnecting.
                 context.audit_denial(denial)
                 raise
+            context.check_host(self._backend.store.auth)  # after `auth disable`, anyone would pass the second check
 
     async def _delete_compacted_rows(self, context: Context, *, and_vacuum: bool = False) -> None:
         """Delete all compacted rows, pausing for other requests.

@@ -8,6 +8,7 @@ safe.
 from kvproto.error_details import ErrorDetails
 from kvproto.status import Code, Reason
 
+from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, AccessDenied
 from kvstore.state.errors import ApiError as ApiError  # noqa: PLC0414 - part of this module's interface
 from kvstore.state.results import Rejection
 
@@ -18,6 +19,22 @@ STEPPED_ASIDE_TAG = "stepped_aside: "
 
 Programs match this prefix, so it must not change.
 """
+
+
+class OtherHostDenied(AccessDenied):
+    """The caller is on another host, and neither a certificate nor a login can identify it. See `Caller.needs_auth`."""
+
+    code = Code.PERMISSION_DENIED
+    # kvclient takes only the prefix "etcdserver: " as proof that a node has refused the request, and not a proxy.
+    message = (
+        "etcdserver: permission denied: this node serves only its own host while authentication is disabled. Enable "
+        "authentication from the node's host, require client certificates with --trusted-ca-file, or start the node "
+        "with --insecure if everyone on the network may read and change all data"
+    )
+
+
+DENIAL_MESSAGES = ACCESS_DENIED_MESSAGES | {OtherHostDenied.message}
+"""The errors that the audit log records as denials."""
 
 
 class TimedOut(ApiError):

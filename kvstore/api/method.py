@@ -15,9 +15,9 @@ from google.protobuf.message import Message
 from kvproto.methods import PATHS
 from kvproto.status import Code
 
-from kvstore.api.errors import ApiError
+from kvstore.api.errors import DENIAL_MESSAGES, ApiError, OtherHostDenied
 from kvstore.callers import UNMETERED, Account
-from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, ANONYMOUS, Auth, PermissionDenied
+from kvstore.state.auth.access_control import ANONYMOUS, Auth, PermissionDenied
 
 READ_ONLY_PATHS: Final = (
     PATHS["KV/Range"],
@@ -64,6 +64,9 @@ class Caller(NamedTuple):
     address: str = ""  # host:port
     common_name: str = ""  # from a verified client certificate
     has_server_certificate: bool = False  # the client's certificate also allows server use, as a node's does
+    # The client is served only while authentication is enabled. That is so if it connects from another host without a
+    # certificate, to a node whose operator has not chosen to admit everyone.
+    needs_auth: bool = False
 
 
 @dataclass(slots=True)
@@ -139,9 +142,17 @@ class Context:
         elif auth.is_enabled:
             raise PermissionDenied
 
+    def check_host(self, auth: Auth) -> None:
+        """Raise `OtherHostDenied` if the caller may be served only with authentication, and authentication is off."""
+        # A joining node needs the member list, and cannot present its certificate to a port that asks for none.
+        if self.caller.needs_auth and not auth.is_enabled and self.policy is not Policy.USER_OR_PEER:
+            raise OtherHostDenied
+
     def check_policy(self, auth: Auth) -> None:
         """Raise `ApiError` unless `auth` still lets the caller use the method."""
-        # `update_user` tests this too, but testing it here saves a function call on every read.
+        # `check_host` and `update_user` make these tests too, but testing here saves two function calls on every read.
+        if self.caller.needs_auth:
+            self.check_host(auth)
         if self.is_user_provisional:
             self.update_user(auth)
         if self.policy is Policy.ROOT:
@@ -155,7 +166,7 @@ class Context:
         Use this for a denial that the handler does not raise as an exception. If the handler raises the denial,
         `AuthInterceptor` records it.
         """
-        if message in ACCESS_DENIED_MESSAGES:
+        if message in DENIAL_MESSAGES:
             self.audit(self, message, request)
 
     @property

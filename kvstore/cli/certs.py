@@ -1,11 +1,13 @@
 """The `kv-admin certs` commands, which create a certificate authority (CA) and node and client certificates."""
 
 import json
+import os
 import re
 from pathlib import Path
 from typing import Any
 
 import click
+from kvclient._shell import quote
 from kvclient.cli.common import OUTPUT_FORMATS
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 from rich.console import Console
@@ -15,13 +17,21 @@ from rich.table import Table
 from kvstore.net.tls import TlsConfigError
 from kvstore.net.tls.authority import CERTIFICATE_DAYS, Authority, parse_host
 from kvstore.net.tls.certificate import parse_certificates
-from kvstore.net.tls.config import KeyPair
+from kvstore.net.tls.config import KeyPair, read_tls_file
 from kvstore.system.options import DirectoryType
+
+
+class _CertsDirectoryType(DirectoryType):
+    """Expands `~` as `kv-server` does, which reads the same variable KV_CERTS_DIR."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return super().convert(os.path.expanduser(value), param, ctx)
+
 
 _certs_dir = click.option(
     "--certs-dir",
     metavar="DIR",
-    type=DirectoryType(),
+    type=_CertsDirectoryType(),
     default=Path("certs"),
     envvar="KV_CERTS_DIR",
     show_envvar=True,
@@ -59,7 +69,7 @@ def init(*, nodes: tuple[str, ...], certs_dir: Path, days: int) -> None:
     for node_id, hosts in hosts_by_node.items():
         _report_written(authority.issue_node(node_id, hosts, days=days))
     _report_written(authority.issue_client("root", days=days))
-    click.echo(f"start each node with --certs-dir {certs_dir}; it needs only ca.crt and its own two files")
+    click.echo(f"start each node with --certs-dir {quote(certs_dir)}; it needs only ca.crt and its own two files")
 
 
 @certs.command(epilog="\b\nExamples:\n  kv-admin certs node 4=db4,10.0.0.4\n  kv-admin certs node 1 2 3  # renew")
@@ -135,7 +145,7 @@ def _parse_nodes(arguments: tuple[str, ...]) -> dict[int, list[str]]:
 def _describe_certificates(path: Path) -> list[dict[str, Any]]:
     """Return a JSON-compatible summary of each certificate in a PEM file."""
     try:
-        certificates = parse_certificates(path.read_bytes())
+        certificates = parse_certificates(read_tls_file(path))
     except ValueError as error:
         raise TlsConfigError(f"{path} is not a PEM certificate") from error
     return [

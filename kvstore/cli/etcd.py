@@ -26,19 +26,22 @@ from click.core import ParameterSource
 from kvstore.acceptor_log.directory import ETCD_MEMBER, INNER_DIRECTORY, DataDirectory, holds_store, is_newly_restored
 from kvstore.acceptor_log.opening import is_log_unused, read_node_id, try_read_meta
 from kvstore.api.maintenance import ETCD_API_VERSION
-from kvstore.cli.etcd_flags import IGNORED, REFUSED, is_enabled, read_config_file
+from kvstore.cli.etcd_file import ConfigFile, read_config_file
+from kvstore.cli.etcd_flags import ACCESS_FLAGS, IGNORED, NEVER_MISSPELLED, REFUSED, is_enabled
+from kvstore.cli.home_paths import expand_home, expand_paths
 from kvstore.cli.node_command import (
     HELP_SETTINGS,
     check_values,
     find_blank_settings,
     is_blank,
+    refuse_misspelled_variables,
     run_command,
     run_node,
     warn_of_blank_settings,
 )
 from kvstore.cli.tls_flags import TlsFlags
 from kvstore.net import is_wildcard
-from kvstore.net.tls import TlsConfig, TlsCredentials
+from kvstore.net.tls import TlsConfig, TlsConfigError, TlsCredentials
 from kvstore.paxos.types import node_id_of
 from kvstore.peers.transport.connector import Connector
 from kvstore.server.config.addresses import parse_client_urls
@@ -53,7 +56,7 @@ from kvstore.server.config.server_config import (
     ServerConfig,
     parse_duration,
 )
-from kvstore.server.config.settings import options
+from kvstore.server.config.settings import StartError, options
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
 from kvstore.server.startup.bootstrap_or_join import (
@@ -71,6 +74,9 @@ _CLIENT_URL: Final = "http://localhost:2379"
 _PEER_URL: Final = "http://localhost:2380"
 _SHARED_MODE: Final = stat.S_ISVTX | stat.S_IWOTH  # sticky and writable by all, like /tmp
 _MAXIMUMS: Final = {"max_request_bytes": REQUEST_BYTES_LIMIT, "max_txn_ops": TXN_TOTAL_OPERATIONS_MAX}
+# ETCD_ variables that resemble a flag, but belong to etcd's clients or to releases of etcd before 3.4.
+_OTHER_VARIABLES: Final = ("CA_FILE", "PEER_CA_FILE", "CLIENT_CA_FILE", "CLIENT_CERT", "CLIENT_KEY")
+_DOUBTS_SHOWN_MAX: Final = 5
 _LOG_LEVELS: Final = {
     "debug": "debug",
     "info": "info",
@@ -416,19 +422,39 @@ def command(context: click.Context, /, **settings: Any) -> None:
         click.echo(f"etcd Version: {ETCD_API_VERSION}\nkvstore Version: {metadata.version('paxos-kvstore')}")
         context.exit()
 
-    ignored: dict[str, str] = {}  # the reason for ignoring each flag or variable
-    # Blank settings only cause a warning, because etcd accepts them and tools that run etcd rely on that.
-    blank = list(find_blank_settings(context).values())
-    if settings["config_file"]:
-        settings, ignored, blank = _load_config_file(context)
-    else:
+    if not settings["config_file"]:
         check_values(context)
+        guarded = [flag.replace("-", "_") for flag in NEVER_MISSPELLED]
+        refuse_misspelled_variables(context, guarded=guarded, others=_OTHER_VARIABLES)
+        _start(context, settings, ignored={}, blank=list(find_blank_settings(context).values()))
+        return
+
+    path = Path(expand_home(settings["config_file"], flag="--config-file"))
+    file = read_config_file(path, [flag.removeprefix("--") for option in command.params for flag in option.opts])
+    try:
+        settings, ignored = _apply_config_file(context, path, file)
+        _start(context, settings, ignored, blank=[flag for flag, value in file.flags.items() if is_blank(value)])
+    except (StartError, TlsConfigError) as error:
+        if not file.doubts:
+            raise
+        raise StartError(f"{error}. In {path}, {'; '.join(file.doubts[:_DOUBTS_SHOWN_MAX])}") from error
+
+
+def _start(context: click.Context, settings: dict[str, Any], ignored: dict[str, str], blank: list[str]) -> None:
+    """Run the node.
+
+    Args:
+        ignored: The reason for ignoring each flag or variable that is already known to be ignored.
+        blank: The settings that are blank. They only cause a warning, because etcd accepts them and tools that run etcd
+            rely on that.
+    """
     del settings["config_file"], settings["version"]
     for variable in os.environ:
         if variable.startswith("ETCD_") and _parameter_name(variable) not in context.params:
             ignored[variable] = "etcd has no such flag"
     ignored |= _pop_ignored_flags(settings)
     _pop_refused_flags(settings)
+    settings = expand_paths(settings)
 
     level = _LOG_LEVELS[settings.pop("log_level")]
     is_json = settings.pop("log_format") == "json"
@@ -514,29 +540,32 @@ def _adjust(settings: dict[str, Any]) -> list[str]:
     return changes
 
 
-def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str, str], list[str]]:
-    """Read the settings from `--config-file`, which replaces all flags and environment variables.
+def _apply_config_file(context: click.Context, path: Path, file: ConfigFile) -> tuple[dict[str, Any], dict[str, str]]:
+    """Take the settings from `--config-file`, which replaces all flags and environment variables.
 
     Returns:
-        Three values: the command's parameters, a mapping from each ignored setting to the reason why it is ignored, and
-        the names of the settings that are blank in the file.
+        The command's parameters, and a mapping from each ignored setting to the reason why it is ignored.
     """
-    path = Path(context.params["config_file"])
     ignored = {
         name.replace("_", "-"): "--config-file replaces all flags and variables"
         for name in context.params
         if name != "config_file" and context.get_parameter_source(name) is not ParameterSource.DEFAULT
     }
-    settings = read_config_file(path)
+    settings = file.flags
     if "initial-cluster" in ignored and not settings.get("initial-cluster"):
         raise ConfigError(
             f"--config-file {path} replaces all flags and variables, so this member would ignore --initial-cluster "
             "and run alone; move initial-cluster into the file"
         )
+    for flag in ACCESS_FLAGS:
+        if is_enabled(str(context.params[flag.replace("-", "_")] or "")) and not settings.get(flag):
+            raise ConfigError(
+                f"--config-file {path} replaces all flags and variables, so this member would ignore --{flag} and "
+                "admit the callers that it keeps out; move the setting into the file, or remove it"
+            )
 
     known_flags = {flag for parameter in command.params for flag in parameter.opts}
     arguments = []
-    blank = [flag for flag, value in settings.items() if is_blank(value)]
     for flag, value in settings.items():
         if not value:
             continue
@@ -550,7 +579,7 @@ def _load_config_file(context: click.Context) -> tuple[dict[str, Any], dict[str,
     except click.UsageError as error:
         raise ConfigError(f"--config-file {path}: {error.format_message()}") from error
     check_values(file_context)
-    return file_context.params, ignored, blank
+    return file_context.params, ignored
 
 
 def _parameter_name(variable: str) -> str:

@@ -6,7 +6,7 @@ import os
 import re
 import ssl
 import sys
-from collections.abc import Coroutine, Sequence
+from collections.abc import Collection, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -15,6 +15,8 @@ import uvloop
 from click.core import ParameterSource
 
 from kvstore.acceptor_log.errors import StorageError
+from kvstore.cli.home_paths import PATH_SUFFIXES
+from kvstore.cli.near_misses import find_intended, has_foreign_word
 from kvstore.net.tls import TlsConfigError
 from kvstore.server.config.server_config import ConfigError
 from kvstore.server.config.settings import StartError, flag_of
@@ -30,6 +32,11 @@ logger = logging.getLogger(__name__)
 
 _EXIT_CANNOT_START: Final = 2
 _OPEN_FILES_MIN: Final = 128  # a node with eight peers keeps about 70 files open
+# Kubernetes sets environment variables for each Service. For a Service named kv or kv-peers, they start with KV_. This
+# pattern recognizes such a variable in the form NAME=VALUE.
+_SERVICE_VARIABLE: Final = re.compile(
+    r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_\d+_(TCP|UDP|SCTP)|PORT=(tcp|udp|sctp)://)"
+)
 HELP_SETTINGS: Final = {"help_option_names": ["-h", "--help"], "show_default": True}
 
 
@@ -76,6 +83,34 @@ def variable_of(command: click.Command, name: str) -> str:
     return f"{command.context_settings['auto_envvar_prefix']}_{name.upper()}"
 
 
+def refuse_misspelled_variables(context: click.Context, *, guarded: Collection[str], others: Collection[str]) -> None:
+    """Raise `ConfigError` if an environment variable is a near miss of the variable of a setting in `guarded`.
+
+    The error omits the variable's value, which may be secret.
+
+    Args:
+        guarded: Names of settings, with underscores.
+        others: The variables of other programs, without the prefix. They and their near misses are left alone.
+    """
+    prefix = context.command.context_settings["auto_envvar_prefix"]
+    known = [*(str(option.name).upper() for option in context.command.params), *others]
+    known_variables = {f"{prefix}_{name}" for name in known}
+    for variable, value in sorted(os.environ.items()):
+        match = re.fullmatch(rf"\W*{prefix}[_-]+(?:EXPERIMENTAL_)?(.+)", variable, re.IGNORECASE)
+        if match is None or variable in known_variables or _SERVICE_VARIABLE.match(f"{variable}={value}"):
+            continue
+        if has_foreign_word(match[1], known):
+            continue
+        name = (find_intended(match[1], known) or "").lower()
+        # Nothing is lost if the setting is given in a way that its variable could not override. For example, a script
+        # may run `kv-server --data-dir "$KV_DATADIR"`.
+        is_given = context.get_parameter_source(name) in (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT)
+        if name in guarded and not is_given:
+            intended = variable_of(context.command, name)
+            shown = variable if variable.isascii() and variable.isidentifier() else ascii(variable)
+            raise ConfigError(f"the variable {shown} is not a setting; rename it to {intended}, or unset it")
+
+
 def check_values(context: click.Context) -> None:
     """Raise `ConfigError` for a value that click accepts, but that no setting can have."""
     flags = {flag for option in context.command.params for flag in option.opts}
@@ -87,7 +122,7 @@ def check_values(context: click.Context) -> None:
             raise ConfigError(f"{flag_of(name)} needs a value, but is followed by {flag}")
         if isinstance(value, int) and value.bit_length() > 64:
             raise ConfigError(f"{flag_of(name)} ({value}) does not fit in 64 bits")
-        may_be_any_bytes = name.endswith(("_dir", "_file", "_log"))  # a path need not be UTF-8
+        may_be_any_bytes = name.endswith(PATH_SUFFIXES)  # a path need not be UTF-8
         # Python decodes bytes that are not UTF-8 to the surrogate characters in this pattern.
         if not may_be_any_bytes and re.search(r"[\ud800-\udfff]", str(value)):
             raise ConfigError(f"{flag_of(name)} ({value!r}) is not UTF-8 text")

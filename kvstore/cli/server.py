@@ -6,7 +6,6 @@ Most flags are generated from the fields of `ServerConfig` and `TlsFlags`. This 
 
 import logging
 import os
-import re
 import shlex
 import textwrap
 from dataclasses import fields
@@ -16,19 +15,21 @@ from typing import Any, Final
 import click
 
 from kvstore.acceptor_log.directory import holds_store
+from kvstore.cli.home_paths import expand_home, expand_paths
 from kvstore.cli.node_command import (
     HELP_SETTINGS,
     InvalidSetting,
     check_values,
     find_blank_settings,
     is_blank,
+    refuse_misspelled_variables,
     run_command,
     run_node,
-    variable_of,
     warn_of_blank_settings,
 )
 from kvstore.cli.tls_flags import TlsFlags
-from kvstore.server.config.server_config import ConfigError, ServerConfig, load_toml
+from kvstore.server.config.files import load_toml
+from kvstore.server.config.server_config import ConfigError, ServerConfig
 from kvstore.server.config.settings import Remedy, StartError, options
 from kvstore.server.embedding.owners import EMBEDDED_CONFIG
 from kvstore.server.monitoring.logs import configure_logging
@@ -38,7 +39,6 @@ from kvstore.server.startup.empty_directory import describe_empty_directory
 from kvstore.server.tls import NodeTls
 from kvstore.system import failpoints
 from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
-from kvstore.system.node_output import JSON_START_ERROR_VARIABLE
 from kvstore.system.options import ListOption, SingleOption
 
 logger = logging.getLogger(__name__)
@@ -52,16 +52,11 @@ _NEVER_BLANK: Final = {
     "auto_compaction_retention",
     *(field.name for field in fields(TlsFlags)),
 }
-# The KV_ variables that do not configure a node, but may be in its environment. They cause no warning.
-_OTHER_VARIABLES: Final = {
-    *("KV_ENDPOINTS", "KV_TIMEOUT", "KV_CACERT", "KV_CERT", "KV_KEY", "KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE"),
-    *("KV_EVENT", "KV_EVENT_KEY", "KV_EVENT_REVISION", "KV_FENCING_TOKEN", "KV_LOCK_KEY", "KV_MEMBER_ID"),
-    *("KV_CONTEXT", "KV_CLUSTER_DATA_DIR", failpoints.FAILPOINTS_ENV_VAR, JSON_START_ERROR_VARIABLE),
-}
-# Kubernetes sets environment variables for each Service, and they start with KV_ if the Service is named kv or
-# kv-something. This pattern recognizes such a variable in the form NAME=VALUE.
-_SERVICE_VARIABLE: Final = re.compile(
-    r"\w+_(SERVICE_HOST=|SERVICE_PORT(_\w+)?=|PORT_\d+_(TCP|UDP|SCTP)|PORT=(tcp|udp|sctp)://)"
+# The KV_ variables of the clients and of `kv-cluster`, and the variables that `kv-client` sets for a command.
+_OTHER_VARIABLES: Final = (
+    *("ENDPOINTS", "TIMEOUT", "CACERT", "CERT", "KEY", "USER", "PASSWORD", "PASSWORD_FILE", "CONTEXT"),
+    *("EVENT", "EVENT_KEY", "EVENT_REVISION", "FENCING_TOKEN", "LOCK_KEY", "MEMBER_ID", "CLUSTER_DATA_DIR"),
+    "CONFIG_DIR",  # resembles CONFIG, but a directory cannot be meant for --config
 )
 
 # The headings of `--help`, and the flags under each.
@@ -107,9 +102,10 @@ Examples:
 Every flag has an environment variable: --data-dir is KV_DATA_DIR. Flags override the environment, which overrides the
 configuration file. Repeating a flag that takes a list extends the list.
 
-The node ignores an empty setting or an unknown KV_ variable, and logs a warning. An empty value is an error, however,
-for the TLS settings, --data-dir, --config, --audit-log and --auto-compaction-retention. Some other flags, such as --id
-and --join, also refuse an empty value on the command line.
+The node refuses a variable that looks like a misspelled setting, such as KV_DATADIR, and leaves other KV_ variables
+alone. It ignores an empty setting, and logs a warning. An empty value is an error, however, for the TLS settings,
+--data-dir, --config, --audit-log and --auto-compaction-retention, and for --peers if the node would found a cluster.
+Some other flags, such as --id and --join, also refuse an empty value on the command line. A path may begin with ~.
 
 The exit status is 0 after SIGTERM, SIGINT or removal from the cluster, and 1 after a fatal error. It is 2 if the node
 cannot start because of its settings, its data directory or an earlier removal from the cluster."""
@@ -136,7 +132,7 @@ def _load_config(context: click.Context, _parameter: click.Parameter, path: str 
     """Make the settings in the `--config` file the defaults of the other flags (a click callback)."""
     if path is None:
         return
-    settings = load_toml(Path(path))
+    settings = load_toml(Path(expand_home(path, flag="--config")))
     valid_names = sorted(str(option.name) for option in context.command.params if option.expose_value)
     booleans = {option.name for option in context.command.params if option.type.name == "boolean"}
     for option in context.command.params:
@@ -205,13 +201,18 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
     try:
         _refuse_extra_arguments(context.args, settings["peers"])
         check_values(context)
+        refuse_misspelled_variables(context, guarded=_variable_settings(context.command), others=_OTHER_VARIABLES)
         blank = find_blank_settings(context)
         if refused := blank.keys() & _NEVER_BLANK:
             raise ConfigError(f"{blank[min(refused)]} is empty; give it a value, or leave it out to use the default")
-        config = _build_config(settings)
+        config = _build_config(expand_paths(settings))
+        if "peers" in blank and config.may_bootstrap and not holds_store(config.data_dir):
+            raise ConfigError(
+                f"{blank['peers']} is empty, so this node would found a cluster of its own; list the nodes, or leave "
+                "the setting out to run a single node"
+            )
         configure_logging(level=config.log_level, log_format=config.log_format, node_id=config.node_id)
         warn_of_blank_settings(list(blank.values()))
-        _warn_of_unknown_variables(context.command)
         if dry_run:
             NodeTls(config).warn()
             if config.require_init and not holds_store(config.data_dir):
@@ -227,6 +228,12 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
             raise StartError(". ".join([error.problem, *map(_as_keywords, error.remedies)])) from error
         separator = ". " if len(error.remedies) == 1 else "\n  "
         raise StartError(separator.join([error.problem, *map(Remedy.as_command, error.remedies)])) from error
+
+
+def _variable_settings(program: click.Command) -> list[str]:
+    """Return the names of the settings that a user can give as environment variables."""
+    flags = [option for option in program.params if isinstance(option, click.Option)]
+    return [str(flag.name) for flag in flags if flag.allow_from_autoenv and not flag.hidden]
 
 
 def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
@@ -265,19 +272,6 @@ def _build_config(settings: dict[str, Any]) -> ServerConfig:
         if owner != os.geteuid():
             raise ConfigError(f"{config.data_dir} is an embedded store that belongs to user {owner}; run as that user")
     return config
-
-
-def _warn_of_unknown_variables(program: click.Command) -> None:
-    """Warn of KV_ variables that match no setting. Log only their names, because their values may be secret."""
-    known = _OTHER_VARIABLES | {variable_of(program, str(option.name)) for option in program.params}
-    unknown = [
-        name
-        for name, value in sorted(os.environ.items())
-        if name.upper().startswith("KV_") and name not in known and not _SERVICE_VARIABLE.match(f"{name}={value}")
-    ]
-    if unknown:
-        remedy = "compare their spelling with the flags in kv-server --help"
-        logger.warning("ignoring unknown variables", extra={"variables": unknown, "remedy": remedy})
 
 
 def _run(config: ServerConfig) -> None:

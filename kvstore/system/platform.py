@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -128,6 +128,20 @@ def peer_process_id(sock: socket.socket) -> int:
         return 0
     credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
     return int.from_bytes(credentials[:4], sys.byteorder)
+
+
+@cache
+def identifies_peer_processes() -> bool:
+    """Return whether `peer_process_id` can be trusted.
+
+    gVisor answers with the process that asks, whichever process is at the other end. So ask about a socket that has no
+    other end, for which Linux answers 0.
+    """
+    if sys.platform != "linux":
+        return False
+    with socket.socket(socket.AF_UNIX) as sock, suppress(OSError):
+        return peer_process_id(sock) == 0
+    return False
 
 
 def raise_open_file_limit() -> int:

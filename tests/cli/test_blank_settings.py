@@ -95,7 +95,8 @@ def test_misspelled_or_mistyped_setting_of_kv_server(start, option: click.Option
     flag, variable = option.opts[0], f"KV_{option.name.upper()}"
     assert start(server, f"{flag}x=1")[0]
     assert start(server, write_toml(f"{option.name}x", "1"))[0]
-    assert f"{variable}X" in start(server, **{f"{variable}X": "1"})[1]
+    if not option.hidden and option.name != "id":  # KV_IDX is as likely to be another program's
+        assert f"{variable}X" in start(server, **{f"{variable}X": "1"})[1]
     for text in NONSENSE:
         start(server, f"{flag}={text}")
     for value in ("0", "1", "true", "1.5", "[1]", "{a = 1}", "2026-01-01", '"\\u0000"'):
@@ -154,12 +155,11 @@ def test_blank_variable_does_not_matter_if_the_setting_is_given_otherwise(start)
     assert start(server, write_toml("certs-dir", '"certs"'), KV_CERTS_DIR="", KV_CONFIG="") == (False, "")
 
 
-@pytest.mark.parametrize("name", ["KV_TRUSTED_CA_FILES", "kv_trusted_ca_file", "KV_PORT"])
-def test_unknown_variable_is_reported_without_its_value(start, name: str) -> None:
-    is_refused, messages = start(server, **{name: "hunter2"})
-    assert not is_refused
-    assert name in messages
-    assert "hunter2" not in messages
+def test_blank_peers_found_no_cluster(start) -> None:
+    is_refused, messages = start(server, KV_ID="1", KV_PEERS="")
+    assert is_refused
+    assert "KV_PEERS" in messages
+    assert not start(server, KV_ID="4", KV_PEERS="", KV_JOIN="127.0.0.1:2379", KV_LISTEN_PEER="127.0.0.1:2410")[0]
 
 
 @pytest.mark.slow

@@ -27,6 +27,7 @@ _STATE_TESTS: Final = "tests/state/test_auth.py"
 _CONFIDENTIALITY_TEST: Final = "tests/api/auth/test_confidentiality.py::test_responses_hold_only_readable_keys[0]"
 _API_TESTS: Final = "tests/api/auth/test_authorization.py"
 _RESTART_TESTS: Final = "tests/api/auth/test_restarted_node.py"
+_OTHER_HOST_TESTS: Final = "tests/api/auth/test_other_hosts.py"
 _NON_INTERFERENCE: Final = "tests/api/auth/test_non_interference.py"
 _COST_TEST: Final = (
     f"{_NON_INTERFERENCE}::test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data[ample memory]"
@@ -158,6 +159,21 @@ MUTANTS: Final = (
         "trusts its own state before it has caught up",
         Edit(AuthInterceptor._enforce_policy, "await self._wait_until_caught_up(method, context)", "pass"),
         test=f"{_RESTART_TESTS}::test_every_call_is_checked_against_what_the_node_has_missed[auth enable]",
+    ),
+    Mutant(
+        "serves other hosts while authentication is off",
+        Edit(AuthInterceptor._identify, "context.check_host(auth)", "pass"),
+        test=f"{_OTHER_HOST_TESTS}::test_other_host_is_refused_by_every_transport[Put]",
+    ),
+    Mutant(
+        "lets a watch from another host go on after auth disable",
+        Edit(AuthInterceptor._call_stream, "context.check_host(self._backend.store.auth)", "pass"),
+        test=f"{_OTHER_HOST_TESTS}::test_open_watch_ends_when_authentication_is_disabled",
+    ),
+    Mutant(
+        "permits a denied write from another host after it has caught up with auth disable",
+        Edit(WritePath._authorize_writes, "context.check_host(self._backend.store.auth)  # after", "# after"),
+        test=f"{_OTHER_HOST_TESTS}::test_denied_call_gains_nothing_from_auth_disable[Put]",
     ),
     Mutant(
         "trusts the login of a group of calls before it has caught up",

@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 
 from kvstore.replica.config import HistoryRetention
+from kvstore.server.config.files import load_toml
 from kvstore.server.config.peer_list import parse_peers
-from kvstore.server.config.server_config import Address, ConfigError, ServerConfig, load_toml
+from kvstore.server.config.server_config import Address, ConfigError, ServerConfig
 
 PEERS = "1=127.0.0.1:2380,2=127.0.0.1:2390,3=127.0.0.1:2400"
 

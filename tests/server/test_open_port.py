@@ -1,14 +1,18 @@
-"""A node warns if anyone on the network can read and change its data."""
+"""A node says how it treats other hosts that have neither a certificate nor a login, and refuses them by default."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from kvclient import AsyncClient, PermissionDenied
 
+from kvstore.api.frontend import admission
 from kvstore.cli.tls_flags import TlsFlags
 from kvstore.net.ports import free_base_port
 from kvstore.net.tls.authority import ensure_certificates
 from kvstore.server.background.advertise import warn_of_open_ports
+from kvstore.server.server import Server
 from tests.server.helpers import node_config, running_server
 from tests.waiting import WAIT_S
 
@@ -52,3 +56,38 @@ async def test_users_close_the_port(tmp_path: Path, caplog) -> None:
     async with running_server(config) as (server, _):
         await warn_of_open_ports(config, server.running.node)
     assert not reported_addresses(caplog)
+
+
+@pytest.mark.parametrize(
+    ("flags", "changes", "has_certificate", "is_served"),
+    [
+        ({"cert_file": "node1.crt", "key_file": "node1.key"}, {}, False, False),
+        ({"cert_file": "node1.crt", "key_file": "node1.key"}, {}, True, False),  # the port asks for no certificate
+        ({"cert_file": "node1.crt", "key_file": "node1.key"}, {"insecure": True}, False, True),
+        ({"cert_file": "node1.crt", "key_file": "node1.key"}, {"name": "started by kvstore-etcd"}, False, True),
+        ({"certs_dir": ".", "client_cert_auth": False}, {}, False, False),
+        ({"certs_dir": ".", "client_cert_auth": False}, {}, True, True),
+        ({"certs_dir": "."}, {}, True, True),
+    ],
+)
+async def test_client_on_another_host(
+    tmp_path: Path, monkeypatch, *, flags, changes, has_certificate, is_served
+) -> None:
+    monkeypatch.chdir(ensure_certificates(tmp_path / "certs", nodes=[1]).path)
+    monkeypatch.setattr(admission, "is_from_own_host", lambda _transport: False)
+    tls, _ = TlsFlags.pop_from(dict(flags)).for_node(1)
+    config = replace(node_config(tmp_path / "data", free_base_port(nodes=1), client_tls=tls), **changes)
+    identity = {"cert": "client.root.crt", "key": "client.root.key"} if has_certificate else {}
+    server = Server(config)
+    try:
+        await server.start()
+        async with AsyncClient(
+            f"https://{config.listen_client}", ca_cert="ca.crt", timeout=WAIT_S, **identity
+        ) as client:
+            if is_served:
+                await client.put("key", "value")
+            else:
+                with pytest.raises(PermissionDenied):
+                    await client.put("key", "value")
+    finally:
+        await server.stop()

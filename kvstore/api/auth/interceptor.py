@@ -12,6 +12,8 @@ the state that the node served before it restarted. So, as in etcd, calls wait h
 the leader for the first time (the rule *Fail closed* in docs/internals/protocol.md). The only calls that do not wait
 are public methods, `Status`, the node's own probes, and a `MemberList` call from a peer.
 
+While authentication is off, a caller with `Caller.needs_auth` is denied everything but the member list.
+
 A client can set gRPC metadata to require a leader or a particular cluster id. The wrapper enforces these requirements
 too.
 
@@ -36,7 +38,7 @@ from kvstore.api.auth.audit import AuditLog, Event
 from kvstore.api.auth.tokens import TokenProvider, find_token
 from kvstore.api.backend import Backend
 from kvstore.api.base import Service
-from kvstore.api.errors import ApiError, NoLeader, NotProposed, NotReady
+from kvstore.api.errors import DENIAL_MESSAGES, ApiError, NoLeader, NotProposed, NotReady
 from kvstore.api.method import READ_ONLY_PATHS, Context, Method, Policy
 from kvstore.api.metrics import UNARY_PATHS
 from kvstore.api.request import Request
@@ -44,7 +46,6 @@ from kvstore.api.waits import NO_LEADER_DELAY_S, ConsensusWaits, NoLeaderMonitor
 from kvstore.callers import Account
 from kvstore.replica.membership.changes import format_nodes
 from kvstore.state.auth.access_control import (
-    ACCESS_DENIED_MESSAGES,
     ANONYMOUS,
     INTERNAL_PRINCIPAL,
     AccessDenied,
@@ -85,7 +86,7 @@ class AuthInterceptor(Service):
 
         Return False if the local state does not know the caller.
         """
-        if self._backend.store.auth.is_enabled:
+        if self._backend.store.auth.is_enabled or context.caller.needs_auth:
             try:
                 self._identify(Policy.USER, find_token(context), context)
             except AccessDenied:
@@ -103,7 +104,7 @@ class AuthInterceptor(Service):
             return
         # If the local state says that authentication is off, let the call pass. That is safe even if the local state is
         # stale, because the wrapped handler checks the call again.
-        if not self._backend.store.auth.is_enabled:
+        if not self._backend.store.auth.is_enabled and not context.caller.needs_auth:
             context.account.log_in("")
             return
         context.audit = partial(self._record, method)
@@ -112,7 +113,7 @@ class AuthInterceptor(Service):
         try:
             await self._enforce_policy(method, login_policy, context)
         except ApiError as error:
-            if error.message in ACCESS_DENIED_MESSAGES:
+            if error.message in DENIAL_MESSAGES:
                 # A connection that was opened while authentication was off is still charged to its host. Authentication
                 # is on now and the login has failed, so treat the connection as anonymous.
                 if context.account.caller.kind == "host":
@@ -123,7 +124,7 @@ class AuthInterceptor(Service):
 
     def _log_in(self, context: Context) -> None:
         """Charge the connection to the identified user or, while authentication is off, to its host."""
-        if not self._backend.store.auth.is_enabled:
+        if not self._backend.store.auth.is_enabled and not context.caller.needs_auth:
             context.account.log_in("")
         elif context.user:  # A node that is joining the cluster has no user name, so its connection stays anonymous.
             context.account.log_in(context.user)
@@ -145,7 +146,7 @@ class AuthInterceptor(Service):
             response = await method.handler(request, context)
         except BaseException as error:
             outcome = error.message if isinstance(error, ApiError) else "unknown"
-            if is_audited or outcome in ACCESS_DENIED_MESSAGES:
+            if is_audited or outcome in DENIAL_MESSAGES:
                 self._record(method, context, outcome, request)
             raise
         if is_audited:
@@ -164,8 +165,9 @@ class AuthInterceptor(Service):
         try:
             # If `context.principal` is set, the calls' login has already been checked. That is enough here, because the
             # pipeline will authorize each call anyway. The exception is a node that has not caught up with the leader
-            # since it started: such a node checks the login again.
-            if not context.principal or not self._backend.has_caught_up:
+            # since it started: such a node checks the login again. With `needs_auth`, the login is also checked again,
+            # because authentication may have been disabled since, and the pipeline would then permit everything.
+            if not context.principal or not self._backend.has_caught_up or context.caller.needs_auth:
                 await self._enforce_policy(method, method.policy, context)
             await self._waits.check_leader_and_cluster_id(context)
         except ApiError as error:
@@ -193,6 +195,10 @@ class AuthInterceptor(Service):
                 async for response in responses:
                     if needs_root:
                         context.check_policy(self._backend.store.auth)
+                    elif context.caller.needs_auth and not method.is_multiplexed:
+                        # A watch must end once authentication is disabled. A session stream only answers requests that
+                        # have been checked, and its client needs to learn the results of its writes.
+                        context.check_host(self._backend.store.auth)
                     yield response
                     # The response is no longer charged to the account, so do not keep it in memory while the stream is
                     # idle.
@@ -217,6 +223,8 @@ class AuthInterceptor(Service):
                 auth.permissions(context.principal)  # raises if the login was revoked
                 if token:
                     self._renew_stream_token(token, request)
+            elif context.caller.needs_auth:
+                context.check_host(auth)
             yield request
             del request
 
@@ -245,11 +253,11 @@ class AuthInterceptor(Service):
         # contains a host or node id, as a node's peer certificate does.
         if policy is Policy.USER_OR_PEER and context.caller.has_server_certificate:
             return
+        context.policy = policy
         if not self._backend.has_caught_up and policy is not Policy.LOCAL_USER:
             await self._wait_until_caught_up(method, context)
 
         token = find_token(context)
-        context.policy = policy
         try:
             self._identify(policy, token, context)
         except AccessDenied:
@@ -315,6 +323,8 @@ class AuthInterceptor(Service):
         context.is_user_provisional = not auth.is_enabled and not token and bool(context.caller.common_name)
 
         if not auth.is_enabled:
+            if context.caller.needs_auth:
+                context.check_host(auth)
             return
         if user is None and token:
             raise InvalidToken
@@ -326,7 +336,7 @@ class AuthInterceptor(Service):
 
     def _record(self, method: Method, context: Context, outcome: str, request: Message | None = None) -> None:
         """Write an audit record. `outcome` is "ok", "started", "unknown" or the message of an error."""
-        event: Event = "denied" if outcome in ACCESS_DENIED_MESSAGES else "admin"
+        event: Event = "denied" if outcome in DENIAL_MESSAGES else "admin"
         if event == "admin" and isinstance(request, _POLLS):
             poll = (method.name, context.principal, outcome)
             if self._last_polls.get(context.account) == poll:

@@ -29,6 +29,7 @@ logger = logging.getLogger(__name__)
 
 RESET_FILE_NAME: Final = "reset-root-password"
 _RETRY_S: Final = 0.5
+_FILE_LENGTH_MAX: Final = 4096  # a valid file has about 100 characters
 
 
 def schedule_root_password_reset(data_dir: Path, password: str) -> None:
@@ -61,7 +62,8 @@ def read_root_password_reset(path: Path) -> tuple[int, str]:
         OSError: If the file is missing or cannot be read.
         ValueError: If the file is malformed.
     """
-    number, _, password_hash = path.read_text().partition(" ")
+    with path.open() as file:
+        number, _, password_hash = file.read(_FILE_LENGTH_MAX).partition(" ")
     if not number.isdecimal():
         raise ValueError("the file does not say which password it replaces")
     extract_parameters(password_hash)

@@ -7,6 +7,7 @@ request decompressed and parsed, because a small request can take far more memor
 """
 
 import asyncio
+import ipaddress
 import logging
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -63,8 +64,10 @@ class Dispatcher:
         *,
         metrics: RequestMetrics,
         request_bytes_max: int = REQUEST_BYTES_MAX,
+        admits_anyone: bool = True,
         on_corruption: Callable[[StateCorrupt], None],
     ) -> None:
+        self.admits_anyone = admits_anyone  # see `Frontend`
         # The limit on a gRPC message rises with the limit on a request, but never falls below its default. kvclient
         # puts many requests into one message, so even small requests can add up to a large message.
         self.message_bytes_max = MESSAGE_BYTES_MAX + max(0, request_bytes_max - REQUEST_BYTES_MAX)
@@ -259,13 +262,29 @@ def is_flat(descriptor: Any) -> bool:
     return not any(is_repeated(field) or field.message_type for field in descriptor.fields)
 
 
-def identify_caller(transport: asyncio.BaseTransport) -> Caller:
-    """Return a client's address, its certificate's common name, and whether the certificate also allows server use."""
+def identify_caller(transport: asyncio.BaseTransport, *, admits_anyone: bool = True) -> Caller:
+    """Return what a connection shows about its client. See `Frontend` for `admits_anyone`."""
     host, port = host_and_port(transport.get_extra_info("peername"))
     # The transport reports the certificate's common name only if this port accepts common names as user names.
     common_name = transport.get_extra_info("common_name") or ""
     has_server_certificate = bool(transport.get_extra_info("has_server_certificate"))
-    return Caller(f"{host}:{port}", common_name, has_server_certificate)
+    is_admitted = admits_anyone or transport.get_extra_info("certificate") is not None or is_from_own_host(transport)
+    return Caller(f"{host}:{port}", common_name, has_server_certificate, needs_auth=not is_admitted)
+
+
+def is_from_own_host(transport: asyncio.BaseTransport) -> bool:
+    """Return whether a connection uses a Unix socket, or comes from loopback or from the address that it has dialed.
+
+    A local client that dials the host's network address, such as 10.0.0.1, also has that address as its source.
+    """
+    remote = transport.get_extra_info("peername")
+    if not isinstance(remote, tuple):
+        return remote is not None
+    local_host, _ = host_and_port(transport.get_extra_info("sockname"))
+    source = ipaddress.ip_address(remote[0])
+    if isinstance(source, ipaddress.IPv6Address):
+        source = source.ipv4_mapped or source  # an IPv4 client of a dual-stack socket
+    return source.is_loopback or remote[0] == local_host
 
 
 class FrontendMetrics(Collector):

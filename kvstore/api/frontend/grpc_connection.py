@@ -247,7 +247,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the client and start HTTP/2."""
-        self.caller = identify_caller(transport)
+        self.caller = identify_caller(transport, admits_anyone=self._dispatcher.admits_anyone)
         super().connection_made(transport)
         self._dispatcher.identify(self.context(RequestHeaders("")))
         self._schedule_stall_check(self._connection.partly_received())
@@ -421,7 +421,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         has_room = not account.scheduler.memory.is_under_pressure or account.can_build_large_response()
         may_span_connections = method.group_handler is not None and is_alone and is_small and has_room
         owner = account.caller if may_span_connections else self
-        key = (owner, headers, caller.common_name, caller.has_server_certificate)
+        key = (owner, headers, caller.common_name, caller.has_server_certificate, caller.needs_auth)
 
         group: CallGroup | None = dispatcher.open_groups.get(key)
         if group is not None:

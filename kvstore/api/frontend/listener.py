@@ -207,6 +207,7 @@ class Frontend:
         scheduler: Shares time and memory between the callers of all the node's ports.
         connections_max: Limit on open connections. The default is derived from the file descriptor limit.
         trusted_hosts: Lower-case DNS names, or `*`, under which browsers may call the API without TLS.
+        admits_anyone: If false, a client on another host needs a certificate while authentication is off.
         on_corruption: Called when a request finds the key-value database corrupt.
     """
 
@@ -220,6 +221,7 @@ class Frontend:
         scheduler: Scheduler | None = None,
         connections_max: int | None = None,
         trusted_hosts: Collection[str] = (),
+        admits_anyone: bool = True,
         on_corruption: Callable[[StateCorrupt], None] = lambda _error: None,
     ) -> None:
         self.scheduler = scheduler or Scheduler()
@@ -229,6 +231,7 @@ class Frontend:
         dispatcher = Dispatcher(
             metrics=request_metrics or RequestMetrics(),
             request_bytes_max=request_bytes_max,
+            admits_anyone=admits_anyone,
             on_corruption=on_corruption,
         )
         self._dispatcher = dispatcher

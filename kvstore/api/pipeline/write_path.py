@@ -145,6 +145,8 @@ class WritePath:
     ) -> deque[ValidWrite[RequestT]]:
         """Answer the writes that are denied, and return the others."""
         if not self._backend.store.auth.is_enabled:
+            if context.caller.needs_auth:  # authentication was disabled while the writes waited
+                context.check_host(self._backend.store.auth)
             return writes
         denials: _Denials[RequestT] = {}
         confirmed: _Denials[RequestT] = {}
@@ -153,6 +155,7 @@ class WritePath:
             if not any(denials.values()):
                 return deque(denials)
             await self.waits.catch_up(context)  # the permission may be new
+            context.check_host(self._backend.store.auth)  # after `auth disable`, anyone would pass the second check
             await self._find_denials(deque(denials), context, confirmed)
         except BaseException:
             for write, denial in (denials | confirmed).items():

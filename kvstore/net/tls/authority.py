@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvstore.net.tls.config import NODE_URI_PREFIX, CertsDirectory, KeyPair, TlsConfigError
+from kvstore.net.tls.config import NODE_URI_PREFIX, CertsDirectory, KeyPair, TlsConfigError, read_tls_file
 from kvstore.system import platform
 from kvstore.system.safe_paths import resolve_directory
 
@@ -59,8 +59,8 @@ class Authority:
         self.directory = CertsDirectory(path)
         files = self.directory.ca
         try:
-            key = serialization.load_pem_private_key(files.key.read_bytes(), password=None)
-            bundle = x509.load_pem_x509_certificates(files.cert.read_bytes())
+            key = serialization.load_pem_private_key(read_tls_file(files.key), password=None)
+            bundle = x509.load_pem_x509_certificates(read_tls_file(files.cert))
         except FileNotFoundError as error:
             raise TlsConfigError(f"{error.filename} does not exist; 'kv-admin certs init' creates a CA") from error
         except (ValueError, TypeError) as error:
@@ -135,7 +135,7 @@ def _is_current(path: Path) -> bool:
     """Return whether the certificate at `path` exists and has not expired."""
     if not path.exists():
         return False
-    certificate = x509.load_pem_x509_certificate(path.read_bytes())
+    certificate = x509.load_pem_x509_certificate(read_tls_file(path))
     return certificate.not_valid_after_utc > _now()
 
 

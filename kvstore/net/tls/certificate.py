@@ -1,23 +1,37 @@
 """Parses X.509 certificates and revocation lists, and checks which hosts and nodes a certificate is valid for.
 
 Verifying signatures and validity periods is left to OpenSSL.
-
-`cryptography` is imported on first use, because it takes 8 MiB of memory that a node without TLS does not need.
 """
 
+import base64
 import ipaddress
 import re
-import ssl
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final, TypeAlias
 
+from kvstore.net.tls import der
 from kvstore.net.tls.config import NODE_URI_PREFIX
 
 EXPIRY_WARNING: Final = timedelta(days=30)
 
-Serial: TypeAlias = tuple[str, int]
+# The encodings of the object identifiers that this module looks for (RFC 5280).
+_COMMON_NAME: Final = bytes.fromhex("550403")
+_ALTERNATIVE_NAMES: Final = bytes.fromhex("551d11")
+_EXTENDED_KEY_USAGE: Final = bytes.fromhex("551d25")
+_SERVER_AUTH: Final = bytes.fromhex("2b06010505070301")
+# The DER tags of a certificate's optional fields, and of the kinds of subject alternative name.
+_VERSION_TAG: Final = 0xA0
+_EXTENSIONS_TAG: Final = 0xA3
+_DNS_TAG: Final = 0x82
+_URI_TAG: Final = 0x86
+_IP_TAG: Final = 0x87
+
+Name: TypeAlias = tuple[tuple[bytes, str], ...]
+"""The object identifier and the text of each attribute of an issuer's name."""
+
+Serial: TypeAlias = tuple[Name, int]
 """An issuer's name and a serial number, which together identify a certificate."""
 
 
@@ -26,7 +40,8 @@ class Certificate:
     """The fields of a certificate that decide what its holder may do.
 
     Attributes:
-        common_name: The subject's CN, or empty unless there is exactly one.
+        common_name: The subject's CN, or empty if it has none. Of several CNs, the last in the encoding counts, as in
+            etcd. That is `root` in the name that RFC 4514 writes as `CN=root,CN=Users,DC=corp`.
         dns_names: DNS subject alternative names (SANs), in lower case.
         ip_addresses: IP address SANs, in canonical form.
         node_ids: The ids in SANs of the form `urn:kvstore:node:ID`.
@@ -43,29 +58,26 @@ class Certificate:
     not_after: datetime
 
     @classmethod
-    def from_der(cls, der: bytes) -> "Certificate":
+    def from_der(cls, encoded: bytes) -> "Certificate":
         """Parse a DER certificate, or raise `ValueError`."""
-        from cryptography import x509  # noqa: PLC0415
+        fields = [field for field in _signed_fields(encoded) if field.tag != _VERSION_TAG]
+        serial, _algorithm, issuer, validity, subject, _public_key, *optional_fields = fields
+        not_before, not_after = validity.items()
+        common_names = [value.text() for kind, value in _attributes(subject) if kind == _COMMON_NAME]
 
-        try:
-            parsed = x509.load_der_x509_certificate(der)
-            extensions = {type(extension.value): extension.value for extension in parsed.extensions}
-        except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
-            raise ValueError(str(error)) from error
-
-        names = extensions.get(x509.SubjectAlternativeName, ())
-        uris = [name.value for name in names if isinstance(name, x509.UniformResourceIdentifier)]
-        usages = extensions.get(x509.ExtendedKeyUsage)
-        common_names = parsed.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+        extensions = _extensions(optional_fields)
+        names = der.parse(extensions[_ALTERNATIVE_NAMES]).items() if _ALTERNATIVE_NAMES in extensions else []
+        uris = [name.text() for name in names if name.tag == _URI_TAG]
+        usages = der.parse(extensions[_EXTENDED_KEY_USAGE]).items() if _EXTENDED_KEY_USAGE in extensions else None
         return cls(
-            serial=(parsed.issuer.rfc4514_string(), parsed.serial_number),
-            common_name=str(common_names[0].value) if len(common_names) == 1 else "",
-            dns_names=tuple(name.value.lower().rstrip(".") for name in names if isinstance(name, x509.DNSName)),
-            ip_addresses=tuple(str(name.value) for name in names if isinstance(name, x509.IPAddress)),
+            serial=(_name(issuer), serial.integer()),
+            common_name=common_names[-1] if common_names else "",
+            dns_names=tuple(name.text().lower().rstrip(".") for name in names if name.tag == _DNS_TAG),
+            ip_addresses=tuple(str(ipaddress.ip_address(name.content)) for name in names if name.tag == _IP_TAG),
             node_ids=tuple(uri.removeprefix(NODE_URI_PREFIX) for uri in uris if uri.startswith(NODE_URI_PREFIX)),
-            allows_server_auth=usages is None or x509.OID_SERVER_AUTH in usages,
-            not_before=parsed.not_valid_before_utc,
-            not_after=parsed.not_valid_after_utc,
+            allows_server_auth=usages is None or der.Value(der.OBJECT_IDENTIFIER, _SERVER_AUTH) in usages,
+            not_before=not_before.time(),
+            not_after=not_after.time(),
         )
 
     def __str__(self) -> str:
@@ -139,7 +151,7 @@ def parse_certificates(pem: bytes) -> list[Certificate]:
     blocks = _pem_blocks(pem, b"CERTIFICATE")
     if not blocks:
         raise ValueError("no certificate found")
-    return [Certificate.from_der(ssl.PEM_cert_to_DER_cert(block.decode("ascii"))) for block in blocks]
+    return [Certificate.from_der(block) for block in blocks]
 
 
 def parse_revoked(content: bytes) -> frozenset[Serial]:
@@ -151,21 +163,52 @@ def parse_revoked(content: bytes) -> frozenset[Serial]:
     Raises:
         ValueError: If a list is malformed.
     """
-    from cryptography import x509  # noqa: PLC0415
-
-    try:
-        revocation_lists = [x509.load_pem_x509_crl(block) for block in _pem_blocks(content, b"X509 CRL")]
-        if not revocation_lists:
-            revocation_lists = [x509.load_der_x509_crl(content)]
-    except x509.InvalidVersion as error:
-        raise ValueError(str(error)) from error
-
     revoked: set[Serial] = set()
-    for crl in revocation_lists:
-        revoked.update((crl.issuer.rfc4514_string(), entry.serial_number) for entry in crl)
+    for encoded in _pem_blocks(content, b"X509 CRL") or [content]:
+        fields = [field for field in _signed_fields(encoded) if field.tag != der.INTEGER]  # without the version
+        _algorithm, issuer, issued_at, *optional_fields = fields
+        issued_at.time()  # tells a revocation list from a certificate, which has a sequence here
+        name = _name(issuer)
+        for entries in (field for field in optional_fields if field.tag == der.SEQUENCE):
+            for entry in entries.items():
+                serial, *_ = entry.items()
+                revoked.add((name, serial.integer()))
     return frozenset(revoked)
 
 
+def _signed_fields(encoded: bytes) -> list[der.Value]:
+    """Return the fields of a certificate or a revocation list, without its signature."""
+    signed, _algorithm, signature = der.parse(encoded).items()
+    signature.expect(der.BIT_STRING)
+    return signed.items()
+
+
+def _attributes(name: der.Value) -> list[tuple[bytes, der.Value]]:
+    """Return the object identifier and the value of each attribute of a subject or an issuer."""
+    pairs = [attribute.items() for part in name.items() for attribute in part.items(der.SET)]
+    return [(kind.expect(der.OBJECT_IDENTIFIER), value) for kind, value in pairs]
+
+
+def _name(issuer: der.Value) -> Name:
+    # Compare the texts, because a CA may encode its name with other string types in its revocation list.
+    return tuple((kind, value.text("backslashreplace")) for kind, value in _attributes(issuer))
+
+
+def _extensions(optional_fields: list[der.Value]) -> dict[bytes, bytes]:
+    """Return the encoded value of each extension of a certificate, by its object identifier."""
+    extensions = {}
+    for field in optional_fields:
+        for extension in der.parse(field.content).items() if field.tag == _EXTENSIONS_TAG else ():
+            kind, *_critical, value = extension.items()
+            if kind.content in extensions:
+                raise ValueError("an extension occurs twice")
+            extensions[kind.content] = value.expect(der.OCTET_STRING)
+    return extensions
+
+
 def _pem_blocks(content: bytes, label: bytes) -> list[bytes]:
-    """Return the PEM blocks of the type `label`. A truncated last block is included, so that parsing it fails."""
-    return re.findall(rb"-----BEGIN %b-----.*?(?:-----END %b-----|\Z)" % (label, label), content, re.DOTALL)
+    """Return the decoded PEM blocks of the type `label`. Raise `ValueError` if a block is damaged or cut off."""
+    blocks = re.findall(rb"-----BEGIN %b-----(.*?)(-----END %b-----|\Z)" % (label, label), content, re.DOTALL)
+    if not all(end for _, end in blocks):
+        raise ValueError("the last PEM block is cut off")
+    return [base64.b64decode(body) for body, _ in blocks]

@@ -8,9 +8,21 @@ from typing import Final, NamedTuple
 NODE_URI_PREFIX: Final = "urn:kvstore:node:"
 """A certificate with a subject alternative name such as `urn:kvstore:node:3` is valid only for that node id."""
 
+PEM_BYTES_MAX: Final = 4 << 20  # a bundle of all public CAs takes about 250 KiB
+CRL_BYTES_MAX: Final = 32 << 20  # over half a million entries
+
 
 class TlsConfigError(Exception):
     """A certificate, key or TLS setting is unusable. The message is one line for the operator."""
+
+
+def read_tls_file(path: Path, *, limit_bytes: int = PEM_BYTES_MAX) -> bytes:
+    """Return the content of a file. Raise `TlsConfigError` if it is too large, or `OSError` if it cannot be read."""
+    with path.open("rb") as file:
+        content = file.read(limit_bytes + 1)
+    if len(content) > limit_bytes:
+        raise TlsConfigError(f"{path} is larger than the limit of {limit_bytes >> 20} MiB")
+    return content
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,7 +10,9 @@ A reload leaves established connections open, with two exceptions:
 """
 
 import asyncio
+import codecs
 import logging
+import re
 import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -20,7 +22,7 @@ from typing import Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from kvstore.net.tls.certificate import Certificate, CertificateCheck, Serial, parse_certificates, parse_revoked
-from kvstore.net.tls.config import TlsConfig, TlsConfigError
+from kvstore.net.tls.config import CRL_BYTES_MAX, PEM_BYTES_MAX, TlsConfig, TlsConfigError, read_tls_file
 from kvstore.net.tls.expiry import WARNING_INTERVAL_S, ExpiringClients
 from kvstore.system.threads import run_in_own_thread
 
@@ -169,7 +171,7 @@ class TlsCredentials:
         path = self.config.crl_file
         if path is None:
             return
-        content = _read(path)
+        content = _read(path, limit_bytes=CRL_BYTES_MAX)
         if content != self._crl_content:
             self._revoked = _parse(parse_revoked, content, f"{path} is not a certificate revocation list")
             self._crl_content = content
@@ -255,9 +257,9 @@ def describe_ssl_error(error: ssl.SSLError) -> str:
     return f"the other side rejected the TLS handshake: {alert}" if is_alert else cause
 
 
-def _read(path: Path) -> bytes:
+def _read(path: Path, *, limit_bytes: int = PEM_BYTES_MAX) -> bytes:
     try:
-        return path.read_bytes()
+        return read_tls_file(path, limit_bytes=limit_bytes)
     except OSError as error:
         raise TlsConfigError(f"cannot read {path}: {error.strerror}") from error
 
@@ -280,6 +282,8 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
     path = config.cert_file
     ca_path = config.trusted_ca_file
     cert_pem, _, ca_pem = content
+    for file, pem in zip((path, config.key_file, ca_path), content, strict=True):
+        _check_layout(file, pem)
     certificate, *intermediates = _parse(parse_certificates, cert_pem, f"{path} is not a PEM certificate")
     authorities = _parse(parse_certificates, ca_pem, f"{ca_path} is not a PEM certificate") if ca_path else []
 
@@ -303,6 +307,15 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
         server_without_client_auth = _context(replace(config, trusted_ca_file=None), is_server=True)
         trust_problem = _check_handshake(server_without_client_auth, client)
     return LoadedFiles(content, certificate, intermediates, authorities, trust_problem, server, client)
+
+
+def _check_layout(path: Path | None, pem: bytes) -> None:
+    """Raise `TlsConfigError` for a PEM file whose blocks OpenSSL would skip without saying why."""
+    if pem.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise TlsConfigError(f"{path} is in UTF-16; save it as ASCII or UTF-8")
+    if indented := re.search(rb"^(?:[ \t]|\xc2\xa0)++-----(BEGIN|END) ", pem, re.MULTILINE):
+        line = pem.count(b"\n", 0, indented.start()) + 1
+        raise TlsConfigError(f"{path} is indented on line {line}; remove the white space at the start of its lines")
 
 
 def _check_intermediates(files: LoadedFiles) -> str | None:
@@ -347,9 +360,20 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
         reason = getattr(error, "reason", None)
         if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
             raise TlsConfigError(f"key mismatch: {config.key_file} is not the key of {config.cert_file}") from error
+        _check_certificate_file(config.cert_file)  # OpenSSL does not say which of the two files it could not read
         cause = reason.replace("_", " ").lower() if reason else "expected an unencrypted PEM private key"
         raise TlsConfigError(f"cannot use {config.key_file}: {cause}") from error
     return context
+
+
+def _check_certificate_file(path: Path) -> None:
+    """Raise `TlsConfigError` if OpenSSL cannot read the certificates in `path`."""
+    try:
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(path)
+    except OSError as error:
+        raise TlsConfigError(
+            f"cannot use {path}: expected PEM certificates, with BEGIN and END on lines of their own"
+        ) from error
 
 
 def _openssl_ciphers(suites: Sequence[str]) -> str:

@@ -15,8 +15,6 @@ import logging
 import os
 import secrets
 import socket
-import struct
-import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
@@ -34,6 +32,7 @@ from kvstore.net.listener import wait_readable
 from kvstore.net.resolver import Resolver
 from kvstore.net.tls import Certificate, CertificateCheck, TlsCredentials, TlsError, TlsTransport
 from kvstore.peers.transport.wire import GRPC_OPTIONS, IDLE_TIMEOUT_S
+from kvstore.system import platform
 
 logger = logging.getLogger(__name__)
 
@@ -308,10 +307,14 @@ class _Relay(asyncio.Protocol):
 
 @contextlib.contextmanager
 def _private_socket() -> Iterator[tuple[socket.socket, str]]:
-    """Yield a listening Unix socket and its gRPC target. On Linux the socket is abstract: it has no file."""
+    """Yield a listening Unix socket and its gRPC target.
+
+    An abstract socket needs no writable directory, but any process can connect to it. It is therefore used only if the
+    kernel says which process has connected. Otherwise the socket is a file that only this user can reach.
+    """
     with contextlib.ExitStack() as cleanup:
         listening = cleanup.enter_context(socket.socket(socket.AF_UNIX))
-        if sys.platform == "linux":
+        if platform.identifies_peer_processes():
             name = f"kvstore-{secrets.token_hex(16)}"
             path = f"\0{name}"
             target = f"unix-abstract:{name}"
@@ -328,20 +331,15 @@ def _private_socket() -> Iterator[tuple[socket.socket, str]]:
 async def _accept_own_process(listening: socket.socket, protocol: asyncio.Protocol) -> None:
     """Accept one connection from this process, and close any connection from another process.
 
-    On Linux, any process can connect to an abstract socket. Without this check, another process could make calls with
-    this node's certificate.
+    Any process can connect to an abstract socket. Without this check, another process could make calls with this node's
+    certificate.
     """
     # Close the listening socket after one connection, so that grpcio fails at once if it tries to reconnect.
     with listening:
         while True:
             await wait_readable(listening)
             sock, _ = listening.accept()
-            if sys.platform != "linux":
-                break
-            # The option's value is a 12-byte `struct ucred`: pid, uid and gid.
-            credentials = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
-            pid, _uid, _gid = struct.unpack("iII", credentials)
-            if pid == os.getpid():
+            if not platform.identifies_peer_processes() or platform.peer_process_id(sock) == os.getpid():
                 break
             sock.close()
     await asyncio.get_running_loop().connect_accepted_socket(lambda: protocol, sock)

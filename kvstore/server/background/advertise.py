@@ -5,7 +5,7 @@ This module also logs a warning in each of these cases:
 - The peers dial this node at the wrong address, or cannot reach it.
 - A process calls this node and claims to be a member, but may be a copy of that member.
 - A node in `--peers` belongs to another cluster.
-- Anyone can use the client port without a certificate or a login.
+- Other hosts can reach the client port, but neither a certificate nor a login identifies them.
 
 `tasks.py` starts the coroutines here once the node serves clients.
 """
@@ -86,19 +86,23 @@ async def announce_ready(config: ServerConfig, node: Node, acceptor_id: Acceptor
 
 
 async def warn_of_open_ports(config: ServerConfig, node: Node) -> None:
-    """Warn if other machines can use the client port with neither a certificate nor a login.
+    """Say how other machines are treated if they reach the client port with neither a certificate nor a login.
 
     Call this only after the node has caught up. Before that, its state may not show whether authentication is enabled.
     """
     if node.store.auth.is_enabled:
         return
     addresses = await run_in_own_thread(config.exposed_addresses_without_client_certificates)
-    if addresses:
-        fields = {
-            "listen_client": addresses,
-            "remedy": "require client certificates or enable authentication; see docs/guides/security.md",
-        }
+    if not addresses:
+        return
+    fields = {
+        "listen_client": addresses,
+        "remedy": "require client certificates or enable authentication; see docs/guides/security.md",
+    }
+    if config.admits_anyone:
         logger.warning("anyone who reaches the client port can read and change all data", extra=fields)
+    else:
+        logger.warning("refusing clients on other hosts that have no certificate", extra=fields)
 
 
 def notify_systemd_if_led(node: Node) -> None:
@@ -255,9 +259,10 @@ async def warn_while_unreachable(config: ServerConfig, node: Node, transport: Pe
         if not peers and not loopback_advice:
             continue
         new_address = "HOST:PORT" if str(config.advertise_peer) in members else str(config.advertise_peer)
+        separate = shlex.join(["kv-admin", "force-new-cluster", str(config.data_dir.absolute())])
         remedy = loopback_advice or (
             f"If this node has moved, {_advise_on_move(config, config.node_id, new_address)}. If it is "
-            f"a copy, stop it, and make it a separate cluster with 'kv-admin force-new-cluster {config.data_dir}' "
+            f"a copy, stop it, and make it a separate cluster with `{separate}` "
             "(see docs/guides/membership.md#copy-a-cluster)"
         )
         fields = {

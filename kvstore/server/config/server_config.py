@@ -9,8 +9,6 @@ import errno
 import math
 import os
 import re
-import tomllib
-from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -65,21 +63,6 @@ def parse_duration(text: str, *, flag: str) -> float:
     return seconds
 
 
-def load_toml(path: Path) -> dict[str, Any]:
-    """Read a configuration file, or raise `ConfigError`. Keys are long flag names, with dashes or underscores."""
-    try:
-        settings = tomllib.loads(path.read_text(encoding="utf-8"))
-    except OSError as error:
-        raise ConfigError(f"--config {path}: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"--config {path}: not TOML: {error}") from error
-
-    peers = settings.get("peers")
-    if isinstance(peers, Mapping):
-        settings["peers"] = ",".join(f"{node_id}={address}" for node_id, address in peers.items())
-    return {name.replace("-", "_"): value for name, value in settings.items()}
-
-
 def _parse_quota(size_bytes: int, **_: str) -> int | None:
     """Return the quota in bytes. A value of 0 or less disables the quota, and becomes None."""
     return size_bytes if size_bytes > 0 else None
@@ -97,8 +80,9 @@ def _parse_progress_interval(text: str, *, flag: str) -> float:
     return interval_s
 
 
-def _check_audit_log(path: Path, *, flag: str) -> Path:
-    """Return `path` if it can be written, creating the file if necessary. Otherwise raise `ConfigError`."""
+def _check_audit_log(text: str, *, flag: str) -> Path:
+    """Return the path if it can be written, creating the file if necessary. Otherwise raise `ConfigError`."""
+    path = Path(text)
     try:
         if path != Path("-"):
             descriptor = open_unplanted(path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK)
@@ -198,7 +182,11 @@ class ServerConfig:
         "it is a member. The directory itself must exist. With --auto-join, the node needs the file only to form a "
         "new cluster, and not to join a running cluster.",
     )
-    insecure: bool = setting(False, "Allow listening without TLS on addresses other than loopback.")
+    insecure: bool = setting(
+        False,
+        "Allow listening without TLS on addresses other than loopback, and serve clients on other hosts that have "
+        "neither a certificate nor a login.",
+    )
 
     # Consensus
     heartbeat_ms: int = setting(100, "Heartbeat interval in milliseconds.")
@@ -307,7 +295,7 @@ class ServerConfig:
     audit_log: Path | None = setting(
         None,
         "File that records logins, denials and administrative calls, or - for standard error.",
-        type=click.Path(path_type=Path, dir_okay=False),
+        type=click.Path(dir_okay=False),
         show_default="audit.log in the data directory",
         parse=_check_audit_log,
         programs="both",
@@ -368,6 +356,14 @@ class ServerConfig:
     def uses_etcd_flags(self) -> bool:
         """Whether the node was started by `kvstore-etcd`, the only program that gives it a name."""
         return bool(self.name)
+
+    @property
+    def admits_anyone(self) -> bool:
+        """Whether clients on other hosts are served without a certificate while authentication is off.
+
+        Without TLS, `kv-server` listens only on loopback unless it has `--insecure`, so there is no host to keep out.
+        """
+        return self.insecure or self.uses_etcd_flags or self.client_tls is None
 
     @property
     def advertise_peer(self) -> Address:

@@ -77,6 +77,7 @@ async def open_client_port(
         request_bytes_max=config.request_bytes_max,
         scheduler=scheduler,
         trusted_hosts=config.trusted_hosts,
+        admits_anyone=config.admits_anyone,
         on_corruption=supervisor.report_corruption,
     )
     port = ClientPort(frontend, metrics, request_metrics, no_node_metrics)

@@ -6,8 +6,11 @@ Paxos messages). A storage id identifies a node's data directory.
 
 import asyncio
 import logging
+import os
+import stat
 import sys
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 from kvproto import paxos_pb2 as pb
@@ -18,6 +21,7 @@ from kvstore.peers.transport import connector as connector_module
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.identity import PeerCertificateChecker
 from kvstore.peers.transport.snapshots import SnapshotTransferError
+from kvstore.system import platform
 from tests.kernel import require_peer_credentials
 from tests.net.tls.certificates import issue_for_host, tls_credentials, write_crl
 from tests.peers.transport.peers import CONFIGURATION, STORAGE_IDS, make_handshake, running_link, running_listener
@@ -188,3 +192,13 @@ async def test_another_process_cannot_use_the_verified_connection():
         assert not accepting.done()
         accepting.cancel()
         await asyncio.wait([accepting])
+
+
+async def test_socket_is_a_private_file_if_the_kernel_does_not_name_the_peer(monkeypatch):
+    """gVisor answers SO_PEERCRED with the process that asks, so the relay cannot tell who has connected."""
+    monkeypatch.setattr(platform, "peer_process_id", lambda _sock: os.getpid())
+    monkeypatch.setattr(platform, "identifies_peer_processes", platform.identifies_peer_processes.__wrapped__)
+    with connector_module._private_socket() as (private, _target):
+        path = private.getsockname()
+        assert isinstance(path, str), "an abstract socket has no permissions"
+        assert stat.S_IMODE(Path(path).parent.stat().st_mode) == 0o700

@@ -221,7 +221,7 @@ class HttpConnection(asyncio.Protocol):
         """Store the transport and identify the client."""
         # The cast is needed because uvloop's transports do not subclass `asyncio.Transport`.
         self._transport = cast("asyncio.Transport", transport)
-        self._caller = identify_caller(transport)
+        self._caller = identify_caller(transport, admits_anyone=self._dispatcher.admits_anyone)
         self._scheduled = scheduled_transport(transport)
         self.account = self._scheduled.account
         self._buffers = Reservation(self.account)

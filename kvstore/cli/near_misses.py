@@ -1,0 +1,57 @@
+"""Recognizes misspelled names of settings, in places where an unknown name may also belong to another program."""
+
+import difflib
+import re
+from collections.abc import Collection, Iterable
+from typing import Final
+
+# At this value, DATA_DRI resembles DATA_DIR, but LOG_FILE does not resemble KEY_FILE, nor CONFIG_DIR resemble CONFIG.
+_SIMILARITY_MIN: Final = 0.8
+_SHORT_NAME_LETTERS: Final = 3  # a name this short is similar to unrelated words, as ID is to UID and PID
+
+
+def find_intended(name: str, known: Iterable[str]) -> str | None:
+    """Return the name in `known` that `name` most probably misspells, or None if it resembles none of them.
+
+    Of several names that are equally close, the first is returned. Pass the names without a prefix that they all share,
+    such as KV_, which would make short names look alike.
+    """
+    letters = _letters(name)
+    similarities = {candidate: _similarity(letters, _letters(candidate)) for candidate in known}
+    closest = max(similarities, key=similarities.__getitem__)
+    return closest if similarities[closest] >= _SIMILARITY_MIN else None
+
+
+def has_foreign_word(name: str, known: Collection[str]) -> bool:
+    """Return whether `name` is a name in `known` plus a word that marks it as another program's or a script's.
+
+    Examples are APP_LOG_LEVEL and DATA_DIR_2. TLS_CERT_FILE is not an example, because TLS occurs in other settings.
+    """
+    words = name.upper().split("_")
+    vocabulary = {"", "S", "NODE", "SERVER", "STORE"} | {word for candidate in known for word in candidate.split("_")}
+    has_prefix = words[0] not in vocabulary and "_".join(words[1:]) in known
+    has_suffix = words[-1] not in vocabulary and "_".join(words[:-1]) in known
+    extra_word = words[0] if has_prefix else words[-1]
+    # In PEEER_CRL_FILE or INITIAL_CLUSTER_STAET, the extra word is a misspelled part of a longer name.
+    return (has_prefix or has_suffix) and not difflib.get_close_matches(extra_word, vocabulary, cutoff=0.75)
+
+
+def _letters(name: str) -> str:
+    return re.sub("[^a-z0-9]", "", name.lower())
+
+
+def _similarity(one: str, other: str) -> float:
+    """Return a number from 0 for unrelated names to 1 for equal names."""
+    if one == other:
+        return 1.0
+    has_swaps_only = sorted(one) == sorted(other)  # JION for JOIN, or CA_TRUSTED_FILE for TRUSTED_CA_FILE
+    if has_swaps_only or _without_file_suffix(one) == _without_file_suffix(other):
+        return 0.99
+    if len(other) <= _SHORT_NAME_LETTERS:
+        return 0.0
+    return difflib.SequenceMatcher(None, one, other).ratio()
+
+
+def _without_file_suffix(letters: str) -> str:
+    """Make CONFIG_FILE equal to CONFIG, and TRUSTED_CA_PATH equal to TRUSTED_CA_FILE."""
+    return re.sub("(file|path)$", "", letters)

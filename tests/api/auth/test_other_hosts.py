@@ -1,0 +1,138 @@
+"""While authentication is off, a node that does not admit everyone refuses other hosts that have no certificate."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import pytest
+from google.protobuf.json_format import MessageToJson
+from kvproto.command_pb2 import Entry
+from kvproto.etcd.rpc_pb2 import WatchRequest
+from kvproto.session_pb2 import ClientBatch
+
+from kvstore.api.errors import OtherHostDenied
+from kvstore.api.frontend import Frontend, admission
+from kvstore.api.frontend.admission import is_from_own_host
+from kvstore.api.frontend.gateway.connection import ROUTES
+from tests.api.auth import helpers
+from tests.api.auth.helpers import SecuredNode, outcome_of, read_audit_log, secured_node
+from tests.api.auth.test_routes import KEY, REQUESTS, store_secret
+from tests.state.accounts import auth_entry
+from tests.state.helpers import put
+
+REFUSED = OtherHostDenied.message
+DISABLE = auth_entry(disable={})
+ENABLE = auth_entry(enable={})
+
+
+@pytest.fixture(autouse=True)
+def clients_are_on_another_host(monkeypatch) -> None:
+    monkeypatch.setattr(helpers, "Frontend", partial(Frontend, admits_anyone=False))
+    monkeypatch.setattr(admission, "is_from_own_host", lambda _transport: False)
+
+
+@asynccontextmanager
+async def node_without_auth(audit_path: Path | None = None) -> AsyncIterator[SecuredNode]:
+    async with secured_node(audit_path) as node:
+        store_secret(node)
+        node.apply(DISABLE)
+        assert not node.store.auth.is_enabled
+        yield node
+
+
+@pytest.mark.parametrize("name", [name for name in REQUESTS if name != "MemberList"])
+async def test_other_host_is_refused_by_every_transport(name):
+    async with node_without_auth() as node:
+        method = node.methods[name]
+        body = MessageToJson(method.request_class(**REQUESTS[name]))
+        for user in ("", "root"):  # root's token is from before `auth disable`
+            assert await node.outcome(user, name, **REQUESTS[name]) == REFUSED
+            for url in (url for url, path in ROUTES.items() if path == method.path):
+                status, answer = await node.http(user, "POST", url, body)
+                assert (status, REFUSED in answer) == (403, True)
+
+
+async def test_probes_metrics_and_the_member_list_for_joining_nodes_are_served():
+    async with node_without_auth() as node:
+        assert await node.outcome("", "MemberList") == "ok"
+        for path in ("/livez", "/readyz", "/health", "/version", "/metrics"):
+            status, _ = await node.http("", "GET", path)
+            assert status == 200
+
+
+async def test_refusal_is_audited(tmp_path):
+    async with node_without_auth(tmp_path / "audit.log") as node:
+        await node.outcome("", "Put", **KEY)
+    assert [(record["event"], record["method"]) for record in read_audit_log(tmp_path / "audit.log")] == [
+        ("denied", "Put")
+    ]
+
+
+async def test_authentication_opens_the_port_to_users():
+    async with node_without_auth() as node:
+        node.apply(ENABLE)
+        await node.log_in("root")
+        assert await node.outcome("root", "Put", **KEY) == "ok"
+
+
+async def test_node_catches_up_with_auth_enable_before_it_refuses():
+    async with node_without_auth() as node:
+        node.unapplied_entries.append(ENABLE)
+        assert await node.outcome("", "Put", **KEY) not in ("ok", REFUSED)
+
+
+@pytest.mark.parametrize("name", ["Put", "Range", "Txn", "DeleteRange", "Watch", "Snapshot", "UserAdd", "Lock"])
+async def test_denied_call_gains_nothing_from_auth_disable(name):
+    """A node catches up before it denies a call, and may then find that no permission is needed."""
+    async with secured_node() as node:
+        store_secret(node)
+        node.unapplied_entries.append(DISABLE)
+        assert await node.outcome("nobody", name, **REQUESTS[name]) != "ok"
+        assert not node.store.auth.is_enabled
+
+
+async def test_open_watch_ends_when_authentication_is_disabled():
+    async with secured_node() as node:
+        stream = node.stream("root", "Watch")
+        await stream.write(WatchRequest(create_request=KEY))
+        assert (await stream.read()).created
+        node.apply(DISABLE)
+        node.apply(Entry(put=put(KEY["key"], b"secret")))
+        assert await outcome_of(stream.read()) == REFUSED
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [{"reads": [{"range": KEY | {"serializable": True}}]}, {"entries": [{"session": 1, "sequence": 1, "put": KEY}]}],
+)
+async def test_open_session_ends_when_authentication_is_disabled(requests):
+    async with secured_node() as node:
+        stream = node.stream("nobody", "Stream")
+        await stream.write(ClientBatch(open={}))
+        await stream.read()
+        node.apply(DISABLE)
+        await stream.write(ClientBatch(**requests))
+        assert await outcome_of(stream.read()) == REFUSED
+
+
+@pytest.mark.parametrize(
+    ("remote", "local", "is_own"),
+    [
+        (("127.0.0.1", 5), ("127.0.1.1", 2379), True),
+        (("::1", 5, 0, 0), ("::1", 2379, 0, 0), True),
+        (("::ffff:127.0.0.1", 5, 0, 0), ("::ffff:10.0.0.1", 2379, 0, 0), True),
+        (("10.0.0.1", 5), ("10.0.0.1", 2379), True),
+        ("", "/run/kv.sock", True),
+        (("10.0.0.2", 5), ("10.0.0.1", 2379), False),
+        (("::ffff:10.0.0.2", 5, 0, 0), ("::ffff:10.0.0.1", 2379, 0, 0), False),
+        (("::ffff:0:1", 5, 0, 0), ("fd00::1", 2379, 0, 0), False),
+        (("::ffff:1", 5, 0, 0), ("fd00::1", 2379, 0, 0), False),
+        (("fe80::2%eth0", 5, 0, 2), ("fe80::1%eth0", 2379, 0, 2), False),
+        (("10.0.0.2", 5), None, False),
+        (None, None, False),
+    ],
+)
+def test_own_host(remote, local, is_own):
+    assert is_from_own_host(asyncio.BaseTransport({"peername": remote, "sockname": local})) is is_own

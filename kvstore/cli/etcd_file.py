@@ -11,7 +11,7 @@ import yaml
 
 from kvstore.cli.etcd_flags import NEVER_MISSPELLED
 from kvstore.cli.near_misses import find_intended
-from kvstore.server.config.files import NESTING_MAX, TOO_DEEP, looks_like_utf16, read_limited
+from kvstore.server.config.files import NESTING_MAX, TOO_DEEP, describe_odd_character, looks_like_utf16, read_limited
 from kvstore.server.config.settings import ConfigError
 from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
 
@@ -145,7 +145,7 @@ def _explain(error: yaml.YAMLError, content: bytes) -> str:
         index = error.problem_mark.line
         if re.match(rb" *\t", b"".join(content.splitlines()[index : index + 1])):
             return f"line {index + 1} is indented with a tab; use spaces"
-    return " ".join(str(error).split())
+    return " ".join(str(error).split()) + describe_odd_character(content.decode("utf-8-sig", "replace"))
 
 
 def _parse(content: bytes) -> Iterator[_Setting]:

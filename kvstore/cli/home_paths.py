@@ -33,6 +33,10 @@ def expand_paths(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def expand_home(path: str, *, flag: str) -> str:
     """Expand `~` or `~USER` at the start of `path`, or raise a `ConfigError` that mentions `flag`."""
+    try:
+        os.fsencode(path)
+    except UnicodeEncodeError:  # a configuration file is UTF-8 in every locale
+        raise ConfigError(f"{flag} {path!a} cannot be written in this locale; set LC_ALL=C.UTF-8") from None
     if path.startswith("./~"):
         # `Path` would drop the "./", and a command that a message suggests would then lead to the home directory.
         return os.path.abspath(path)

@@ -33,7 +33,8 @@ def has_foreign_word(name: str, known: Collection[str]) -> bool:
     has_suffix = words[-1] not in vocabulary and "_".join(words[:-1]) in known
     extra_word = words[0] if has_prefix else words[-1]
     # In PEEER_CRL_FILE or INITIAL_CLUSTER_STAET, the extra word is a misspelled part of a longer name.
-    return (has_prefix or has_suffix) and not difflib.get_close_matches(extra_word, vocabulary, cutoff=0.75)
+    candidates = [word for word in vocabulary if word[:1] == extra_word[:1]]
+    return (has_prefix or has_suffix) and not difflib.get_close_matches(extra_word, candidates, cutoff=0.75)
 
 
 def _letters(name: str) -> str:

@@ -232,6 +232,11 @@ class EmbeddedNode:
         deleted or moved.
         """
         _check_peer(sock)
+        # Under gVisor, `_check_peer` accepts any process. Another user can listen on a socket under /tmp only in a
+        # directory that this user has created, after ours was deleted.
+        sockets_directory = Path(self.endpoint.removeprefix("unix://")).parent
+        if sockets_directory != self._directory:
+            check_own(sockets_directory, sockets_directory.lstat())
         if self.is_released or self._is_deleted():
             raise OSError(f"the store in {self._directory} was deleted or moved while it was open")
         self._pid = peer_process_id(sock)

@@ -1,6 +1,7 @@
 """Runs the files that a node reads through the usual variations, and past their limits."""
 
 import json
+import os
 import resource
 import subprocess
 import sys
@@ -78,6 +79,7 @@ def test_file_that_etcd_accepts(config_or_exit_status, content):
         (server, "id = 1\n\ufeffinsecure = true".encode(), "U+FEFF"),
         (server, b'data-dir = "a"\ndata_dir = "b"', "twice"),
         (etcd, YAML.replace("  ", "\t").encode(), "line 5 is indented with a tab"),
+        (etcd, YAML.replace("interval: ", "interval:\u00a0").encode(), "U+00A0"),
         (etcd, YAML.encode("utf-16-le"), "UTF-16"),
         (etcd, YAML.encode("latin-1"), "line 1 is not UTF-8"),
     ],
@@ -113,6 +115,16 @@ def test_error_blames_the_damaged_pem_file(error_line, tmp_path, name, change, c
     line = error_line(server, *TLS_FLAGS)
     assert [file for file in ("node1.crt", "node1.key", "ca.crt") if file in line] == [name]
     assert cause in line
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems encode paths as UTF-8 in every locale")
+def test_path_that_the_locale_cannot_encode_is_refused(tmp_path):
+    (tmp_path / "file").write_bytes(TOML.encode())
+    environment = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
+    command = [sys.executable, "-m", "kvstore.cli.server", FLAGS[server], "--dry-run"]
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, timeout=WAIT_S, check=False)
+    assert (result.returncode, b"locale" in result.stderr) == (2, True)
 
 
 def aliases(template: str) -> str:

@@ -1,6 +1,7 @@
 """Another local user, with real processes, tries to read or obstruct a store."""
 
 import os
+import socket
 import subprocess
 import sys
 import tempfile
@@ -266,6 +267,20 @@ def test_stranger_cannot_take_the_place_of_the_socket(public, monkeypatch):
         with kvstore.open(data, timeout=WAIT_S) as second:
             kill_node(data)
             assert first.get("key").value == second.get("key").value == b"value"
+
+
+@pytest.mark.slow
+def test_socket_in_a_strangers_directory_is_refused_although_the_kernel_names_our_user(public, monkeypatch):
+    """gVisor names the user who asks, whoever listens on the socket."""
+    monkeypatch.setattr(embedded_node, "_SOCKETS_PREFIX", f"{public}/kvstore-")
+    with kvstore.open(public / ("long" * 30), timeout=WAIT_S), socket.socket(socket.AF_UNIX) as sock:
+        (node,) = [node for node in embedded_node._nodes if str(public) in node.endpoint]
+        sock.connect(node.endpoint.removeprefix("unix://"))
+        node.check_connection(sock)
+        os.chown(public / "kvstore-0", STRANGER, STRANGER)
+        with pytest.raises(PermissionError):
+            node.check_connection(sock)
+        os.chown(public / "kvstore-0", 0, 0)
 
 
 @pytest.mark.slow

@@ -39,6 +39,14 @@ def looks_like_utf16(content: bytes) -> bool:
     return content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in content[:2]
 
 
+def describe_odd_character(text: str) -> str:
+    """Return a sentence to append to a syntax error if `text` has a curly quote or an invisible character, else ""."""
+    for number, line in enumerate(text.split("\n"), start=1):
+        if odd := re.search(r"[\ufeff\u00a0\u200b\u2018\u2019\u201c\u201d]", line.partition("#")[0]):
+            return f". Line {number} has the character U+{ord(odd[0]):04X}; use only plain spaces and straight quotes"
+    return ""
+
+
 def load_toml(path: Path) -> dict[str, Any]:
     """Read the `--config` file, or raise `ConfigError`. Keys are long flag names, with dashes or underscores."""
     content = read_limited(path, flag="--config")
@@ -87,10 +95,7 @@ def _explain_syntax_error(text: str) -> str:
             ". The file seems to use TOML 1.1, but must be TOML 1.0: write each { } table on one line and without a "
             "final comma, and write \\u001b instead of \\e or \\x1b"
         )
-    for number, line in enumerate(text.split("\n"), start=1):
-        if odd := re.search(r"[\ufeff\u00a0\u200b\u2018\u2019\u201c\u201d]", line.partition("#")[0]):
-            return f". Line {number} has the character U+{ord(odd[0]):04X}; use only plain spaces and straight quotes"
-    return ""
+    return describe_odd_character(text)
 
 
 def _check_limits(value: object, *, depth: int) -> None:

@@ -64,8 +64,8 @@ Moment: TypeAlias = int | datetime | timedelta | str
 """A point in the store's history, in one of four forms.
 
 - An `int` is a revision.
-- A `datetime` is a point in time. Without a time zone, it is taken as local time. A local time that
-  daylight saving repeats or skips raises `ValueError`, unless its `fold` is 1.
+- A `datetime` is a point in time. Without a time zone, it is taken as local time. If daylight saving repeats that local
+  time, `fold` selects the first or the second occurrence, as in `datetime.now()`. A skipped time raises `ValueError`.
 - A `timedelta` is the time that lies this far in the past, according to the cluster's clock.
 - A `str` is any of these as text, such as `"42"`, `"2025-01-31T12:00Z"` or `"15m"`. See `parse_moment`.
 """
@@ -95,7 +95,10 @@ def parse_moment(text: str) -> int | datetime | timedelta:
             moment = int(text)
     if moment is None:
         raise ValueError(f"{text!r} is not a revision, an ISO 8601 time or a duration such as 15m")
-    return _to_utc(moment) if isinstance(moment, datetime) else moment
+    if isinstance(moment, datetime):
+        _refuse_clock_change(moment)
+        return moment.astimezone(UTC)
+    return moment
 
 
 def _parse_duration_or_time(text: str) -> timedelta | datetime:
@@ -109,23 +112,35 @@ def _parse_duration_or_time(text: str) -> timedelta | datetime:
     return time
 
 
-def _to_utc(time: datetime) -> datetime:
-    """Convert a time to UTC. A time without a zone is taken as local time.
+def _occurrences(time: datetime) -> tuple[datetime, datetime]:
+    """Convert a time to UTC, with the offsets from before and after a change of the clocks such as daylight saving.
 
-    Raise `ValueError` if such a local time occurs twice or not at all, as happens when daylight saving time ends or
-    begins.
+    The results differ only for a local time that the change repeats or skips.
     """
-    # If a local time is ambiguous, `fold` selects the UTC offset from before the change of the clocks (0) or after it
-    # (1). Accept a `fold` of 1, because the caller must have set it on purpose. A `fold` of 0 is the default, so it
-    # does not show that the caller has made a choice.
-    if time.tzinfo is None and not time.fold:
-        before, after = (time.replace(fold=fold).astimezone(UTC) for fold in (0, 1))
-        if before != after:
-            choices = (time.replace(tzinfo=timezone(time - utc.replace(tzinfo=None))) for utc in (before, after))
-            raise ValueError(
-                f"the local time {time.isoformat()} is repeated or skipped by a change of the clocks, such as daylight "
-                f"saving; add the offset from UTC, as in {' or '.join(choice.isoformat() for choice in choices)}"
-            )
+    before, after = (time if time.tzinfo else time.replace(fold=fold) for fold in (0, 1))
+    return before.astimezone(UTC), after.astimezone(UTC)
+
+
+def _refuse_clock_change(time: datetime) -> None:
+    """Raise `ValueError` if `time` has no zone, and occurs twice or not at all in local time."""
+    before, after = _occurrences(time)
+    if before != after:
+        choices = (time.replace(tzinfo=timezone(time - utc.replace(tzinfo=None))) for utc in (before, after))
+        raise ValueError(
+            f"the local time {time.isoformat()} is repeated or skipped by a change of the clocks, such as daylight "
+            f"saving; add the offset from UTC, as in {' or '.join(choice.isoformat() for choice in choices)}"
+        )
+
+
+def _to_utc(time: datetime) -> datetime:
+    """Convert a time to UTC. Without a zone it is local time, and its `fold` says which occurrence is meant."""
+    before, after = _occurrences(time)
+    is_skipped = before != after and before.astimezone().replace(tzinfo=None) != time
+    # Arithmetic resets `fold` to 0. During the second pass through a repeated hour, `datetime.now() - timedelta(...)`
+    # therefore names the first occurrence, although the caller means the second, which has only just passed.
+    may_have_lost_fold = after <= datetime.now(UTC) and datetime.now(UTC) - after < after - before
+    if not time.fold and (is_skipped or may_have_lost_fold):
+        _refuse_clock_change(time)
     return time.astimezone(UTC)
 
 

@@ -385,10 +385,35 @@ def test_local_time_in_the_hour_of_a_daylight_saving_change_is_refused(client, d
             parse_moment(text)
         first, second = map(parse_moment, re.findall(rf"{day}\S+\+0[12]:00", str(raised.value)))
         assert abs(second - first) == timedelta(hours=1)
-        with pytest.raises(ValueError, match=r"\+02:00"):
-            client.revision_at(datetime.fromisoformat(text))
+        if day == "2026-03-29":
+            with pytest.raises(ValueError, match=r"\+02:00"):
+                client.revision_at(datetime.fromisoformat(text))
     assert client.revision_at(datetime.fromisoformat(f"{day}T02:30").replace(fold=1))
     assert parse_moment(f"{day}T03:00") - parse_moment(f"{day}T01:59") in (timedelta(minutes=1), timedelta(minutes=121))
+
+
+@pytest.mark.parametrize("endpoint", ["kvstore"], indirect=True)
+@pytest.mark.parametrize("fold", [0, 1])
+def test_now_is_exact_in_both_passes_through_the_repeated_hour(client, fold):
+    # Make up a zone in which it is about noon, and summer time ends in half an hour or ended half an hour ago.
+    utc = datetime.now(UTC)
+    offset_h = 12 - utc.hour
+    end = utc + timedelta(hours=offset_h, minutes=-30 if fold else 30)
+    day = end.timetuple().tm_yday - 1
+    revision = put_apart(client, "1")[-1].revision
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", f"STD{1 - offset_h}DST,{(day - 100) % 365},{day}/{end:%H:%M}")
+            time.tzset()
+            now = datetime.now()  # noqa: DTZ005
+            assert now.fold == fold
+            assert now.replace(fold=1).timestamp() - now.replace(fold=0).timestamp() == 3600
+            assert client.revision_at(now) == revision
+            if fold:  # the subtraction loses the fold, and would go back an hour too far
+                with pytest.raises(ValueError, match="add the offset"):
+                    client.revision_at(now - timedelta(minutes=1))
+    finally:
+        time.tzset()
 
 
 @pytest.mark.slow

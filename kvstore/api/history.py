@@ -31,6 +31,8 @@ from kvstore.state.mvcc.stamps import describe_ambiguous_time
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT, Resumable
 
 _CHANGES_MAX: Final = 1000  # the most changes in one StampList request
+# The times in the stamps come from the leader, whose clock may be this far ahead of this node's estimate of the time.
+_LEADER_AHEAD_MAX_MS: Final = 3000
 
 
 class HistoryService(Service):
@@ -66,24 +68,29 @@ class HistoryService(Service):
 
     def _find_revision(self, request: RevisionAtRequest) -> Resumable[RevisionAtResponse]:
         store = self._backend.store
-        now_ms = self._backend.time_ms()
-        origin_ms = now_ms if request.is_relative else 0
+        stamps = store.stamps
+        clock_ms = self._backend.time_ms()
+        origin_ms = clock_ms if request.is_relative else 0
         time_ms = min(origin_ms + request.time_ms, 2**63 - 1)
-        # The times in the stamps come from the leader, whose clock may be a little ahead of this node's clock. The
-        # newest stamp must not count as being in the future.
-        now_ms = max(now_ms, store.stamps.time_ms)
+        # The newest stamp must not count as being in the future, unless the clock has been set back since.
+        was_set_back = stamps.time_ms > clock_ms + _LEADER_AHEAD_MAX_MS
+        now_ms = clock_ms if was_set_back else max(clock_ms, stamps.time_ms)
         response = RevisionAtResponse(
             header=self._header(),
-            revision=store.stamps.revision_at(time_ms) if time_ms <= now_ms else None,
             time_ms=time_ms,
             oldest_revision=max(store.compacted_revision, 1),
-            oldest_time_ms=store.stamps.oldest_time_ms(),
+            oldest_time_ms=stamps.oldest_time_ms(),
             now_ms=now_ms,
         )
-        if response.revision:
-            earliest = yield from store.earliest_revision_in_steps(time_ms, now_ms=now_ms)
+        if time_ms == clock_ms:  # the present is never ambiguous
+            response.revision = store.revision
+        elif time_ms <= now_ms:
+            response.revision = stamps.revision_at(time_ms) or 0
+            # Clients ask for the time 0 only to learn which revisions are available.
+            earliest = (yield from store.earliest_revision_in_steps(time_ms, now_ms=now_ms)) if time_ms else None
             if earliest is not None:
-                raise ApiError(Code.OUT_OF_RANGE, describe_ambiguous_time(earliest, response.revision))
+                latest = stamps.latest_revision_at(time_ms, now_ms=now_ms)
+                raise ApiError(Code.OUT_OF_RANGE, describe_ambiguous_time(earliest, latest))
         return response
 
     async def usage(self, request: UsageRequest, context: Context) -> UsageResponse:

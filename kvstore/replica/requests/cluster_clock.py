@@ -15,14 +15,12 @@ from typing import Final
 from kvproto.command_pb2 import Origin
 
 from kvstore.paxos.types import AcceptorId, Configuration
+from kvstore.state.mvcc.clock_jumps import SET_BACK_MIN_MS
 
 # A node estimates the cluster's time from readings of the voters' clocks. The peers' readings are delayed by the
 # network, so the estimate is not exact. If the node's own clock is within this distance of the estimate, the node uses
 # its own clock instead.
 _TOLERANCE_MS: Final = 1000
-# The state records the latest time of any applied batch. That time is set back only if it is more than this far ahead
-# of the voters' clocks. If it is less far ahead, the clocks will soon catch up with it.
-_RESET_MS: Final = 60_000
 # The start of 2026. An earlier reading comes from a clock that was never set.
 _PLAUSIBLE_FROM_MS: Final = 1_767_225_600_000
 
@@ -88,7 +86,8 @@ class ClusterClock:
         this method sets `origin.resets_time`. Applying the batch then sets the state's time back.
         """
         origin.time_ms, upper_ms = self._read(configuration)
-        if upper_ms is not None and _PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - _RESET_MS:
+        # If the state's time is only a little ahead, the clocks will soon catch up with it.
+        if upper_ms is not None and _PLAUSIBLE_FROM_MS <= upper_ms < latest_ms - SET_BACK_MIN_MS:
             origin.time_ms = upper_ms
             origin.resets_time = True
         if len(configuration.voters) == 1:

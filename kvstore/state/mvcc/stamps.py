@@ -13,11 +13,12 @@ the reset has a later time than the reset, the time of the reset is reported for
 Clocks that are wrongly set far back cause a reset too, because to a leader they look like clocks that have been
 corrected. In that case the existing rows had the correct times, but are now reported with an earlier time. The binary
 search can then return a revision that was made after the requested time. `Stamps.earliest_revision_at` detects this
-from the original times, which the rows still store.
+from the original times, which the rows still store. It also detects the opposite error: a revision that was made before
+the requested time, but was stamped with a later time by a clock that was ahead (see `kvstore.state.mvcc.clock_jumps`).
 """
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from kvproto.command_pb2 import Origin
@@ -26,6 +27,7 @@ from kvstore.state import work_units
 from kvstore.state.database.connection import Database
 from kvstore.state.database.tables import AUTHORS, TIME_RESETS
 from kvstore.state.errors import StateCorrupt
+from kvstore.state.mvcc.clock_jumps import SET_BACK_MIN_MS, JumpFinder
 from kvstore.state.mvcc.history_table import RowHeader, unpack_header
 from kvstore.state.mvcc.keyspace import Keyspace
 from kvstore.state.resumable import Resumable
@@ -78,8 +80,13 @@ def describe_ambiguous_time(earliest: int, latest: int) -> str:
     return (
         "the time is ambiguous, because the cluster's clock was set back. If the clock was behind afterwards, the time "
         f"means revision {earliest} or a revision soon after it. If the clock had been ahead and was corrected, the "
-        f"time means revision {latest}. Give a revision instead of the time"
+        f"time can mean any revision up to revision {latest}. Find the change in the history, and give a revision "
+        "instead of the time"
     )
+
+
+def _pages(rows: range) -> Iterator[range]:
+    return (rows[index : index + _ROWS_PER_STEP] for index in range(0, len(rows), _ROWS_PER_STEP))
 
 
 class Stamps:
@@ -166,7 +173,50 @@ class Stamps:
         """Return the earliest revision that may have been current at `time_ms`, or None if that time is unambiguous.
 
         A time can be ambiguous after the cluster's clock was set back (a *reset*). The answer then lies between this
-        method's result and `revision_at(time_ms)`.
+        method's result and `latest_revision_at(time_ms)`.
+
+        `now_ms` is the present time. If the latest batch has a later time, the clock has been set back since.
+        """
+        earliest = yield from self._earliest_if_clock_was_behind(time_ms, now_ms=now_ms)
+        if earliest is not None:
+            return earliest
+        revision = self.revision_at(time_ms) or self._keyspace.compacted_revision
+        return revision if (yield from self._may_be_stamped_late(revision + 1, time_ms, now_ms=now_ms)) else None
+
+    def latest_revision_at(self, time_ms: int, *, now_ms: int) -> int:
+        """Return the latest revision that may have been current at an ambiguous time. See `earliest_revision_at`."""
+        later_resets = [reset.revision for reset in self._resets_until(now_ms) if reset.time_ms > time_ms]
+        return max([self.revision_at(time_ms) or 1, *later_resets])
+
+    def _resets_until(self, now_ms: int) -> list[_Reset]:
+        """Return the recorded resets, and a reset at `now_ms` if the clock has gone back since the latest batch."""
+        if self.time_ms > now_ms:
+            return [*self._resets, _Reset(self._keyspace.revision, now_ms)]
+        return self._resets.copy()
+
+    def _may_be_stamped_late(self, revision: int, time_ms: int, *, now_ms: int) -> Resumable[bool]:
+        """Return whether `revision`, whose stamp is later than `time_ms`, may really have been made by that time."""
+        keyspace = self._keyspace
+        error_now_ms = self.time_ms - now_ms
+        previous = _Reset(revision=0, time_ms=0)
+        for reset in self._resets_until(now_ms):
+            if reset.time_ms > time_ms and reset.revision >= revision:
+                finder = JumpFinder()
+                finder.add(previous.time_ms, previous.revision)
+                start = keyspace.first_row_id_after(max(previous.revision, keyspace.compacted_revision - 1))
+                for page in _pages(range(start, keyspace.first_row_id_after(reset.revision))):
+                    for stored_ms, row_revision in keyspace.rows.times(page):
+                        finder.add(stored_ms, row_revision)
+                    yield work_units.for_rows(len(page))
+                error_min_ms = SET_BACK_MIN_MS if reset in self._resets else error_now_ms
+                first = finder.first_in_doubt(reset.time_ms, error_min_ms=error_min_ms)
+                if first is not None and first <= revision:
+                    return True
+            previous = reset
+        return False
+
+    def _earliest_if_clock_was_behind(self, time_ms: int, *, now_ms: int) -> Resumable[int | None]:
+        """Return the revision that was current at `time_ms` if a reset was wrong, or None if that makes no difference.
 
         For example, revisions 2 and 3 are made at 10:00 and 11:00. At 12:00, the clock is set back to 09:00, and
         revision 4 is made. Then the clock is corrected. `revision_at` returns 4 for both 10:30 and 11:30. This method
@@ -219,8 +269,7 @@ class Stamps:
             if reset.time_ms <= time_ms and reset.revision >= self._keyspace.compacted_revision:
                 earlier = self._rows_until(reset.time_ms - 1)
                 start = earlier[-1] if earlier else earlier.start
-                rows = range(start, self._keyspace.first_row_id_after(reset.revision))
-                pages += (rows[index : index + _ROWS_PER_STEP] for index in range(0, len(rows), _ROWS_PER_STEP))
+                pages += _pages(range(start, self._keyspace.first_row_id_after(reset.revision)))
         return pages
 
     def find(self, changes: Sequence[tuple[bytes, int]]) -> Resumable[list[Stamp]]:

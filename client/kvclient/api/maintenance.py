@@ -3,10 +3,12 @@
 import asyncio
 import errno
 import hashlib
+import logging
 import os
 import re
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import fields
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
@@ -18,6 +20,7 @@ from kvproto.history_pb2 import UsageRequest, UsageResponse
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.methods import PATHS
 
+from kvclient._backup_files import Position, describe_kept, find_position, name_to_keep
 from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_, status
 from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
@@ -32,6 +35,8 @@ from kvclient.errors import Code, Compacted, FutureRevision, NoLeader, UnknownOu
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
+
+logger = logging.getLogger(__name__)
 
 _CATCH_UP_POLL_S: Final = 0.02
 # The default timeout of a call that reads a node's whole history. It can be this long because the connection's probes
@@ -138,6 +143,15 @@ def _begin_backup(target: Path) -> PartialFile:
     refuse_node_file(target)
     remove_abandoned(target.parent, re.escape(target.name))
     return PartialFile(target)
+
+
+def _keep_unless_continued(target: Path, old: Position, download: Path) -> None:
+    """Rename the backup `target`, which has the position `old`, unless the backup `download` continues it."""
+    new = find_position(download) or Position()
+    if not new.continues(old):
+        with suppress(FileNotFoundError):  # another backup of the same cluster has just renamed it
+            kept = target.rename(target.with_name(name_to_keep(target.name)))
+            logger.warning("%s", describe_kept(str(kept), old, new))
 
 
 def _sync(file: BinaryIO) -> None:
@@ -355,6 +369,9 @@ class AsyncMaintenance:
     async def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
         """Save a consistent backup from the first endpoint that can provide one, and return its size in bytes.
 
+        An existing backup at `path` is replaced only if the new backup has all of its writes. Otherwise, for example if
+        the store has come back empty, it is renamed, as in `backup.kept-9f3a01bc.db`, and a warning is logged.
+
         Args:
             path: The file to write. It is made readable only by its owner, and does not appear until the backup's
                 checksum has been verified.
@@ -365,8 +382,12 @@ class AsyncMaintenance:
                 node uses for its own files.
         """
         with await run_in_thread(_begin_backup, Path(path)) as partial_file:
+            # Read the old backup first. A backup that appears during the download may rightly be newer than this one.
+            old = await run_in_thread(find_position, Path(path))
             size = await _download(self._connections, partial_file.file, progress)
             await run_in_thread(_sync, partial_file.file)
+            if old is not None:
+                await run_in_thread(_keep_unless_continued, Path(path), old, Path(partial_file.file.name))
             partial_file.publish()
         await run_in_thread(_sync_directory, Path(path).parent)
         return size

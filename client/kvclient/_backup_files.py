@@ -1,0 +1,114 @@
+"""Decides whether a new backup may replace an old backup, and names the old backup if it must be kept.
+
+A store can come back empty, or go back to an old copy of its disk. The next backup then lacks writes that the previous
+backup has, and must not replace it. A backup may replace only a backup that it *continues*: one that holds an earlier
+point in the same cluster's history.
+
+The client must not import the server, so this module repeats the few facts about the format that it needs. They are
+from `kvstore.peers.snapshot.stream`, `kvstore.state.slots.timeline` and `kvstore.api.maintenance.BackupTrailer`.
+"""
+
+import json
+import os
+import secrets
+import struct
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Final, NamedTuple, TypeAlias
+from zlib import crc32
+
+_MAGIC: Final = b"kvstore snapshot"
+_FRAME_HEADER: Final = struct.Struct(">cQI")  # the kind, length and CRC-32 of the payload
+_TRAILER: Final = struct.Struct(">8sQ32x")  # a tag, the cluster's id, and a checksum
+_CLUSTER_TAG: Final = b"cluster:"
+_FRAME_BYTES_MAX: Final = 1 << 30
+
+ReadRange: TypeAlias = Callable[[int, int], bytes]
+"""Returns the bytes of a file from a start offset up to an end offset."""
+
+
+class Position(NamedTuple):
+    """The point in a cluster's history that a backup holds. All fields are empty if the file does not show it."""
+
+    cluster_id: int = 0
+    revision: int = 0
+    applied_end: int = 0  # the number of slots of the cluster's log that the backup includes
+    # The first slot and the digest of each *run*: the slots that one leader proposed. A digest covers all earlier runs.
+    runs: tuple[tuple[int, bytes], ...] = ()
+
+    def continues(self, older: "Position") -> bool:
+        """Return whether this backup has every write that `older` has.
+
+        The result is also true if neither file shows its position, as with two snapshots of etcd.
+        """
+        end = older.applied_end
+        last_runs = [run for run in self.runs if run[0] < end][-1:]
+        return self.cluster_id == older.cluster_id and self.applied_end >= end and last_runs == [*older.runs[-1:]]
+
+
+def read_position(read: ReadRange, size_bytes: int) -> Position:
+    """Return the position of a backup. Only the beginning and the end of the file are read."""
+    import sqlite3  # noqa: PLC0415  # most programs never need it
+
+    offset = len(_MAGIC)
+
+    def read_frame() -> bytes:
+        nonlocal offset
+        start = offset + _FRAME_HEADER.size
+        _kind, length, checksum = _FRAME_HEADER.unpack(read(offset, start))
+        offset = start + length
+        payload = read(start, offset) if 0 < length <= _FRAME_BYTES_MAX and offset < size_bytes else b""
+        if not payload or crc32(payload) != checksum:
+            raise ValueError("the frame is damaged")
+        return payload
+
+    if size_bytes < len(_MAGIC) + _TRAILER.size or read(0, len(_MAGIC)) != _MAGIC:
+        return Position()
+    try:
+        tag, cluster_id = _TRAILER.unpack(read(size_bytes - _TRAILER.size, size_bytes))
+        summary = json.loads(read_frame())
+        runs = []
+        with closing(sqlite3.connect(":memory:")) as tables:
+            if hasattr(tables, "deserialize"):  # SQLite lacks it before version 3.36
+                tables.deserialize(read_frame())
+                runs = tables.execute("SELECT first_slot, digest FROM runs ORDER BY first_slot").fetchall()
+        return Position(cluster_id if tag == _CLUSTER_TAG else 0, summary["revision"], summary["applied_end"], (*runs,))
+    except (ValueError, KeyError, struct.error, sqlite3.Error):
+        return Position()
+
+
+def find_position(path: Path) -> Position | None:
+    """Return the position of the backup at `path`, or None if there is no data at `path`."""
+
+    def read(start: int, end: int) -> bytes:
+        file.seek(start)
+        return file.read(end - start)
+
+    try:
+        if not path.is_file() or not path.stat().st_size:
+            return None
+        with path.open("rb") as file:
+            return read_position(read, file.seek(0, os.SEEK_END))
+    except FileNotFoundError:
+        return None
+    except PermissionError:  # another user's file can still be renamed
+        return Position()
+
+
+def name_to_keep(name: str) -> str:
+    """Return an unused name for the backup `name`, such as `backup.kept-9f3a01bc.db` for `backup.db`."""
+    stem, suffix = os.path.splitext(name)
+    return f"{stem}.kept-{secrets.token_hex(4)}{suffix}"
+
+
+def describe_kept(where: str, old: Position, new: Position) -> str:
+    """Return the message which says that the backup at position `old` was kept as `where`."""
+    if not old.revision:
+        return f"kept the previous file as {where}, because it is not a readable backup of this cluster"
+    relation = "is from another cluster" if old.cluster_id != new.cluster_id else "has writes that the cluster has lost"
+    present = f" (the new backup has revision {new.revision})" if new.revision else ""
+    return (
+        f"kept the previous backup, of revision {old.revision}, as {where}, because it {relation}{present}; "
+        "restore it if the store has lost its data, and otherwise delete it"
+    )

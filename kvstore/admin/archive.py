@@ -15,6 +15,10 @@ A file is named FIRST-END-REVISION-TIME.KIND (see `File`). For example, with the
 A base and the unbroken chain of segments after it form a *span*. The span in the example can restore revisions 40 to
 90. `Planner` chooses the files for a restore, and `Archive` reads and replays them. In both classes, the argument `to`
 is the point in the history to restore: a revision, a time, or None for the latest state.
+
+Changes to users, roles and authentication (*auth changes*) do not raise the revision. A restore to revision 50 includes
+the auth changes that were made before the write of revision 51. The replay ends at the last of them, not at that write.
+It thus gives the same result for each node of a new cluster, even if an idle cluster's log is archived in between.
 """
 
 import hashlib
@@ -24,7 +28,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
 from itertools import pairwise, takewhile
 from math import inf
 from pathlib import Path
@@ -38,14 +41,15 @@ from kvstore.acceptor_log.errors import OutdatedData
 from kvstore.acceptor_log.records import decode_value
 from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import AdminError, UnusableBackup
-from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, Version, Warn, temporary_file
-from kvstore.admin.restore import RestoreSummary, restore
+from kvstore.admin.object_store import Location, StorageRefused, Version, Warn, temporary_file
+from kvstore.admin.restore import RestoreSummary, restore, verify_backup
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Payload
 from kvstore.recovery.replica import load_configurations
 from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import UnknownCommand
+from kvstore.state.mvcc.clock_jumps import JumpFinder
 from kvstore.state.mvcc.stamps import describe_ambiguous_time
 from kvstore.state.resumable import finish
 from kvstore.state.slots.timeline import Run, TimelineTail
@@ -63,6 +67,9 @@ CLOCK_TOLERANCE_MS: Final = 60_000
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
 _GARBAGE_ROWS: Final = 10_000  # compacted rows to delete in one step
+# A running archiver writes a segment every second. If a segment's time is further than this from the previous segment's
+# time, the names do not show how the clock behaved in between.
+_STEADY_STEP_MAX_MS: Final = 10_000
 
 
 class Manifest(NamedTuple):
@@ -322,9 +329,9 @@ def _files_needed(files: list[File], span: Span, to: int | datetime | None) -> l
     if isinstance(to, datetime):
         return _files_up_to_time(files, span, _unix_ms(to))
     for index, file in enumerate(files):
-        if file.revision >= to:
+        if file.revision > to:  # the auth changes up to the next write are needed too
             return files[: index + 1]
-    return []
+    return files if files[-1].revision == to else []
 
 
 def _files_up_to_time(files: list[File], span: Span, time_ms: int) -> list[File]:
@@ -370,12 +377,51 @@ class AmbiguousTime(AdminError):
         self.latest = latest
 
 
+class UnknownAccessControl(AdminError):
+    """The log between the requested revision and the next write is lost, and may have changed users or roles."""
+
+
 class _UnusableFile(AdminError):
     """A restore failed because of `file`, and may succeed without that file."""
 
     def __init__(self, file: File, cause: Exception) -> None:
         super().__init__(str(cause))
         self.file = file
+
+
+class _Place(NamedTuple):
+    """The position of an entry in the log."""
+
+    slot: int
+    entry: int
+
+
+_NOWHERE: Final = _Place(-1, 0)
+
+
+class _PassedRevision(Exception):
+    """On its way to an auth change, the replay has applied a write after the requested revision, at `place`."""
+
+    def __init__(self, place: _Place) -> None:
+        self.place = place
+
+
+class _EnabledLater(Exception):
+    """Authentication was disabled at the requested time, but may have been enabled while `revision` was current."""
+
+    def __init__(self, revision: int) -> None:
+        self.revision = revision
+
+
+class _SetBack(NamedTuple):
+    """The cluster's clock was set back to `time_ms`, after the slots below `end`.
+
+    If the clock had been ahead, the times of the slots from `first_in_doubt` on may be too late.
+    """
+
+    end: int
+    time_ms: int
+    first_in_doubt: int | None
 
 
 class _RefusedBase(StorageRefused):
@@ -407,6 +453,7 @@ class Archive:
         manifest = Manifest.read(location)
         self._versions = list_files(location)
         self._files = [file for file in self._versions if end is None or file.end <= end]
+        self._has_manifest = manifest is not None
         if manifest is None:
             if self._versions:
                 warn(describe_lost_manifest(location))
@@ -461,10 +508,12 @@ class Archive:
     ) -> tuple[RestoreSummary, File]:
         """Create a data directory with the state at the revision or time `to`, or the latest state if `to` is None.
 
-        If `to` is a time, the replay stops before the first batch with a later timestamp. If a file is unusable, the
-        restore begins again without that file, for example from an older base. If the remaining files cannot reach
-        `to`, the restore fails. It never falls back to a different revision or time. It also fails if `to` is a time
-        that a wrong clock has made ambiguous.
+        If `to` is a time, the replay stops before the first batch with a later timestamp. But if authentication was
+        enabled between that time and the next write, the replay goes on as for a revision.
+
+        If a file is unusable, the restore begins again without that file, for example from an older base. If the
+        remaining files cannot reach `to`, the restore fails. It never falls back to a different revision or time. It
+        also fails if `to` is a time that a wrong clock has made ambiguous.
 
         Args:
             progress: Called with the number of files replayed, and their total.
@@ -475,6 +524,7 @@ class Archive:
             file.
         """
         refusal = None
+        next_write = None  # where the write after the revision `to` is, once an attempt has run into that write
         while True:
             try:
                 files = self.planner().plan(to)
@@ -483,8 +533,18 @@ class Archive:
                 # serve a base (for lack of permission, say), report that refusal. The base may be intact, so the
                 # planner's error would be misleading.
                 raise refusal or error from None
+            if to is None and not self._has_manifest:
+                raise AdminError(
+                    f"cannot tell whether {self._location.url} has the latest state, because its {MANIFEST} is lost. "
+                    f"Its files end at {files[-1].moment}; to accept that, restore with --to {files[-1].revision}"
+                )
             try:
-                return self._build(files, to, data_dir, progress, options), files[-1]
+                return self._build(files, to, data_dir, progress, options, next_write=next_write), files[-1]
+            # Only applying an entry shows whether it is a write, and a store cannot take an entry back. So begin again.
+            except _PassedRevision as passed:
+                next_write = passed.place
+            except _EnabledLater as enabled:
+                to = enabled.revision
             except _UnusableFile as error:
                 self._ignore(error.file, str(error))
             except _RefusedBase as error:
@@ -546,23 +606,28 @@ class Archive:
         data_dir: Path,
         progress: Callable[[int, int], None],
         options: dict[str, Any],
+        *,
+        next_write: _Place | None = None,
     ) -> RestoreSummary:
         """Restore the base `files[0]` and replay the other files on it. Raise `_UnusableFile` if a file is unusable."""
         base = files[0]
         location = self._location
-        replay = _Replay(location, files, to, progress)
+        last_change = self._find_last_auth_change(files, to, next_write) if isinstance(to, int) else _NOWHERE
+        set_backs = self._find_set_backs(_unix_ms(to), files) if isinstance(to, datetime) else []
+        replay = _Replay(location, files, to, progress, last_change=last_change, set_backs=set_backs)
 
         def check_base_and_replay(store: Store) -> None:
             check_base_name(
                 location, base, end=store.applied_end, revision=store.revision, time_ms=store.stamps.time_ms
             )
             self._check_history(base, store)
-            read = partial(read_segment, location, cluster_id=self._manifest.cluster_id)
-            replay.run(store, map_ahead(read, files[1:], lambda file: self._versions[file].size_bytes))
-            if isinstance(to, int):
-                self._warn_of_omitted_auth_change(to, store.applied_end, read)
-            elif to is not None:
-                self._refuse_ambiguous_time(_unix_ms(to), store)
+            replay.run(store, self._read_ahead(self._read, files[1:]))
+            if isinstance(to, datetime):
+                self._refuse_ambiguous_time(_unix_ms(to), store, replay, set_backs)
+                if not store.auth.is_enabled and self._may_enable_auth_next(store):
+                    raise _EnabledLater(store.revision)
+            elif to == files[-1].revision:
+                self._refuse_lost_auth_change(store, files[-1])
 
         try:
             with ExitStack() as cleanup:
@@ -578,60 +643,153 @@ class Archive:
             # Report the base's URL, instead of the path of its downloaded copy.
             raise OutdatedData(location.describe(base.name)) from None
 
-    def _refuse_ambiguous_time(self, time_ms: int, store: Store) -> None:
-        """Raise `AmbiguousTime` if `store` may hold writes that were made after `time_ms`.
+    def _read(self, file: File) -> LogReadResponse:
+        return read_segment(self._location, file, self._manifest.cluster_id)
 
-        `store` has just been restored to the Unix time `time_ms`. If a clock was set back, that time can match several
-        revisions.
+    def _read_if_possible(self, file: File) -> LogReadResponse:
+        """Read a segment that the replay may not need. An unusable segment counts as empty."""
+        with suppress(UnusableBackup, StorageRefused):
+            return self._read(file)
+        return LogReadResponse()
+
+    def _read_ahead(self, read: Callable[[File], LogReadResponse], files: Sequence[File]) -> Iterator[LogReadResponse]:
+        return map_ahead(read, files, lambda file: self._versions[file].size_bytes)
+
+    # Wrong clocks
+
+    def _find_set_backs(self, time_ms: int, planned: Sequence[File]) -> list[_SetBack]:
+        """Find where the cluster's clock was set back after the log first passed the Unix time `time_ms`.
+
+        The names of the segments show most of these places. But one segment can cover a long period, for example with
+        `archive --once`. Such a segment is read, and so is the segment in which the log passes `time_ms`.
+        """
+        segments = [file for file in self._files if file.kind != "base"]
+        passed_end = _end_by_time(planned, time_ms)
+        to_read = [
+            file
+            for previous, file in pairwise([*segments[:1], *segments])
+            if file.end > passed_end
+            and (file.first <= passed_end or not 0 < file.time_ms - previous.time_ms <= _STEADY_STEP_MAX_MS)
+        ]
+        contents = self._read_ahead(self._read_if_possible, to_read)
+        read_files = set(to_read)
+        set_backs = []
+        finder = JumpFinder()
+
+        def add(slot: int, reading_ms: int, *, is_set_back: bool) -> None:
+            nonlocal finder
+            if is_set_back:
+                set_backs.append(_SetBack(slot, reading_ms, finder.first_in_doubt(reading_ms)))
+                finder = JumpFinder()
+            finder.add(reading_ms, slot)
+
+        def add_clock_reading(first: int, end: int, reading_ms: int) -> None:
+            """Take a time that the clock showed after the slots in [`first`, `end`), whose own times are unknown."""
+            is_set_back = reading_ms <= finder.peak_ms - CLOCK_TOLERANCE_MS
+            add(end if is_set_back else first, reading_ms, is_set_back=is_set_back)
+
+        for file in segments:
+            values = next(contents).values if file in read_files else ()
+            for slot, encoded in enumerate(values, file.first):
+                origin = _decode_batch(encoded).origin
+                add(slot, origin.time_ms, is_set_back=origin.resets_time and origin.time_ms < finder.peak_ms)
+            add_clock_reading(file.first + len(values), file.end, file.time_ms)
+        # The log records a correction only with its next batch. Until then, only this machine's clock shows it.
+        now_ms = _unix_ms(datetime.now(UTC))
+        if segments and time_ms < now_ms:
+            add_clock_reading(segments[-1].end, segments[-1].end, now_ms)
+        return set_backs
+
+    def _refuse_ambiguous_time(self, time_ms: int, store: Store, replay: "_Replay", set_backs: list[_SetBack]) -> None:
+        """Raise `AmbiguousTime` if `store` may hold writes made after `time_ms`, or may lack writes made before it.
+
+        `replay` has just restored `store` to the Unix time `time_ms`. If a clock was set back, that time can match
+        several revisions.
         """
         now_ms = max(_unix_ms(datetime.now(UTC)), self._manifest.time_ms)
-        earliest = finish(store.earliest_revision_in_steps(time_ms, now_ms=now_ms))
+        earliest = finish(store.earliest_revision_in_steps(time_ms, now_ms=max(now_ms, store.stamps.time_ms)))
         # If the clock was set back, several revisions may have been current at `time_ms`, and `earliest` is the first
         # of them. The store finds it exactly from the times of its changes, but a compaction may have discarded those
-        # times. In that case, fall back on the times in the archive's file names.
+        # times. In that case, fall back on the times that the replay has seen, or on the archive's file names.
         if earliest is None or earliest < store.compacted_revision:
-            earliest = _revision_before_clock_was_set_back(self._files, time_ms, now_ms=now_ms) or earliest
-        if earliest is not None and earliest < store.revision:
-            raise AmbiguousTime(earliest, store.revision)
+            passed = next((revision for revision, batch_ms in replay.later_batches if batch_ms <= now_ms), None)
+            earliest = passed or _revision_before_clock_was_set_back(self._files, time_ms, now_ms=now_ms) or earliest
 
-    def _warn_of_omitted_auth_change(self, revision: int, end: int, read: Callable[[File], LogReadResponse]) -> None:
-        """Warn if the restored store lacks a change to users, roles or authentication that followed `revision`.
-
-        Such changes do not raise the revision. If a user is deleted between the writes of revisions 50 and 51, for
-        example, the store is at revision 50 both before and after the deletion. A restore to revision 50 gives the
-        earlier state, but the operator may have meant the later state.
-
-        The search for such a change begins at slot `end`, where the replay stopped. It continues to the end of the
-        segment that contains the next revision.
-        """
-        files, files_end, needed_end = [], end, self._manifest.end
-        for file in self._files:
-            if file.kind == "log" and file.first <= files_end < file.end:
-                files.append(file)
-                files_end = file.end
-                if file.revision > revision:
-                    needed_end = file.end
-                    break
-        segments = map_ahead(read, files, lambda file: self._versions[file].size_bytes)
-        try:
-            for file, segment in zip(files, segments, strict=True):
-                for encoded in segment.values[max(0, end - file.first) :]:
-                    if change := _find_auth_change(encoded):
-                        self._warn(
-                            f"access control changed after the write of revision {revision}, first at "
-                            f"{format_time(batch_time_ms(encoded))} ({change}). The restored store lacks these "
-                            "changes, so repeat them there. If they were made before the write of revision "
-                            f"{revision + 1}, you can instead restore again, with --to set to a time between the last "
-                            "of these changes and that write"
-                        )
-                        return
-            if files_end < needed_end:
-                raise UnusableBackup(f"{self._location.url} has no segment with slot {files_end}")
-        except (UnusableBackup, StorageUnavailable) as error:  # the restore itself does not need these files
-            self._warn(
-                f"cannot tell whether access control changed after the write of revision {revision} ({error}). "
-                "The restore does not need that segment, but check the users and roles of the restored store"
+        latest = store.revision
+        for end, corrected_ms, first_in_doubt in set_backs:
+            is_in_doubt = corrected_ms <= time_ms or (
+                first_in_doubt is not None and first_in_doubt <= store.applied_end
             )
+            if end > store.applied_end and is_in_doubt:
+                latest = max(latest, self._revision_after(end))
+        if (earliest or store.revision) < latest:
+            raise AmbiguousTime(earliest or store.revision, latest)
+
+    def _revision_after(self, end: int) -> int:
+        """Return an upper bound for the revision that the slots below `end` lead to, if the file names give one."""
+        segments = [file for file in self._files if file.kind != "base"]
+        # A segment that did not reach the end of the log repeats the previous segment's revision in its name.
+        for previous, file in pairwise(segments):
+            if file.end >= end and file.revision > previous.revision:
+                return file.revision
+        return segments[-1].revision
+
+    # Auth changes
+
+    def _find_last_auth_change(self, files: Sequence[File], revision: int, next_write: _Place | None) -> _Place:
+        """Return the last auth change in `files` that may lie between the write of `revision` and the next write."""
+        # The revision in a name is only a lower bound, so the write may be in a file with an earlier revision.
+        earlier = max((file.revision for file in files if file.revision < revision), default=0)
+        segments = [file for file in files[1:] if file.revision >= earlier]
+        contents = self._read_ahead(self._read, segments)
+        last = _NOWHERE
+        for file in segments:
+            try:
+                changes = _find_auth_changes(file, next(contents))
+            except UnusableBackup as error:
+                raise _UnusableFile(file, error) from error
+            last = max([last, *(place for place in changes if next_write is None or place < next_write)])
+        return last
+
+    def _may_enable_auth_next(self, store: Store) -> bool:
+        """Return whether the segments between the slots of `store` and its next write may enable authentication."""
+        segments: list[File] = []
+        end = store.applied_end
+        for file in self._files:
+            if file.kind == "log" and file.first <= end < file.end:
+                segments.append(file)
+                end = file.end
+                if file.revision > store.revision:
+                    break
+        for file, segment in zip(segments, self._read_ahead(self._read_if_possible, segments), strict=True):
+            if not segment.values:
+                break
+            changes = _find_auth_changes(file, segment)
+            if any(change == "enable" and place.slot >= store.applied_end for place, change in changes.items()):
+                return True
+        return False
+
+    def _refuse_lost_auth_change(self, store: Store, last: File) -> None:
+        """Raise `UnknownAccessControl` if the slots after `last` are lost, and an auth change may be among them.
+
+        `store` holds the revision that `last` ends with. If a later base has the same users and roles, nothing changed.
+        """
+        if max(self._manifest.end, *(file.end for file in self._files if file.kind != "base"), 0) <= last.end:
+            return
+        for base in self.planner().bases:
+            if base.end > last.end:
+                with suppress(UnusableBackup, StorageRefused), self._location.fetched(base.name) as path:
+                    if verify_backup(path, only_identity=True).auth_version == (
+                        store.auth.is_enabled,
+                        store.auth.revision,
+                    ):
+                        return
+                    break
+        raise UnknownAccessControl(
+            f"{self._location.url} lacks the log after {last.moment}, so it cannot tell whether users, roles or "
+            f"authentication changed before the next write. To accept the state at that time, restore with "
+            f"--to {format_time(last.time_ms)}, and check the access control before clients can reach the new cluster"
+        )
 
 
 class _Replay:
@@ -639,20 +797,31 @@ class _Replay:
 
     Attributes:
         suspect: The file to blame if the restore raises `UnusableBackup` now.
+        later_batches: For batches that were applied although their time is after `to`: the revision before the batch,
+            and the batch's time. A batch is listed only if its time is earlier than all times that are listed already.
     """
 
     def __init__(
-        self, location: Location, files: Sequence[File], to: int | datetime | None, progress: Callable[[int, int], None]
+        self,
+        location: Location,
+        files: Sequence[File],
+        to: int | datetime | None,
+        progress: Callable[[int, int], None],
+        *,
+        last_change: _Place,
+        set_backs: Sequence[_SetBack],
     ) -> None:
+        self._last_change = last_change
+        self.later_batches: list[tuple[int, int]] = []
         self._location = location
         self._base, *self._segment_files = files
         self._progress = progress
         self._revision = None if isinstance(to, datetime) else to
         self._time_ms = _unix_ms(to) if isinstance(to, datetime) else inf
-        # A file's name includes a time by which all of the file's slots had been decided. `_earlier_end` is the end of
-        # the last file whose time is not after the target time. The slots below `_earlier_end` are always replayed,
-        # even if a wrong clock gave their batches later timestamps.
-        self._earlier_end = max((file.end for file in files if file.time_ms <= self._time_ms), default=0)
+        # The slots below `_earlier_end` had been decided by the target time, as a file's name or a correction of the
+        # clock shows. They are always replayed, even if a wrong clock gave their batches later timestamps.
+        corrections = (set_back.end for set_back in set_backs if set_back.time_ms <= self._time_ms)
+        self._earlier_end = max([_end_by_time(files, self._time_ms), *corrections])
         self.suspect = self._base
 
     def run(self, store: Store, segments: Iterator[LogReadResponse]) -> None:
@@ -669,7 +838,7 @@ class _Replay:
             epoch = self._apply_segment(store, file, segment, epoch)
             store.commit_to_sqlite(NOTHING_UNLOGGED)
 
-            if store.applied_end == segment.applied_end and store.revision != self._revision:
+            if store.applied_end == segment.applied_end and not self._has_reached(store):
                 self._check_state_hash(store, file, segment)
                 is_base_confirmed = True
             self._progress(done, len(self._segment_files))
@@ -682,14 +851,22 @@ class _Replay:
             )
         store.checkpoint()
 
+    def _has_reached(self, store: Store) -> bool:
+        return self._revision is not None and store.revision >= self._revision
+
     def _apply_segment(self, store: Store, file: File, segment: LogReadResponse, epoch: int) -> int:
         """Apply a segment's slots up to the target revision or time. Return the epoch of the newest configuration."""
         for encoded in segment.values[store.applied_end - file.first :]:
-            is_later = store.applied_end >= self._earlier_end and batch_time_ms(encoded) > self._time_ms
-            if is_later or store.revision == self._revision:
+            time_ms = batch_time_ms(encoded) if self._time_ms < inf else 0
+            if time_ms > self._time_ms:
+                if store.applied_end >= self._earlier_end:
+                    break
+                if not self.later_batches or time_ms < self.later_batches[-1][1]:
+                    self.later_batches.append((store.revision, time_ms))
+            if self._has_reached(store) and store.applied_end > self._last_change.slot:
                 break
             try:
-                epoch = _apply(store, encoded, epoch, self._revision)
+                epoch = _apply(store, encoded, epoch, self._revision, self._last_change)
             except UnknownCommand as error:
                 raise _Unreplayable(
                     f"{self._location.describe(file.name)} is intact, but {error.problem}; restore with "
@@ -714,26 +891,37 @@ def _unix_ms(time: datetime) -> int:
     return round(time.timestamp() * 1_000_000) // 1000
 
 
+def _end_by_time(files: Sequence[File], time_ms: float) -> int:
+    """Return a slot below which all slots had been decided at `time_ms`, according to the names of `files`."""
+    return max((file.end for file in files if file.time_ms <= time_ms), default=0)
+
+
+def _decode_batch(encoded: bytes) -> CommandBatch:
+    """Return the batch in an encoded slot value, or an empty batch if the value is not a batch."""
+    value = decode_value(encoded)
+    return decode_batch(value.data) if isinstance(value, Payload) else CommandBatch()
+
+
 def batch_time_ms(encoded: bytes) -> int:
     """Return the timestamp of the batch in an encoded slot value, or 0 if the value is not a batch."""
-    value = decode_value(encoded)
-    return decode_batch(value.data).origin.time_ms if isinstance(value, Payload) else 0
+    return _decode_batch(encoded).origin.time_ms
 
 
-def _find_auth_change(encoded: bytes) -> str | None:
-    """Return the kind of a slot's first change to users, roles or authentication, such as "user delete", or None."""
-    value = decode_value(encoded)
-    for entry in decode_batch(value.data).entries if isinstance(value, Payload) else ():
-        change = entry.auth.WhichOneof("change")
-        if change not in (None, "store_token"):  # a login changes no permission
-            return str(change).replace("_", " ")
-    return None
+def _find_auth_changes(file: File, segment: LogReadResponse) -> dict[_Place, str]:
+    """Return the place and the kind, such as "user_delete", of each auth change in a segment."""
+    changes = {}
+    for slot, encoded in enumerate(segment.values, file.first):
+        for index, entry in enumerate(_decode_batch(encoded).entries):
+            change = entry.auth.WhichOneof("change")
+            if change not in (None, "store_token"):  # a login changes no permission
+                changes[_Place(slot, index)] = str(change)
+    return changes
 
 
-def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> int:
+def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None, last_change: _Place) -> int:
     """Apply the next slot, and return the epoch of the newest configuration.
 
-    If the store reaches `revision` in the middle of the slot, the rest of the slot is not applied.
+    If the store reaches `revision` in the middle of the slot, `_entries_up_to` decides where the slot is cut.
     """
     value = decode_value(encoded)
     batch = None
@@ -745,22 +933,32 @@ def _apply(store: Store, encoded: bytes, epoch: int, revision: int | None) -> in
     if isinstance(value, Payload):
         batch = decode_batch(value.data)
         if revision is not None:
-            batch = cast("CommandBatch", _StandIn(batch, entries=_entries_up_to(batch, store, revision)))
+            batch = cast("CommandBatch", _StandIn(batch, entries=_entries_up_to(batch, store, revision, last_change)))
     store.apply(store.applied_end, batch)
     return epoch
 
 
-def _entries_up_to(batch: CommandBatch, store: Store, revision: int) -> Iterator[Entry]:
+def _entries_up_to(batch: CommandBatch, store: Store, revision: int, last_change: _Place = _NOWHERE) -> Iterator[Entry]:
     """Yield the entries of `batch` while the caller applies them, and stop as soon as `store` reaches `revision`.
 
     The batch cannot be cut in advance, because only applying an entry reveals whether it creates a revision.
+
+    The entries up to the auth change at `last_change` are yielded in any case. If one of them takes the store past
+    `revision`, that auth change is too late to be included, and `_PassedRevision` is raised.
     """
 
     def is_early(_part: object) -> bool:
         return store.revision < revision
 
-    for entry in takewhile(is_early, batch.entries):
-        if len(entry.put_batch.keys) > revision - store.revision:
+    for index, entry in enumerate(batch.entries):
+        place = _Place(store.applied_end, index)
+        if place <= last_change:
+            yield entry
+            if store.revision > revision:
+                raise _PassedRevision(place)
+        elif not is_early(entry):
+            return
+        elif len(entry.put_batch.keys) > revision - store.revision:
             yield from takewhile(is_early, split_entry(entry))
         elif entry.update_leases.expire:
             # An entry that expires several leases can create several revisions, and the replay may have to stop at one

@@ -25,6 +25,7 @@ take over in two cases:
   can read the log then takes over at once, unless it may be reading from a clone of the node (see `_may_replace`).
 """
 
+import json
 import logging
 import secrets
 import socket
@@ -98,6 +99,10 @@ class _NoClaim(AdminError):
 
     def __init__(self, location: Location) -> None:
         super().__init__(f"this archiver no longer has the claim on {location.url}")
+
+
+class ArchiveFlawed(AdminError):
+    """A single run has archived the latest state, but has found a problem that the operator must see."""
 
 
 class Report(NamedTuple):
@@ -195,6 +200,7 @@ class Archiver(Collector):
 
         # The state of the three steps.
         self._tip: _Tip | None = None  # where the archived log ends, or None if no intact file shows that
+        self._last_gap = ""  # describes the last gap that this archiver has left in the archive
         self._verdicts: dict[File, _Verdict] = {}
         self._reconcile_at = -inf  # When the next reconciliation is due, measured by `clock`. -inf means immediately.
         self._reconcile_lock = Lock()
@@ -208,6 +214,7 @@ class Archiver(Collector):
         Raises:
             AdminError: If the archive belongs to another cluster, history or archiver. With `once`, also if a job other
                 than pruning fails.
+            ArchiveFlawed: With `once`, if pruning fails, a gap arises, or a file is found to be missing or damaged.
             KvError: If the cluster denies access. Any other failure of the cluster is raised only at the start or with
                 `once`, and is otherwise retried.
             StorageUnavailable: If the archive's storage fails at the start, or at any time with `once`.
@@ -231,17 +238,22 @@ class Archiver(Collector):
     def _run_once(self) -> None:
         # A new base may be ahead of the copied log. So if the first round takes a base, a second round copies the log
         # up to that base.
+        flaws = []
         for _ in range(2):
             while not self.follow():
                 pass
             was_due = self.reconcile().due
-            failed = self.maintain() - {"prune"}
+            failed = self.maintain()
+            if "prune" in failed:
+                flaws = [f"pruning failed: {failed.pop('prune')}"]
             if failed:
-                raise AdminError(f"the {min(failed)} failed")
+                raise AdminError(f"the {min(failed)} failed: {failed[min(failed)]}")
             if "base" not in was_due:
                 break
         if not self.report.is_whole:
             raise AdminError(f"{self._location.url} cannot restore the latest state")
+        if flaws := [*flaws, *filter(None, [self._last_gap]), *self.report.problems]:
+            raise ArchiveFlawed("\n".join([f"{self._location.url} has the latest state, but:", *flaws]))
 
     def _run_until(self, stop: Event) -> None:
         def attempt(step: Callable[[], object]) -> object:
@@ -322,6 +334,8 @@ class Archiver(Collector):
             if stored is None:
                 logger.warning("%s", describe_lost_manifest(self._location))
             self._manifest = self._manifest._replace(cluster_id=self._tip.page.header.cluster_id)
+        elif stored is None:
+            self._refuse_unrelated_files()
 
         header = self._read_log(_PRESENT).header
         is_first_claim = not self._claimed_at_renewal
@@ -344,6 +358,19 @@ class Archiver(Collector):
         # file may be a base that another thread of this process is still writing.
         if is_first_claim:
             self._delete_unfinished_files()
+
+    def _refuse_unrelated_files(self) -> None:
+        """Raise `AdminError` if a new archive would overwrite another program's files."""
+        names = [MANIFEST, RETENTION] if read_retention_s(self._location) is None else [MANIFEST]
+        for name in names:
+            with suppress(ValueError, StorageRefused):  # a file of an archive may be missing or truncated
+                json.loads(self._location.read(name) or b"")
+                # Read the manifest again, since another archiver may have just begun an archive here.
+                if not list_files(self._location) and Manifest.read(self._location) is None:
+                    raise AdminError(
+                        f"{self._location.describe(name)} is not from an archiver, which would overwrite it; "
+                        "give the archive a directory of its own"
+                    )
 
     def _may_replace(self, stored: Manifest, *, term: int) -> bool:
         """Return whether this archiver may claim the archive without waiting.
@@ -595,6 +622,10 @@ class Archiver(Collector):
             page = self._read_log(first + len(segment.values))
             if page.is_truncated and not segment.values:
                 logger.error("gap after %s: all nodes have truncated their logs; taking a new base", last.moment)
+                self._last_gap = (
+                    f"the nodes had already deleted the log after {last.moment}, so the archive has a gap; archive "
+                    "more often, or raise the nodes' --log-retention-slots and --log-retention-mib"
+                )
                 self._reconcile_at = -inf
                 return _write_start(page, write)
             segment.ClearField("runs")
@@ -808,13 +839,13 @@ class Archiver(Collector):
 
     # Running the jobs
 
-    def maintain(self) -> set[str]:
-        """Run the jobs that are due, and return the names of the jobs that failed.
+    def maintain(self) -> dict[str, str]:
+        """Run the jobs that are due, and return the name and the error of each job that failed.
 
         After each job, `reconcile` checks the archive again to find out which jobs are still due. A job that stays due
         is repeated in later calls, with exponential backoff, even if it seemed to succeed.
         """
-        failed = set()
+        failed = {}
         for name, job in self._jobs.items():
             ready_at, wait_s = self._retries.get(name, (-inf, _RETRY_MIN_S))
             if name in self.report.due and self._clock() >= ready_at:
@@ -822,7 +853,7 @@ class Archiver(Collector):
                     job()
                 except (KvError, AdminError, OSError) as error:
                     logger.warning("the %s failed: %s", name, error)
-                    failed.add(name)
+                    failed[name] = str(error)
                 self._retries[name] = (self._clock() + wait_s, min(2 * wait_s, _RETRY_MAX_S))
                 self.reconcile()
         return failed

@@ -5,6 +5,7 @@
 an operation is repeated.
 """
 
+import secrets
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -25,6 +26,8 @@ Transferred: TypeAlias = Callable[[int, int | None], None]
 
 # The fields of a listing that change when a file is written. Different file systems provide different fields.
 _TAG_KEYS: Final = ("mtime", "ETag", "etag")
+# The protocols of FTP and SFTP, on which a failed upload would leave a part of the new file in place of the old file.
+_WRITES_IN_PLACE: Final = ("ftp", ("sftp", "ssh"))
 
 
 class Retry(Protocol):
@@ -52,11 +55,20 @@ class Directory(Protocol):
     def read(self, retry: Retry, name: str) -> bytes:
         """Return the contents of a small file."""
 
+    def size(self, retry: Retry, name: str) -> int:
+        """Return the size of a file in bytes."""
+
+    def read_range(self, retry: Retry, name: str, start: int, end: int) -> bytes:
+        """Return a file's bytes from the offset `start` up to the offset `end`, or up to the end of the file."""
+
     def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:
         """Return the path of the file itself if it is local. Otherwise download it to `copy` and return that path."""
 
     def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:
         """Create or replace a file, which appears only when it is complete and durable."""
+
+    def create(self, retry: Retry, name: str, content: Path, progress: Transferred) -> None:
+        """Create a file as `write` does, but raise `FileExistsError` instead of replacing a file."""
 
     def delete(self, retry: Retry, name: str) -> None:
         """Delete a file."""
@@ -88,6 +100,14 @@ class FsspecDirectory:
         """Download a file into memory."""
         return bytes(retry(partial(self._file_system.cat_file, f"{self._root}/{name}")))
 
+    def size(self, retry: Retry, name: str) -> int:
+        """Return the size of a file in bytes."""
+        return int(retry(partial(self._file_system.size, f"{self._root}/{name}")))
+
+    def read_range(self, retry: Retry, name: str, start: int, end: int) -> bytes:
+        """Download a part of a file into memory."""
+        return bytes(retry(partial(self._file_system.cat_file, f"{self._root}/{name}", start=start, end=end)))
+
     def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:
         """Download a file. A retry starts from the first byte."""
         retry(lambda: self._file_system.get_file(f"{self._root}/{name}", str(copy), callback=_Callback(progress)))
@@ -98,8 +118,24 @@ class FsspecDirectory:
         path = f"{self._root}/{name}"
         if isinstance(content, bytes):
             retry(partial(self._file_system.pipe_file, path, content))
+        elif self._file_system.protocol not in _WRITES_IN_PLACE:
+            self._upload(retry, content, path, progress)
         else:
-            retry(lambda: self._file_system.put_file(str(content), path, callback=_Callback(progress)))
+            part = f"{path}.{secrets.token_hex(4)}.part"
+            try:
+                self._upload(retry, content, part, progress)
+                retry(partial(self._file_system.mv, part, path))
+            except BaseException:
+                with suppress(Exception):
+                    self._file_system.rm_file(part)
+                raise
+
+    def _upload(self, retry: Retry, content: Path, path: str, progress: Transferred, **options: str) -> None:
+        retry(lambda: self._file_system.put_file(str(content), path, callback=_Callback(progress), **options))
+
+    def create(self, retry: Retry, name: str, content: Path, progress: Transferred) -> None:
+        """Upload a file that must not exist."""
+        self._upload(retry, content, f"{self._root}/{name}", progress, mode="create")
 
     def delete(self, retry: Retry, name: str) -> None:
         """Delete a file."""

@@ -6,6 +6,7 @@ handle a single backup that the user gives as a path, a URL or `-`.
 """
 
 import errno
+import io
 import random
 import re
 import shutil
@@ -23,7 +24,9 @@ from urllib.parse import unquote
 import fsspec
 from fsspec.implementations.dirfs import DirFileSystem
 from fsspec.implementations.local import LocalFileSystem
+from kvclient._backup_files import Position, describe_kept, find_position, name_to_keep, read_position
 from kvclient._data_files import refuse_node_file
+from kvclient._input import read_limited
 
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.file_systems import Directory, FsspecDirectory, LocalDirectory
@@ -42,10 +45,19 @@ PATIENCE_S = 120.0  # how long a failing request is retried
 _RETRY_MIN_S = 0.1  # the first pause between attempts; it doubles up to the maximum
 _RETRY_MAX_S = 2.0
 _WARNING_INTERVAL_S: Final = 10.0
+_JSON_BYTES_MAX: Final = 16 << 20
 
 # A *refusal* is an error that retrying cannot fix. The errors of botocore are listed by name, because botocore is an
 # optional dependency.
-_REFUSALS: Final = (PermissionError, FileNotFoundError, ValueError, TypeError, NotImplementedError, ImportError)
+_REFUSALS: Final = (
+    PermissionError,
+    FileNotFoundError,
+    FileExistsError,
+    ValueError,
+    TypeError,
+    NotImplementedError,
+    ImportError,
+)
 _REFUSAL_NAMES: Final = ("NoCredentialsError", "ParamValidationError", "ClientConnectorCertificateError")
 _REFUSAL_ERRNOS: Final = (errno.EINVAL, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EISDIR, errno.ENOTDIR)
 
@@ -140,9 +152,23 @@ class Location:
         return False
 
     def read(self, name: str) -> bytes | None:
-        """Return the contents of a small file, or None if it is missing."""
+        """Return the contents of a small file, or None if it is missing. Raise `InputTooLarge` for a huge JSON file."""
+        retry = partial(self._retry, name)
+        with self._errors(name):
+            try:
+                if not name.endswith(".json"):  # a segment is as large as the writes in it
+                    return self._directory.read(retry, name)
+                content = self._directory.read_range(retry, name, 0, _JSON_BYTES_MAX + 1)
+            except FileNotFoundError:
+                return None
+        return read_limited(io.BytesIO(content), limit_bytes=_JSON_BYTES_MAX, subject=self.describe(name))
+
+    def find_position(self, name: str) -> Position | None:
+        """Return the position of the backup `name` in its cluster's history, or None if it is missing or empty."""
+        retry = partial(self._retry, name)
         with self._errors(name), suppress(FileNotFoundError):
-            return self._directory.read(partial(self._retry, name), name)
+            if size_bytes := self._directory.size(retry, name):
+                return read_position(partial(self._directory.read_range, retry, name), size_bytes)
         return None
 
     @contextmanager
@@ -167,6 +193,14 @@ class Location:
         progress = partial(self._progress, "uploading a backup")
         with self._errors(name):
             self._directory.write(partial(self._retry, name), name, content, progress)
+
+    def create(self, name: str, content: Path) -> bool:
+        """Create a file. If it exists, leave it unchanged and return False."""
+        progress = partial(self._progress, "uploading a backup")
+        with self._errors(name), suppress(FileExistsError):
+            self._directory.create(partial(self._retry, name), name, content, progress)
+            return True
+        return False
 
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
@@ -284,8 +318,11 @@ def temporary_file() -> Iterator[Path]:
 def saving_to(target: str, warn: Warn, progress: Progress) -> Iterator[Path]:
     """Yield a path to write a backup to. If `target` is a URL or `-` (standard output), send the file there afterwards.
 
+    At a URL, an old backup that the new backup does not continue is kept under another name, and `warn` says so. For a
+    local path, the client's `snapshot` does the same.
+
     Raises:
-        AdminError: If `target` is an existing database, which the backup would overwrite.
+        AdminError: If `target` is an existing database, or an existing object that cannot be read.
         PermissionError: If `target` is a name that is reserved for a node's files in its data directory.
     """
     if is_local(target):
@@ -301,9 +338,34 @@ def saving_to(target: str, warn: Warn, progress: Progress) -> Iterator[Path]:
         location, name = _split(target, warn, progress)
         if location.local_path is not None:
             _check_replaceable(location.local_path / name)
-        with temporary_file() as path:
+        with _uploading(location, name, warn) as path:
             yield path
-            location.write(name, path)
+
+
+@contextmanager
+def _uploading(location: Location, name: str, warn: Warn) -> Iterator[Path]:
+    """Yield a path to write a backup to, and then upload the backup without destroying writes that it lacks."""
+    old = refusal = None
+    try:
+        old = location.find_position(name)
+    except StorageRefused as error:  # a backup job may be allowed only to write, which is enough for a new name
+        refusal = error
+
+    with temporary_file() as path:
+        yield path
+        if refusal is not None:
+            if not location.create(name, path):
+                raise AdminError(
+                    f"{location.describe(name)} exists, and may have writes that the new backup lacks; allow this "
+                    f"command to read it, or give each backup a new name ({refusal})"
+                )
+            return
+        if old is not None and not (new := find_position(path) or Position()).continues(old):
+            kept = name_to_keep(name)
+            with location.fetched(name) as copy:
+                location.write(kept, copy)
+            warn(describe_kept(location.describe(kept), old, new))
+        location.write(name, path)
 
 
 def _check_replaceable(path: Path) -> None:

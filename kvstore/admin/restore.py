@@ -46,6 +46,7 @@ from kvstore.peers.snapshot.stream import (
 )
 from kvstore.recovery.integrity import verify_rows
 from kvstore.recovery.replica import load_configurations
+from kvstore.state.auth.access_control import read_auth_rows
 from kvstore.state.database.connection import create_scratch_state, open_state
 from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress, refuse_additions
 from kvstore.state.database.tables import RUNS
@@ -81,6 +82,7 @@ class RestoreSummary:
     # replayed on the backup, it is the SHA-256 of the resulting revision and state hash.
     sha256_prefix: str
     state_hash: bytes
+    auth_enabled: bool
 
 
 class BackupIdentity(NamedTuple):
@@ -90,6 +92,7 @@ class BackupIdentity(NamedTuple):
     runs: tuple[Run, ...]  # the timeline
     restored_from: str  # identifies the backup from which the cluster itself was restored, if any
     cluster_id: int  # 0 if the backup does not record it
+    auth_version: tuple[bool, int]  # whether authentication is enabled, and the count of changes to users and roles
 
     def continues(self, older: "BackupIdentity") -> bool:
         """Return whether this backup is known to come from the same history as `older`, at the same or a later slot."""
@@ -120,7 +123,9 @@ def verify_backup(backup: Path, *, only_identity: bool = False) -> BackupIdentit
                             raise UnusableBackup(describe_refusal(backup))
                         runs = tuple(Run(slot, digest) for slot, _, digest in RUNS.read(tables, "ORDER BY first_slot"))
                         restored_from = describe_restored_backup(tables)
-                        identity = BackupIdentity(read_progress(tables), runs, restored_from, cluster_id)
+                        auth = read_auth_rows(tables)["status"].get("", {})
+                        auth_version = (auth.get("enabled", False), auth.get("revision", 1))
+                        identity = BackupIdentity(read_progress(tables), runs, restored_from, cluster_id, auth_version)
                     if only_identity:
                         break
     except _DAMAGE as error:
@@ -260,7 +265,11 @@ def restore(
                 sha256_prefix = hashlib.sha256(b"%d %b" % (store.revision, store.state_hash)).hexdigest()[:16]
             keys = store.key_index.count(Interval(b"", None))  # all keys
             summary = RestoreSummary(
-                revision=store.revision, keys=keys, sha256_prefix=sha256_prefix, state_hash=store.state_hash
+                revision=store.revision,
+                keys=keys,
+                sha256_prefix=sha256_prefix,
+                state_hash=store.state_hash,
+                auth_enabled=store.auth.is_enabled,
             )
 
             options = _bump_revision(store, bump_revision)

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from math import ceil
+from math import ceil, inf
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
@@ -99,20 +99,42 @@ class Bucket:
         self._download(retry, name, content, lambda *_: None)
         return content.getvalue()
 
+    def size(self, retry: Retry, name: str) -> int:
+        """Return the size of an object in bytes."""
+        return int(retry(partial(self._call, "head_object", Key=self._prefix + name))["ContentLength"])
+
+    def read_range(self, retry: Retry, name: str, start: int, end: int) -> bytes:
+        """Download a part of an object into memory."""
+        content = io.BytesIO()
+        self._download(retry, name, content, lambda *_: None, offset=start, limit_bytes=end - start)
+        return content.getvalue()[: end - start]
+
     def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:
         """Download an object to a new file."""
         with copy.open("xb") as file:
             self._download(retry, name, file, progress)
         return copy
 
-    def _download(self, retry: Retry, name: str, file: BinaryIO, progress: Transferred) -> None:
-        """Copy an object to an empty file. After a failure, continue with the first byte that is missing."""
+    def _download(
+        self,
+        retry: Retry,
+        name: str,
+        file: BinaryIO,
+        progress: Transferred,
+        *,
+        offset: int = 0,
+        limit_bytes: float = inf,
+    ) -> None:
+        """Copy an object from `offset` on to an empty file, until the object ends or the file has `limit_bytes`.
+
+        After a failure, continue with the first byte that is missing.
+        """
         first_response: dict[str, Any] = {}  # the response that supplied the file's first byte
 
         def read_rest() -> bool:
             """Request the missing bytes, append them to the file, and return whether the file is complete."""
             start = file.tell()
-            byte_range = {"Range": f"bytes={start}-"} if start else {}
+            byte_range = {"Range": f"bytes={offset + start}-"} if offset + start else {}
             response = self._call("get_object", Key=self._prefix + name, **byte_range)
             try:
                 if not start:
@@ -121,7 +143,7 @@ class Bucket:
                     file.seek(0)
                     file.truncate()
                     raise ConnectionError("the object was replaced during the download")
-                while file.tell() < first_response["ContentLength"]:
+                while file.tell() < min(first_response["ContentLength"], limit_bytes):
                     try:
                         chunk = self._read_chunk(response["Body"])
                     except Exception:
@@ -146,14 +168,24 @@ class Bucket:
         with io.BytesIO(content) if isinstance(content, bytes) else content.open("rb") as file:
             self._upload(retry, name, file, progress)
 
-    def _upload(self, retry: Retry, name: str, file: BinaryIO, progress: Transferred) -> None:
+    def create(self, retry: Retry, name: str, content: Path, progress: Transferred) -> None:
+        """Create an object that must not exist. This needs no permission to read or to list objects."""
+        try:
+            with content.open("rb") as file:
+                self._upload(retry, name, file, progress, IfNoneMatch="*")
+        except OSError as error:
+            if getattr(error.__cause__, "response", {}).get("Error", {}).get("Code") == "PreconditionFailed":
+                raise FileExistsError(name) from error
+            raise
+
+    def _upload(self, retry: Retry, name: str, file: BinaryIO, progress: Transferred, **condition: str) -> None:
         def call(method: str, **arguments: Any) -> Any:
             return retry(partial(self._call, method, Key=self._prefix + name, **arguments))
 
         size_bytes = file.seek(0, os.SEEK_END)
         file.seek(0)
         if size_bytes < 2 * _PART_BYTES:
-            call("put_object", Body=file.read())
+            call("put_object", Body=file.read(), **condition)
             return
 
         part_bytes = max(_PART_BYTES, ceil(size_bytes / _PARTS_MAX))
@@ -170,7 +202,7 @@ class Bucket:
                 response = call("upload_part", UploadId=upload_id, PartNumber=number, Body=part)
                 parts.append({"PartNumber": number, "ETag": response["ETag"]})
             try:
-                call("complete_multipart_upload", UploadId=upload_id, MultipartUpload={"Parts": parts})
+                call("complete_multipart_upload", UploadId=upload_id, MultipartUpload={"Parts": parts}, **condition)
             # S3 no longer knows this upload. An earlier attempt may have completed it, and only the response was lost.
             # If the stored object has this upload's token, the upload has succeeded.
             except FileNotFoundError:

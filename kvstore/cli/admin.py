@@ -5,6 +5,7 @@ segment and span.
 """
 
 import contextlib
+import io
 import json
 import logging
 import math
@@ -27,6 +28,7 @@ import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
 from kvclient._connection.credentials import Credentials, decode_password
 from kvclient._data_files import refuse_node_file
+from kvclient._input import InputTooLarge, read_limited
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
@@ -43,7 +45,7 @@ from kvstore.acceptor_log.errors import StorageError
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin import object_store
 from kvstore.admin.archive import Archive
-from kvstore.admin.archiver import Archiver
+from kvstore.admin.archiver import ArchiveFlawed, Archiver
 from kvstore.admin.check import (
     CheckResult,
     check_backup,
@@ -62,7 +64,7 @@ from kvstore.admin.doctor import (
     find_other_members,
 )
 from kvstore.admin.errors import AdminError, UnusableBackup, require_file, require_suitable_sqlite
-from kvstore.admin.import_etcd import NOT_IMPORTED, import_etcd
+from kvstore.admin.import_etcd import NOT_IMPORTED, ImportSummary, import_etcd
 from kvstore.admin.log_dump import dump_records
 from kvstore.admin.object_store import (
     Location,
@@ -88,6 +90,7 @@ from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import NegativeResult, ReportingGroup
 from kvstore.cli.metrics_server import serving_metrics
+from kvstore.cli.paths import PathOrUrl, UserFile, UserPath, quote_path
 from kvstore.net.tls import TlsConfigError
 from kvstore.replica.membership.changes import format_nodes
 from kvstore.state.errors import StateCorrupt
@@ -96,6 +99,7 @@ from kvstore.system.safe_paths import resolve_directory
 from kvstore.system.sqlite import is_database
 
 _PROGRESS_LINE_INTERVAL_S: Final = 5.0
+_PASSWORD_BYTES_MAX: Final = 1 << 20
 
 _console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
 _errors: Final = Console(stderr=True, highlight=False, emoji=False)
@@ -103,6 +107,18 @@ _errors: Final = Console(stderr=True, highlight=False, emoji=False)
 
 class _Cli(ReportingGroup):
     expected_errors = (AdminError, TlsConfigError, StorageError, KvError)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except InputTooLarge as error:
+            raise _Refused(". ".join([str(error), *getattr(error, "__notes__", ())])) from error
+
+
+class _Refused(click.ClickException):
+    """A usage error that is reported in one line."""
+
+    exit_code = click.UsageError.exit_code
 
 
 def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: Path) -> Path:
@@ -158,7 +174,7 @@ def _refuse_nan(_ctx: click.Context, _parameter: click.Parameter, number: float 
     return number
 
 
-_DIRECTORY: Final = click.Path(path_type=Path, file_okay=False)
+_DIRECTORY: Final = UserPath(path_type=Path, file_okay=False)
 
 # Decorators for the parameters that several commands share.
 _directory = click.argument("directory", metavar="DIR", type=_DIRECTORY, callback=_check_format)
@@ -193,7 +209,7 @@ cli.add_command(certs)
 
 
 @cli.command(epilog="\b\nExamples:\n  kv-admin check backup.db\n  kv-admin check kv-data/1")
-@click.argument("source")
+@click.argument("source", type=PathOrUrl())
 @_output
 @click.pass_context
 def check(ctx: click.Context, *, source: str, output: str) -> None:
@@ -241,7 +257,7 @@ def _check_backup(source: str) -> CheckResult:
 
 @cli.command(epilog="\b\nExample:\n  kv-admin doctor db1:2379 --bundle report.json")
 @_endpoints
-@click.option("--bundle", type=click.File("w"), help="Save the findings, members and metrics as JSON for a bug report.")
+@click.option("--bundle", type=UserFile("w"), help="Save the findings, members and metrics as JSON for a bug report.")
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=5.0, help="Seconds to wait for each request.")
 @_connection_options
 def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials: CredentialOptions) -> None:
@@ -399,7 +415,7 @@ def _format_cells(row: dict[str, Any]) -> list[str]:
     epilog="\b\nExamples:\n  kv-admin backup 127.0.0.1:2379 backup.db\n  kv-admin backup db1:2379 /backups --keep 7"
 )
 @_endpoints
-@click.argument("path", callback=_check_destination)
+@click.argument("path", type=PathOrUrl(), callback=_check_destination)
 @click.option(
     "--keep",
     type=click.IntRange(min=1),
@@ -415,8 +431,8 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
     ENDPOINTS that can provide one. ENDPOINTS default to $KV_ENDPOINTS, or to the endpoints of the saved context. If
     authentication is enabled, the user needs the role root.
 
-    An existing backup at PATH is replaced, even if the cluster is now empty. For scheduled backups, use --keep, which
-    keeps earlier backups.
+    An existing backup at PATH is replaced only if the new backup has all of its writes. Otherwise, for example if the
+    store has come back empty, it is kept under another name, which the command prints.
     """
     is_directory = is_local(path) and Path(path).is_dir()
     if is_directory != bool(keep) or (path.endswith("/") and not keep):
@@ -433,6 +449,7 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
 
     with (
         _activities() as progress,
+        _showing_warnings(logging.getLogger("kvclient.api.maintenance")),
         saving_to(target, _warn, progress) as backup,
         credentials.connect(Client, endpoints) as client,
     ):
@@ -456,7 +473,7 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
     "  kv-admin archive 127.0.0.1:2379 archive --once"
 )
 @_endpoints
-@click.argument("url", callback=_check_destination)
+@click.argument("url", type=PathOrUrl(), callback=_check_destination)
 @click.option(
     "--keep-hours",
     type=click.FloatRange(min=0),
@@ -475,7 +492,8 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
 @click.option(
     "--once",
     is_flag=True,
-    help="Bring the archive up to date, run any job that is due (such as a full backup), and exit.",
+    help="Bring the archive up to date, run any job that is due (such as a full backup), and exit. The exit status is "
+    "1 if the latest state was archived, but a gap arose, a file is damaged, or old files could not be deleted.",
 )
 @_connection_options
 def archive(
@@ -526,6 +544,8 @@ def archive(
             context.with_resource(serving_metrics(metrics_port))
         try:
             archiver.run(Event(), once=once)
+        except ArchiveFlawed as error:
+            raise NegativeResult(str(error)) from error
         except PermissionDenied as error:
             raise AdminError(f"{error}; the archiver needs a user with the role root") from error
         except Unauthenticated as error:
@@ -533,7 +553,7 @@ def archive(
 
 
 @cli.command(epilog="\b\nExample:\n  kv-admin spans s3://backups/kvstore --verify")
-@click.argument("url")
+@click.argument("url", type=PathOrUrl())
 @click.option("--verify", is_flag=True, help="Also replay the archive in a temporary directory, checking every file.")
 def spans(*, url: str, verify: bool) -> None:
     """List the time ranges that an archive covers.
@@ -576,7 +596,7 @@ def _parse_moment(text: str | None) -> int | datetime | None:
     "    --cacert ca.crt --cert client.crt --key client.key",
 )
 @_endpoints
-@click.argument("backup", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False), callback=_check_destination)
+@click.argument("backup", metavar="FILE", type=UserPath(path_type=Path, dir_okay=False), callback=_check_destination)
 @click.option("--timeout", type=click.FloatRange(min=0.1), default=15.0, help="Seconds to wait for each request.")
 @_output
 @_connection_options
@@ -590,6 +610,8 @@ def import_etcd_command(
 
     The backup holds all keys as of one revision, each with its revisions, version and lease. FILE is created only after
     the copy has been compared with etcd. Keys that were written through etcd's v2 API are not imported.
+
+    If etcd was written to during the import, FILE is still saved, but the exit status is 1.
     """
     require_suitable_sqlite()
     refuse_node_file(backup)
@@ -604,7 +626,16 @@ def import_etcd_command(
 
     if output == "json":
         click.echo(json.dumps(asdict(summary) | {"not_imported": NOT_IMPORTED}))
-        return
+    else:
+        _print_import(summary, backup)
+    if summary.source_changed:
+        raise NegativeResult(
+            f"etcd is being written to, so {backup} may lack its newest writes; to lose nothing, stop its "
+            "clients, delete that file and import again"
+        )
+
+
+def _print_import(summary: ImportSummary, backup: Path) -> None:
     click.echo(f"saved {summary.keys} keys and {summary.leases} leases at revision {summary.revision} to {backup}")
     click.echo("\n  - ".join(("every v3 key matches etcd's. Not imported:", *NOT_IMPORTED)))
     if summary.auth_enabled:
@@ -612,15 +643,15 @@ def import_etcd_command(
             "authentication stays enabled, and no password works yet: after restoring, run "
             "`kv-admin reset-root-password DIR` for one node, then set the other passwords as root"
         )
-    if summary.source_changed:
-        click.echo("warning: etcd is being written to; to lose nothing, stop its clients and import again", err=True)
     keep_revision = "" if summary.source_changed else " --bump-revision 0"
     click.echo("next, follow step 2 of docs/guides/migrate-from-etcd.md, which also keeps etcd from starting again")
-    click.echo(f"its restore command for each node is: kv-admin restore {backup} --data-dir DIR{keep_revision}")
+    click.echo(
+        f"its restore command for each node is: kv-admin restore {quote_path(backup)} --data-dir DIR{keep_revision}"
+    )
 
 
 @cli.command("restore", epilog="\b\nExample:\n  kv-admin restore backup.db --data-dir restored/1")
-@click.argument("source")
+@click.argument("source", type=PathOrUrl())
 @click.option(
     "--to",
     "moment",
@@ -688,6 +719,8 @@ def restore_command(
 
     if last_file is not None and not isinstance(to, int):
         click.echo(f"restored the state at {format_time(to or last_file.time_ms)}; use that as --to for other nodes")
+    if last_file is not None:
+        click.echo(f"authentication is {'enabled' if summary.auth_enabled else 'disabled'} in the restored store")
     if bump_revision is None:
         click.echo("the revision will be bumped and history marked compacted when the cluster first starts")
     elif bump_revision:
@@ -739,7 +772,7 @@ def rebuild(*, directory: Path, log: bool) -> None:
     click.echo("to rebuild it, start the node; if the node has peers, they must be running")
 
 
-class _PasswordFile(click.File):
+class _PasswordFile(UserFile):
     """A file argument whose error does not quote the path, because the user may have passed the password itself."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -769,7 +802,8 @@ def reset_root_password(*, directory: Path, password_file: BinaryIO | None) -> N
         if password_file is None:
             password = click.prompt("New root password", hide_input=True, confirmation_prompt=True, err=True)
         else:
-            password = decode_password(password_file.readline())
+            line = io.BytesIO(password_file.readline(_PASSWORD_BYTES_MAX + 1))  # a pipe may stay open after the line
+            password = decode_password(read_limited(line, limit_bytes=_PASSWORD_BYTES_MAX, subject="the password"))
     except UnicodeDecodeError:
         raise click.UsageError("the password must be valid UTF-8") from None
     if not password:
@@ -790,7 +824,7 @@ def reset_root_password(*, directory: Path, password_file: BinaryIO | None) -> N
 @click.option("--accept-data-loss", is_flag=True, help="Do not ask for confirmation.")
 @click.option(
     "--to-backup",
-    type=click.Path(path_type=Path, dir_okay=False),
+    type=UserPath(path_type=Path, dir_okay=False),
     help="Do not change DIR, but save the new cluster's data in this file, for `kv-admin restore`. The node may be "
     "running.",
 )
@@ -810,7 +844,8 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_bac
             f"saved the state of {directory} and {salvaged.replayed_slots} slots from its log to {to_backup}\n"
             "acknowledged writes that never reached this node are missing, and unacknowledged ones may appear\n"
             "a pending upgrade is finalized, unless the previous release runs this command, the restore and the nodes\n"
-            f"to accept that, run for each node of the new cluster: kv-admin restore {to_backup} --data-dir DIR"
+            "to accept that, run for each node of the new cluster: "
+            f"kv-admin restore {quote_path(to_backup)} --data-dir DIR"
         )
         return
 
@@ -840,6 +875,22 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_bac
 
 def _warn(text: str) -> None:
     click.echo(f"warning: {text}", err=True)
+
+
+class _WarningHandler(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        _warn(record.getMessage())
+
+
+@contextlib.contextmanager
+def _showing_warnings(logger: logging.Logger) -> Iterator[None]:
+    """Print a library's warnings like this command's own warnings."""
+    handler = _WarningHandler(logging.WARNING)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
 
 
 def _warn_about_log(salvaged: SalvageSummary) -> None:

@@ -24,8 +24,8 @@ from kvclient.errors import OutOfRange
 from kvstore.admin import restore as restore_module
 from kvstore.admin.archive import MANIFEST, Archive, File, Manifest, read_segment
 from kvstore.admin.archiver import Archiver
-from kvstore.admin.errors import AdminError, UnusableBackup
-from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, temporary_file
+from kvstore.admin.errors import AdminError
+from kvstore.admin.object_store import Location, StorageUnavailable, temporary_file
 from kvstore.state.database.connection import open_state
 from tests.admin.archives import foreign_backup, rigged, to_datetime
 from tests.cli.test_admin import admin
@@ -125,57 +125,6 @@ def test_time_inside_a_segment_is_found_by_the_stamps(rig, directory, tmp_path):
     assert admin("restore", directory, "--data-dir", tmp_path / "new", "--to", change.time.isoformat()).exit_code == 0
     for moment in ("5", "2001-01-01T00:00:00Z", "2999-01-01T00:00:00Z"):
         assert "does not cover" in admin("restore", directory, "--data-dir", tmp_path / "no", "--to", moment).output
-
-
-@pytest.mark.parametrize("is_in_same_segment", [True, False])
-def test_restore_to_a_revision_warns_of_the_access_changes_that_it_omits(rig, is_in_same_segment):
-    rig.client.auth.add_role("early")
-    rig.client.put("k", "a")
-    revision = rig.client.put("k", "b").revision
-    if not is_in_same_segment:
-        rig.step()
-    rig.client.auth.delete_role("early")
-    rig.client.put("k", "oops")
-    rig.step()
-    rig.restore(revision)
-    assert "(role delete)" in rig.warnings.pop()
-    rig.restore(revision + 1)
-    rig.restore()
-    assert not rig.warnings
-
-
-@pytest.mark.parametrize("fault", [StorageRefused, StorageUnavailable, UnusableBackup])
-def test_restore_to_a_revision_warns_and_goes_on_if_it_cannot_read_a_later_segment(rig, monkeypatch, fault):
-    revision = rig.client.put("k", "a").revision
-    rig.step()
-    rig.put("oops")
-    later, read = rig.files("log")[-1], Location.read
-
-    def read_all_but_later(location, name):
-        if name == later.name:
-            raise fault(f"no {name}")
-        return read(location, name)
-
-    monkeypatch.setattr(Location, "read", read_all_but_later)
-    assert rig.restore(revision) == (revision, {"k": "a"})
-    (warning,) = rig.warnings
-    assert f"cannot tell whether access control changed after the write of revision {revision}" in warning
-    assert later.name in warning
-
-
-@pytest.mark.parametrize("is_last", [False, True])
-def test_restore_to_a_revision_warns_if_a_later_segment_is_missing(rig, directory, is_last):
-    revision = rig.client.put("k", "a").revision
-    rig.step()
-    rig.put("oops")
-    later = rig.files("log")[-1]
-    if not is_last:
-        rig.put("again")
-    (directory / later.name).unlink()
-    assert rig.restore(revision) == (revision, {"k": "a"})
-    (warning,) = rig.warnings
-    assert warning.startswith("cannot tell whether")
-    assert f"no segment with slot {later.first}" in warning
 
 
 @pytest.mark.kv_cluster(nodes=1, log_retention_slots=100)
@@ -344,7 +293,10 @@ def test_loss_of_the_manifest_is_reported(rig, directory, damage, caplog):
     rig.put("a")
     DAMAGE[damage](directory / MANIFEST)
     warning = f"{MANIFEST} is missing or damaged"
-    assert (rig.restore()[1], [warning in each for each in rig.warnings]) == ({"k": "a"}, [True])
+    with pytest.raises(AdminError, match=r"--to 2$"):
+        rig.restore()
+    assert [warning in each for each in rig.warnings] == [True]
+    assert rig.restore(2)[1] == {"k": "a"}
     assert admin("spans", directory).exit_code == 1
     assert warning not in caplog.text
     rig.start()
@@ -599,12 +551,11 @@ def test_time_that_a_clock_has_shown_twice_is_refused(rig, history):
     for rig.clock_offset_h in (5, 6):
         rig.put("right")
 
-    assert [rig.restore(in_hours(hours))[0] for hours in (1.25, 5.5)] == [2, 7]
-    if history == "archived later":  # no file has the wrong time, so the replay stops before the clock was set back
-        assert rig.restore(in_hours(2.5))[0] == 3
-    else:
-        with pytest.raises(AdminError, match=r"revision 3\b.*revision 6\b"):
-            rig.restore(in_hours(2.5))
+    assert rig.restore(in_hours(5.5))[0] == 7
+    with pytest.raises(AdminError, match=r"revision 2\b"):  # the clock may as well have been ahead from the beginning
+        rig.restore(in_hours(1.25))
+    with pytest.raises(AdminError, match=r"revision 3\b.*revision 6\b"):
+        rig.restore(in_hours(2.5))
     assert rig.restore(3)[0] == 3
     if history != "compacted":
         with pytest.raises(AdminError, match=r"revision 5\b.*revision 6\b"):
@@ -615,7 +566,7 @@ def test_time_that_a_clock_has_shown_twice_is_refused(rig, history):
         ):
             with pytest.raises(OutOfRange, match=r"revision 3\b.*revision 6\b"):
                 command()
-        assert [rig.client.revision_at(in_hours(hours)) for hours in (1.25, 5.5)] == [2, 7]
+        assert rig.client.revision_at(in_hours(5.5)) == 7
 
 
 def test_archiver_logs_its_time_zone(kv_client, directory):

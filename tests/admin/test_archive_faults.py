@@ -12,7 +12,7 @@ from random import Random
 import pytest
 from kvclient import Client, Compacted
 
-from kvstore.admin.archive import MANIFEST, AmbiguousTime, File, list_files
+from kvstore.admin.archive import MANIFEST, AmbiguousTime, File, UnknownAccessControl, list_files
 from kvstore.admin.object_store import StorageUnavailable
 from tests.admin.archives import Rig, foreign_backup, rigged, to_datetime
 from tests.docs.pages import ROOT
@@ -114,7 +114,10 @@ class Trial:
             return
         first, last = report.span.files[0].revision, report.span.files[-1].revision
         revision = self.rng.choice([first, self.rng.randint(first, last)])
-        assert rig.restore(revision) == (revision, self.held[revision])
+        try:
+            assert rig.restore(revision) == (revision, self.held[revision])
+        except UnknownAccessControl:  # the same state is then restored by its time, below
+            assert revision == last
         # A later revision is right too if the clock has gone back, or if it was copied after the manifest was written.
         try:
             revision, keys = rig.restore(to_datetime(round(rig.metric("restorable_timestamp_seconds") * 1000)))

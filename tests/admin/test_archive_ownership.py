@@ -57,14 +57,14 @@ def contents(directory: Path) -> dict[str, bytes]:
 def once(kv_cluster, rig, directory, caplog):
     """Provide a function that runs `archive --once` after each of some days, and returns the number of bases."""
 
-    def run(*options: str, days: int = 1) -> int:
+    def run(*options: str, days: int = 1, status: int = 0) -> int:
         for _ in range(days):
             rig.clock_offset_h += 24.1
             rig.client.put("k", "v")
             before = {*rig.files("base"), *rig.files("log")}
             caplog.clear()
             result = admin("archive", kv_cluster.endpoint(1), directory, "--once", "--base-hours=24", *options)
-            assert result.exit_code == 0, result.output
+            assert result.exit_code == status, result.output
             assert ("pruning" in caplog.text) == bool(before - {*rig.files("base"), *rig.files("log")})
         return len(rig.files("base"))
 
@@ -82,7 +82,7 @@ def test_only_the_flag_shortens_the_retention(once, directory, caplog, accident)
             path.unlink()
         elif accident == "others damaged":
             path.write_text('{"keep_s": false}')
-    assert once(days=5) == 6
+    assert once(days=5, status=accident.startswith("others")) == 6
     assert ("--keep-hours" in caplog.text) == accident.startswith("others")
     assert once("--keep-hours=24") == 3
     assert once(days=2) == 3

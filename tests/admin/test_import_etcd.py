@@ -16,6 +16,7 @@ from kvstore.admin.restore import restore
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store
+from tests.cli.test_admin import admin
 from tests.client.etcd import etcd
 from tests.e2e.clusters import kv_admin
 from tests.e2e.etcdctl import Etcdctl
@@ -95,6 +96,16 @@ def test_source_is_written_and_compacted_after_every_page(source: Client, tmp_pa
     with restored(tmp_path / "etcd.db") as store:
         assert fields(store.range(get(b"\0", b"\0")).kvs) == keys_by_revision[store.revision]
         assert store.leases.get(9).ttl_s == 2  # the minimum TTL, because the lease ended during the import
+
+
+def test_command_fails_but_keeps_the_file_if_etcd_is_written_to(source, tmp_path, monkeypatch):
+    def import_during_a_write(client, backup, **_options):
+        return import_etcd(client, backup, progress=lambda *_: source.put("k", "later"))
+
+    source.put("k", "v")
+    monkeypatch.setattr("kvstore.cli.admin.import_etcd", import_during_a_write)
+    assert admin("import-etcd", source.endpoints[0], tmp_path / "etcd.db").exit_code == 1
+    assert (tmp_path / "etcd.db").exists()
 
 
 @pytest.mark.parametrize("drop_puts", [True, False], ids=["puts lost", "deletes lost"])

@@ -114,7 +114,7 @@ class ArchivedLog:
         self._values: list[bytes] = []
         self._results: dict[int, list[Result]] = {}
         self._revision = store.revision  # before the next slot
-        self._auth_changes: list[tuple[int, int]] = []  # the revisions before and after each slot that has one
+        self._auth_versions: dict[int, tuple[bool, int]] = {}  # at the end of each revision
         self._write_base()
 
     def _write_base(self) -> None:
@@ -132,10 +132,13 @@ class ArchivedLog:
         """Record the slot that the store has just applied."""
         self._results[self._store.applied_end - 1] = results
         self._values.append(encode_value(value))
+        # A slot with a write and an auth change does not show in which order they came.
         entries = (batch_of(value) or CommandBatch()).entries
-        if any(entry.auth.WhichOneof("change") not in (None, "store_token") for entry in entries):
-            self._auth_changes.append((self._revision, self._store.revision))
-        self._revision = self._store.revision
+        store = self._store
+        if store.revision != self._revision and any(entry.HasField("auth") for entry in entries):
+            self._auth_versions.pop(self._revision, None)
+        self._auth_versions[store.revision] = (store.auth.is_enabled, store.auth.revision)
+        self._revision = store.revision
         if len(self._values) == _SEGMENT_SLOTS:
             self._write_segment()
 
@@ -177,15 +180,11 @@ class ArchivedLog:
     def _restore(self, revision: int | None) -> tuple[bytes, list[KeyValue]]:
         target, warnings = self._directory / f"restored-{revision}", []
         summary, _ = Archive(self._location, warnings.append).restore(revision, target, bump_revision=0)
-        if warnings:
-            (warning,) = warnings
-            assert revision
-            assert warning.startswith("access control changed")
-            assert any(after >= revision for _, after in self._auth_changes)
-        else:
-            assert all(before != revision for before, _ in self._auth_changes)
+        assert not warnings
         with closing(open_state(target / "state.db")) as connection:
-            return summary.state_hash, all_pairs(Store(connection))
+            store = Store(connection)
+            assert (store.auth.is_enabled, store.auth.revision) == self._auth_versions.get(store.revision, mock.ANY)
+            return summary.state_hash, all_pairs(store)
 
 
 def batch_of(value: Value) -> CommandBatch | None:

@@ -231,3 +231,21 @@ async def test_every_node_logs_that_the_time_was_set_back(virtual_cluster, monke
         await client.put("key", "value")
     steps_s = [record.set_back_s for record in caplog.records if hasattr(record, "set_back_s")]
     assert steps_s == pytest.approx([3 * 3600] * 3, abs=5)
+
+
+@pytest.mark.long
+@pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=1 << 20)
+async def test_large_delete_can_be_undone_after_small_writes(virtual_cluster) -> None:
+    client = virtual_cluster.client()
+    store = virtual_cluster.node(1).store
+    keys = [f"app/{number}" for number in range(4400)]
+    await put_all(client, keys, 1)
+    revision = store.revision
+    assert store.size_in_use_bytes() < 0.65 * (1 << 20)
+    await client.delete("app/", prefix=True)
+    assert store.size_in_use_bytes() > 1 << 20
+    for _ in range(10):
+        await client.put("heartbeat", "")
+        await asyncio.sleep(1)
+    await client.rollback("app/", prefix=True, to=revision)
+    assert (await client.get("app/", prefix=True, count_only=True)).count == len(keys)

@@ -6,9 +6,8 @@ quota leaves for history. `Maintainer` polls the compactor.
 The leader chooses the revision, and proposes an ordinary compaction. Writes do not wait for that compaction, so the
 history may exceed its budget until the compaction is applied (`kvstore.replica.storage.quota`).
 
-A compaction always discards the oldest revisions first, and the values of deleted keys are history like any other. So a
-large delete in a full store leads to a compaction that discards all history before the delete. There is no other way to
-free the space of the deleted values.
+A compaction always discards the oldest revisions first, and the values of deleted keys are history like any other. A
+delete alone causes no early compaction, so that it can be undone until later writes need the space.
 """
 
 from collections import deque
@@ -174,11 +173,13 @@ class AutoCompactor:
     def poll(self, now: float, *, is_leader: bool) -> int | None:
         """Return the revision to compact now, or None if no new compaction is due.
 
-        A follower always gets None. It polls only to keep track of which revisions have expired.
+        A follower always gets None. It polls only to keep track of which revisions have expired, and of the space
+        that writes need.
         """
         store = self._store
         compacted = max(store.compacted_revision, self._proposed_revision)
         self._update_expired_revision(now, compacted=compacted)
+        budgets = self._quota.history_budgets()
         if not is_leader or store.is_blocked_by_corruption:
             self._proposed_revision = 0
             return None
@@ -187,7 +188,7 @@ class AutoCompactor:
             compacted=compacted,
             expired=self._expired_revision,
             quiet=HistoryLimit(store.key_index.history_in_database, self._retention.quiet_bytes),
-            budgets=self._quota.history_budgets(),
+            budgets=budgets,
         )
         if revision == compacted:
             return None

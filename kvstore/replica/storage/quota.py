@@ -23,6 +23,7 @@ may add (`quota_room`). `kvstore.state.alarms` charges the commands against that
 replica.
 """
 
+import weakref
 from collections.abc import Collection, Iterable, Iterator
 from enum import IntEnum
 from math import inf
@@ -51,6 +52,9 @@ _SLOWED_BYTES_PER_S: Final = 4 << 20
 # The key index has a quota on its memory. Of the memory that the current keys leave free under that quota, this
 # fraction is reserved for garbage. History may use the rest.
 _INDEX_RESERVE_SHARE: Final = 1 / 4
+# If deletes leave less than this fraction of a quota before writes are refused, history is compacted at once. Waiting
+# for the next write would get that write refused, because freeing the space takes time.
+_WRITABLE_SHARE_MIN: Final = 1 / 16
 
 
 class Pressure(IntEnum):
@@ -92,6 +96,29 @@ class HistoryLimit(NamedTuple):
     bytes_max: float
 
 
+class _Demand:
+    """Decides whether writes need the space of a history that exceeds its budget.
+
+    A delete can make the history exceed its budget, for example by adding a tombstone for each key. Compacting then
+    would discard the deleted values just when their owner may want them back. So puts may first use up the space that
+    was free before the delete.
+    """
+
+    def __init__(self) -> None:
+        self._written_bytes_max: float | None = None  # `written_bytes` may reach this value without a compaction
+
+    def needs_space(self, *, written_bytes: int, free_bytes: float) -> bool:
+        """Return whether the history must be compacted to fit its budget. Call this regularly.
+
+        Args:
+            written_bytes: A size that puts increase, and that deletes do not increase.
+            free_bytes: The unused part of the budget, which is negative if the history exceeds the budget.
+        """
+        if free_bytes >= 0 or self._written_bytes_max is None:
+            self._written_bytes_max = written_bytes + max(free_bytes, 0)
+        return written_bytes > self._written_bytes_max
+
+
 class Quota:
     """Limits the size of the database and the memory of the key index.
 
@@ -110,6 +137,9 @@ class Quota:
         self._database_history_min = share * self._database_bytes
         self._index_history_min = share * self._index_bytes
         self.history_bytes_min = min(self._database_history_min, self._index_history_min)
+        self._demand_index = weakref.ref(store.key_index)  # the index whose counters the demands have seen
+        self._database_demand = _Demand()
+        self._index_demand = _Demand()
 
     def required_bytes(self) -> int:
         """Return the bytes that count against the database's quota.
@@ -136,18 +166,42 @@ class Quota:
         each limit is at least the fraction `_HISTORY_SHARE_MIN` of its quota. If `HistoryRetention.yields_to_quota` is
         false, both limits are infinite.
 
+        A limit is left out unless writes need the space (see `_Demand`), or would soon be refused for lack of it. Every
+        node must call this method regularly, so that a new leader knows what the writes need.
+
         There are no limits while the NOSPACE alarm is active. Writes are refused anyway, and the operator may need the
         history to undo the writes that caused the alarm.
         """
-        if self._has_alarm():
-            return []
+        if self._demand_index() is not self._store.key_index:  # a snapshot was installed
+            self._demand_index = weakref.ref(self._store.key_index)
+            self._database_demand = _Demand()
+            self._index_demand = _Demand()
+        budgets = [budget for budget in (self._database_budget(), self._index_budget()) if budget is not None]
+        return [] if self._has_alarm() else budgets
+
+    def _database_budget(self) -> HistoryLimit | None:
+        store = self._store
+        index = store.key_index
+        bytes_max = max(self._database_bytes - store.live_bytes(), self._database_history_min)
+        is_needed = self._database_demand.needs_space(
+            written_bytes=store.live_bytes() + index.history_in_database.total_bytes - index.tombstone_bytes,
+            free_bytes=bytes_max - store.history_bytes(),
+        )
+        is_nearly_full = self._stored_bytes() > (2 - _WRITABLE_SHARE_MIN) * self._database_bytes
+        return HistoryLimit(index.history_in_database, bytes_max) if is_needed or is_nearly_full else None
+
+    def _index_budget(self) -> HistoryLimit | None:
         index = self._store.key_index
-        database_bytes = self._database_bytes - self._store.live_bytes()
-        index_bytes = (self._index_room_bytes() + self._index_history_bytes()) * (1 - _INDEX_RESERVE_SHARE)
-        return [
-            HistoryLimit(index.history_in_database, max(database_bytes, self._database_history_min)),
-            HistoryLimit(index.history_in_index, max(index_bytes, self._index_history_min)),
-        ]
+        room_bytes = self._index_room_bytes()
+        history_bytes = self._index_history_bytes()
+        bytes_max = max((room_bytes + history_bytes) * (1 - _INDEX_RESERVE_SHARE), self._index_history_min)
+        # Add the memory that garbage collection has freed, so that `written_bytes` does not fall with it.
+        collected_bytes = index.history_in_index.total_bytes - index.history_in_index.stored_bytes
+        is_needed = self._index_demand.needs_space(
+            written_bytes=index.memory_bytes + collected_bytes, free_bytes=bytes_max - history_bytes
+        )
+        is_nearly_full = room_bytes < _WRITABLE_SHARE_MIN * self._index_bytes
+        return HistoryLimit(index.history_in_index, bytes_max) if is_needed or is_nearly_full else None
 
     def pressure(self) -> Pressure:
         """Return how urgent garbage collection is.

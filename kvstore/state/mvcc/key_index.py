@@ -63,6 +63,7 @@ class KeyIndex:
         live_bytes: The bytes that the newest rows of the live keys take in the database.
         history_in_database: The bytes that the history takes in the database. The history consists of all tombstones,
             and all rows that have been superseded by a newer row of the same key.
+        tombstone_bytes: The part of `history_in_database.total_bytes` that comes from tombstones.
         history_in_index: The part of `memory_bytes` that deleted keys take. A deleted key is still counted here after
             it has been created again.
     """
@@ -73,6 +74,7 @@ class KeyIndex:
         self.last_tombstone_row = 0
         self.detached_leases: dict[int, None] = {}
         self.history_in_database = HistorySize()
+        self.tombstone_bytes = 0
         self.history_in_index = HistorySize()
         self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]  # selected by the key's hash
         self._live: SortedList[bytes] = SortedList()
@@ -319,6 +321,7 @@ class KeyIndex:
             self.history_in_database.add(row_bytes + int.from_bytes(old[_LENGTH]), revision)
         if header[_VERSION] == _ZERO:
             self.history_in_database.add(row_bytes, revision)
+            self.tombstone_bytes += row_bytes
             self.history_in_index.add(len(key) + _KEY_OVERHEAD_BYTES, revision)
 
     def update_live_key_with_same_lease(
@@ -375,6 +378,7 @@ class KeyIndex:
         old_row_bytes = tombstone_bytes + value_bytes
         self.live_bytes -= old_row_bytes
         self.history_in_database.add(old_row_bytes + tombstone_bytes, revision)
+        self.tombstone_bytes += tombstone_bytes
 
     def _add_deleted_bytes(self, tombstone: bytes, size_bytes: int) -> None:
         """Add `size_bytes` to the total that `deleted_bytes` reports for the tombstone's revision."""

@@ -304,3 +304,24 @@ def test_compaction_that_an_alarm_blocks_follows_its_end() -> None:
     assert write(cluster, leader, Entry(alarm=DISARM))
     cluster.run(0.2)
     assert leader.store.compacted_revision == leader.store.revision
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("quota", "key_count"),
+    [({"quota_bytes": 200_000}, 800), ({"quota_bytes": None, "index_quota_bytes": 200_000}, 730)],
+    ids=["database", "index"],
+)
+def test_deleted_keys_are_kept_until_writes_need_their_space(quota: dict[str, int], key_count: int) -> None:
+    cluster, leader = start(3, **quota, use_state_checker=False)
+    for number in range(key_count):
+        cluster.write(leader, put(f"old/{number}"))
+    cluster.run(1)
+    assert write(cluster, leader, Entry(delete_range=DeleteRangeRequest(key=b"old/", range_end=b"old0")))
+    for number in range(10):
+        assert write(cluster, leader, put(f"small/{number}"))
+        cluster.run(1)
+    assert leader.store.compacted_revision == 0
+
+    assert all(write(cluster, leader, put(f"new/{number}")) for number in range(key_count))
+    assert leader.store.compacted_revision > key_count

@@ -19,6 +19,7 @@ import os
 import sqlite3
 import stat
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
@@ -26,6 +27,7 @@ from typing import TypeVar
 
 from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, OutdatedData
 from kvstore.system import platform
+from kvstore.system.open_files import is_lost
 from kvstore.system.outdated import is_outdated_directory
 from kvstore.system.safe_paths import check_leftovers, resolve_directory
 
@@ -54,6 +56,8 @@ _OWN_PREFIXES = (
 )
 # Keeps new readers from opening state.db while it is being replaced. See `block_new_state_readers`.
 _STATE_SWAP_LOCK = threading.Lock()
+_TIMESTAMP_RESOLUTION_S = 2.0  # the coarsest resolution of a file system's modification times
+_DELETION_S = 0.1  # how long `rm -r` may take to get from one file of the directory to the lock file
 
 DATA_FILES = ("acceptor.db", "high-water", "state.db")
 """The main files of a store. A directory that has none of them holds no store."""
@@ -118,9 +122,10 @@ class DataDirectory:
         self.staged_new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
         self.diverged_marker = path / "diverged"  # exists if the node's history has diverged from its cluster's
         self._lock_file = path / "lock"
-        # The files that a running node keeps open. `find_missing` expects the lock file to come first.
-        self._open_files = tuple(map(str, (self._lock_file, self.acceptor_db, self.acceptor_db_wal)))
         self._lock_fd: int | None = None
+        # What `may_have_changed` last saw of the directory, and the time until which it cannot rely on that.
+        self._stamp: tuple[int, ...] = ()
+        self._stamp_settles_at = 0.0
 
         _refuse_data_in_subdirectory(path)
         with translate_os_errors(path):
@@ -168,26 +173,51 @@ class DataDirectory:
                 _finish_replacement(database)
 
     def find_missing(self, *others: Path) -> Path | None:
-        """Return the path of a file that has been deleted or moved, or None. The directory must be locked.
+        """Return the lock file if it has been deleted or replaced, or else any of `others` that is missing, or None.
 
-        This checks the lock file, the acceptor log's database and WAL, and the paths in `others`. Writes to an open
-        file still succeed after the file has been deleted. Without this check, the node would therefore not notice that
-        its writes are lost.
+        The directory must be locked. The lock file is also lost if the whole directory has been moved or replaced.
+        """
+        if is_lost(self._lock_file, self._lock_identity):
+            return self._lock_file
+        for path in others:
+            try:
+                os.stat(path)
+            except OSError as error:
+                if error.errno in (errno.ENOENT, errno.ENOTDIR):
+                    return path
+        return None
+
+    def is_being_deleted(self) -> bool:
+        """Wait briefly, and return whether the lock file is lost. Call this before writing a lost file again.
+
+        A lost file may be the first sign that someone is deleting the whole directory. Writing the file again would
+        make that deletion fail, and would leave a part of a store behind.
+        """
+        if self.find_missing() is None:
+            time.sleep(_DELETION_S)
+        return self.find_missing() is not None
+
+    def may_have_changed(self) -> bool:
+        """Return whether a file in the directory may have been deleted or replaced since the previous call.
+
+        This is cheaper than examining the files. On a recent Linux, calling `stat` on the WAL makes the WAL's next sync
+        about a third slower.
         """
         try:
-            lock_status = os.stat(self._open_files[0])
-            for path in self._open_files[1:] + others:
-                # Test with `access` instead of `stat`. On a recent Linux, calling `stat` on the WAL makes the WAL's
-                # next sync about a third slower.
-                if not os.access(path, os.F_OK):
-                    os.stat(path)  # raises the reason
-        # Report only a missing file. Any other error, such as a failing disk, needs no report here, because it also
-        # makes the node's writes fail.
-        except OSError as error:
-            return Path(error.filename) if error.errno in (errno.ENOENT, errno.ENOTDIR) else None
-        # A lock file exists, but it may be a new file with the same name. In that case, the file that this process has
-        # locked is missing.
-        return None if os.path.samestat(lock_status, self._lock_identity) else self._lock_file
+            status = os.stat(self.path)
+        except OSError:
+            return True
+        stamp = (status.st_dev, status.st_ino, status.st_mtime_ns, status.st_ctime_ns)
+        # Two changes in quick succession can get the same time, so a new stamp proves nothing until it has aged. The
+        # call that first finds it old enough still returns True, to cover a change since the previous call.
+        if stamp != self._stamp:
+            self._stamp = stamp
+            self._stamp_settles_at = time.monotonic() + _TIMESTAMP_RESOLUTION_S
+        elif not self._stamp_settles_at:
+            return False
+        elif time.monotonic() > self._stamp_settles_at:
+            self._stamp_settles_at = 0.0
+        return True
 
     def is_on_another_volume(self) -> bool:
         """Return whether this path now leads to another data directory, because of a mount or unmount after `lock`."""

@@ -7,6 +7,7 @@ with an empty one, after which the node joins the cluster again.
 from pathlib import Path
 
 from kvstore.system import outdated
+from kvstore.system.read_errors import DamageReport
 
 _CANNOT_VOTE = "this node must not vote with this log"
 
@@ -164,13 +165,14 @@ class CorruptMeta(CorruptLog):
         super().__init__(f"the {name} entry of the acceptor log is corrupt: {reason}")
 
 
-class UnreadableLog(StorageError):
+class UnreadableLog(StorageError, DamageReport):
     """SQLite cannot read the database, for example because it is corrupt or locked by another program."""
 
     def __init__(self, path: Path, *, reason: str, is_corruption: bool) -> None:
         consequence = _CANNOT_VOTE if is_corruption else "nothing in it was changed"
         super().__init__(f"cannot use the acceptor log {path}: {reason}; {consequence}")
         self.is_corruption = is_corruption
+        self.may_be_read_error = is_corruption
 
 
 class UnrecoverableLog(StorageError):

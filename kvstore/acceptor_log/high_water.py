@@ -32,6 +32,7 @@ from kvstore.acceptor_log.records import CHAIN_HASH_BYTES
 from kvstore.acceptor_log.types import STORAGE_ID_BYTES
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot
 from kvstore.system import platform
+from kvstore.system.open_files import is_lost
 
 BLOCKS = 3
 BLOCK_BYTES = 4096
@@ -80,6 +81,7 @@ class HighWaterFile:
         self._path = path
         self._fdatasync = fdatasync
         self._fd = os.open(path, os.O_RDWR)
+        self._identity = os.fstat(self._fd)
 
         blocks = _decode_blocks(path.read_bytes())
         writes = [(write_number, block) for block, (write_number, _) in blocks.items()]
@@ -166,6 +168,28 @@ class HighWaterFile:
         with self._lock:
             self._durable_block = syncing_block
             self.durable_sequence = last_mark.sequence
+
+    def is_lost(self) -> bool:
+        """Return whether another program has deleted, replaced or overwritten the file."""
+        if is_lost(self._path, self._identity):
+            return True
+        with self._lock:
+            try:
+                blocks = _decode_blocks(os.pread(self._fd, BLOCKS * BLOCK_BYTES, 0))
+            except OSError:  # a failed read says nothing about the content
+                return False
+            newest = max(blocks.values(), key=lambda numbered_mark: numbered_mark[0], default=None)
+            return newest != (self._write_number, self._last)
+
+    def recreate(self) -> "HighWaterFile":
+        """Durably write the latest mark to a new file at the same path, close this file, and return the new file."""
+        assert self._last is not None, "no mark has been written"
+        self.create(self._path, self._last)
+        new = HighWaterFile(self._path, fdatasync=self._fdatasync)
+        new.write_durably(self._last)
+        new.start_sync_thread()
+        self.abandon()
+        return new
 
     def close(self) -> None:
         """Make the latest mark durable in all blocks, and close the file. After an earlier I/O error, only close it."""

@@ -8,7 +8,8 @@ The database also stores the *peer sequences*: the highest sequence that each pe
 that later reports a lower sequence has lost data.
 
 Other programs may open the database. If such a program holds the write lock, or blocks checkpoints for too long, the
-log continues in a copy of the file (`_move_to_new_file`).
+log continues in a copy of the file (`_move_to_new_file`). The log does the same if another program deletes or replaces
+one of the database's files.
 """
 
 import logging
@@ -17,11 +18,12 @@ import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Self
 
 from kvstore.acceptor_log import schema
-from kvstore.acceptor_log.directory import DataDirectory, replace_database
+from kvstore.acceptor_log.directory import DataDirectory, replace_database, translate_os_errors
 from kvstore.acceptor_log.errors import DiskFull, LogIntegrityError, LogWriteFailed, StorageError, WrongNode
 from kvstore.acceptor_log.high_water import HighWaterFile, read_mark
 from kvstore.acceptor_log.index import LogIndex
@@ -48,12 +50,15 @@ from kvstore.acceptor_log.schema import translate_errors
 from kvstore.acceptor_log.types import LogStats
 from kvstore.paxos.types import NodeId, Slot
 from kvstore.system import platform
+from kvstore.system.open_files import OpenFiles, database_files, keep_replacement
+from kvstore.system.read_errors import ReadFailed, rule_out_read_errors
 from kvstore.system.sqlite import is_busy, is_disk_full, restart_wal, vacuum_into
 
 logger = logging.getLogger(__name__)
 
 _INSERT = "INSERT INTO records VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 _SELECT = "SELECT * FROM records WHERE sequence = ?"
+_WAL_MAGIC = b"\x37\x7f\x06"  # the first bytes of every WAL
 
 # For estimating the size of the WAL.
 _ROW_OVERHEAD_BYTES = 64
@@ -135,6 +140,7 @@ class SqliteAcceptorLog(AcceptorLog):
         # A descriptor of the WAL, for syncing it. Closing a descriptor drops all of the process's POSIX locks on that
         # file, but that is harmless here, because SQLite takes no locks on the WAL file.
         self._wal_fd = os.open(data.acceptor_db_wal, os.O_RDWR)
+        self._files = OpenFiles(database_files(data.acceptor_db))
         self._wal_bytes = 0  # estimated bytes written since the last attempt at a checkpoint
         # Whether unused pages were removed from the database. If so, the next `sync` runs a checkpoint, because only a
         # checkpoint shrinks the file.
@@ -222,9 +228,11 @@ class SqliteAcceptorLog(AcceptorLog):
         with ExitStack() as steps:  # Unlock last, even if an earlier step fails.
             steps.callback(self.directory.unlock)
             steps.callback(self._close_connections)
-            steps.callback(self._high_water.close)
+            steps.callback(lambda: self._high_water.close())  # noqa: PLW0108 - the file may be replaced below
             if self._failure is not None:
                 return
+            if self.directory.find_missing() is None:
+                self.restore_lost_files()
             if self._has_unstored_peer_sequences:
                 self._peer_sequences_due_at = self._commits
                 with suppress(DiskFull), self._transaction():
@@ -339,16 +347,18 @@ class SqliteAcceptorLog(AcceptorLog):
         except sqlite3.OperationalError as error:
             if not is_busy(error):
                 raise
-            self._move_to_new_file()
+            self._leave_file_to_other_program()
             self._connection.execute("BEGIN IMMEDIATE")
 
-    def _move_to_new_file(self) -> None:
-        """Replace the database with a copy, because another program is blocking writes or checkpoints.
-
-        The log uses the copy from now on, and the other program keeps the old file.
-        """
+    def _leave_file_to_other_program(self) -> None:
+        """Continue in a copy of the database, because another program is blocking writes or checkpoints."""
         path = self.directory.acceptor_db
         logger.warning("another program is holding acceptor.db; continuing in a copy", extra={"path": path})
+        self._move_to_new_file()
+
+    def _move_to_new_file(self) -> None:
+        """Replace the database with a copy, which the log uses from now on. Other programs keep the old file."""
+        path = self.directory.acceptor_db
         try:
             copy = schema.clear_scratch_file(path)
             try:
@@ -357,10 +367,13 @@ class SqliteAcceptorLog(AcceptorLog):
                 schema.clear_scratch_file(path)
                 raise self._write_error(error) from error
             copy.chmod(0o600)
+            if path in self._files.find_lost():
+                keep_replacement(path)
 
             old_connection = self._connection
             self._connection = replace_database(copy, path, reopen=lambda: schema.connect(path))
             self._replaced_connections.append(old_connection)
+            self._files = OpenFiles(database_files(path))
             self._lock_checkpoints()
 
             old_wal_fd = self._wal_fd
@@ -391,16 +404,51 @@ class SqliteAcceptorLog(AcceptorLog):
             self._failure += f" ({additions})" if additions else ""
         return LogWriteFailed(self.directory.acceptor_db, reason=self._failure)
 
-    def _write_high_water_mark(self) -> None:
+    def find_lost_files(self) -> list[Path]:
+        """Return the files of the log that another program has deleted, moved or replaced."""
+        return self._files.find_lost() + ([self.directory.high_water] if self._high_water.is_lost() else [])
+
+    def restore_lost_files(self) -> None:
+        """Write the files that `find_lost_files` reports again, from the open files. No sync may be running.
+
+        Raises:
+            LogWriteFailed: If the lock file is lost, as it is when the whole directory is deleted or moved.
+            StorageError: If a file cannot be written.
+        """
+        if self.find_lost_files() and not self.directory.is_being_deleted():
+            lost = self.find_lost_files()
+            if self._files.find_lost():
+                self._move_to_new_file()
+            if self._high_water.is_lost():
+                with translate_os_errors(self.directory.high_water):
+                    self._high_water = self._high_water.recreate()
+            for path in lost:
+                logger.warning("wrote a file again that another program had deleted or replaced", extra={"path": path})
         missing = self.directory.find_missing()
         if missing is not None:
             self._failure = "it has been deleted or moved"
             raise LogWriteFailed(missing, reason=self._failure)
+
+    def _write_high_water_mark(self) -> None:
+        # Votes are sent after this call, so no vote depends on a file that is gone.
+        if self.directory.may_have_changed():
+            self.restore_lost_files()
+        self._check_wal_header()
         try:
             self._high_water.write(self._index.high_water_mark(self._meta.identity))
         except LogWriteFailed as error:
             self._failure = str(error)
             raise
+
+    def _check_wal_header(self) -> None:
+        """Raise `LogWriteFailed` if another program has emptied the WAL in place.
+
+        SQLite would go on appending to the file, but the next start would ignore everything in it.
+        """
+        with suppress(OSError):  # a failed read says nothing about the content
+            if os.pread(self._wal_fd, len(_WAL_MAGIC), 0) != _WAL_MAGIC:
+                self._failure = "another program has emptied or overwritten it"
+                raise LogWriteFailed(self.directory.acceptor_db_wal, reason=self._failure)
 
     def _close_unread_files(self) -> None:
         """Close the connection and the checkpoint lock of each replaced database file that has no readers left."""
@@ -436,10 +484,16 @@ class SqliteAcceptorLog(AcceptorLog):
             # A full disk can be ignored here, because the commits are already durable in the WAL. A later checkpoint
             # tries again to replace the database.
             with suppress(DiskFull):
-                self._move_to_new_file()
+                self._leave_file_to_other_program()
 
     def _read(self, sequence: int) -> LogRow | None:
         assert not self._is_syncing, "a read during a sync"
+        try:
+            return rule_out_read_errors(partial(self._select, sequence), self.directory.acceptor_db)
+        except ReadFailed as error:
+            raise StorageError(str(error)) from error
+
+    def _select(self, sequence: int) -> LogRow | None:
         with translate_errors(self.directory.acceptor_db):
             rows = self._connection.execute(_SELECT, (sequence,)).fetchall()
         return LogRow._make(rows[0]) if rows else None

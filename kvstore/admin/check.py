@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -32,11 +33,18 @@ from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, UnusableBackup, describe_kept_states, require_file
 from kvstore.admin.restore import read_cluster_id, restore
 from kvstore.api.auth.root_reset import RESET_FILE_NAME, read_root_password_reset
-from kvstore.recovery.replica import advise_without_peers, describe_missing_data, knows_peers, try_read_log_metadata
-from kvstore.state.database.schema import check_format, read_progress
+from kvstore.recovery.replica import (
+    advise_on_read_error,
+    advise_without_peers,
+    describe_missing_data,
+    knows_peers,
+    try_read_log_metadata,
+)
+from kvstore.state.database.schema import Progress, check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
-from kvstore.state.errors import StateCorrupt, StateFormatError, StateUnusable, translate_open_error
+from kvstore.state.errors import PageCorrupt, StateCorrupt, StateFormatError, StateUnusable, translate_open_error
 from kvstore.state.restore import describe_restored_backup
+from kvstore.system.read_errors import ReadFailed, check_readable, rule_out_read_errors
 from kvstore.system.sqlite import find_page_error, is_disk_full
 
 _COPY_ATTEMPTS: Final = 10
@@ -133,6 +141,8 @@ def copy_and_verify_log(data_dir: Path) -> Iterator[tuple[Path, LogMetadata | Ad
                 raise OSError(error.errno, problem, tempfile.gettempdir()) from error
             if isinstance(meta_or_error, LogMetadata) or not _is_running(data_dir):
                 break
+        if not isinstance(meta_or_error, LogMetadata):
+            check_readable(copy / "acceptor.db")
         yield copy / "acceptor.db", meta_or_error
 
 
@@ -212,29 +222,19 @@ def check_state(
         detail = f"state.db is missing; {_advise_on_loss(data_dir)}"
         return [CheckResult(name="state", ok=False, detail=detail)]
     try:
-        with closing(open_state_read_only(state_db)) as connection:
-            check_format(connection)
-            page_error = find_page_error(connection, with_indexes=True)
-            integrity = CheckResult(name="SQLite integrity", ok=page_error is None, detail=page_error or "ok")
-            if not integrity.ok:
-                return [integrity]
-
-            verification = Verification()
-            steps = count_steps(connection, rows_max=_ROWS_PER_STEP)
-            for step in itertools.count(1):
-                is_done = verification.step(connection, rows_max=_ROWS_PER_STEP)
-                progress(step, max(step, steps))  # a running node may have added rows since they were counted
-                if is_done:
-                    break
-            counters = read_progress(connection)  # `applied_end` is the first log slot that has not been applied
-    except (sqlite3.Error, UnicodeDecodeError, StateUnusable) as error:
-        cause = error if isinstance(error, StateUnusable) else translate_open_error(error)
+        counters = rule_out_read_errors(partial(_verify_state, state_db, progress), state_db)
+    except ReadFailed as error:
+        return [CheckResult(name="state", ok=False, detail=f"{error}; {advise_on_read_error()}")]
+    except PageCorrupt as error:
+        return [CheckResult(name="SQLite integrity", ok=False, detail=error.problem)]
+    except StateUnusable as cause:
         # Advise a rebuild only if the state is corrupt or has the wrong format. A database that cannot be opened for
         # another reason, such as a read-only disk, may be intact.
         needs_rebuild = isinstance(cause, StateCorrupt | StateFormatError)
         remedy = f"; {_advise_on_damage(data_dir)}" if needs_rebuild else ""
         return [CheckResult(name="state", ok=False, detail=f"{cause}{remedy}")]
 
+    integrity = CheckResult(name="SQLite integrity", ok=True, detail="ok")
     # An empty state is not always an error. A new node's state is empty until its first commit, and a node can rebuild
     # an empty state from a log that has every slot. So report an error only if the log has lost slots, or if the
     # directory shows traces of earlier data.
@@ -246,6 +246,27 @@ def check_state(
         f"hash {counters.state_hash[:16]}: all rows verified"
     )
     return [integrity, CheckResult(name="state", ok=True, detail=summary)]
+
+
+def _verify_state(state_db: Path, progress: Callable[[int, int], None]) -> Progress:
+    """Run the checks of `check_state`, and return the state's counters. Raise `StateUnusable` if a check fails."""
+    try:
+        with closing(open_state_read_only(state_db)) as connection:
+            check_format(connection)
+            page_error = find_page_error(connection, with_indexes=True)
+            if page_error is not None:
+                raise PageCorrupt(page_error)
+
+            verification = Verification()
+            steps = count_steps(connection, rows_max=_ROWS_PER_STEP)
+            for step in itertools.count(1):
+                is_done = verification.step(connection, rows_max=_ROWS_PER_STEP)
+                progress(step, max(step, steps))  # a running node may have added rows since they were counted
+                if is_done:
+                    break
+            return read_progress(connection)
+    except (sqlite3.Error, UnicodeDecodeError) as error:
+        raise translate_open_error(error) from error
 
 
 def check_root_password_reset(data_dir: Path) -> list[CheckResult]:

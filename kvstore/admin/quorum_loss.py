@@ -21,12 +21,11 @@ from typing import Final
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.directory import ETCD_MEMBER, DataDirectory, open_state_read_only, sync_directory
-from kvstore.acceptor_log.errors import StorageError
 from kvstore.acceptor_log.opening import read_node_id
 from kvstore.acceptor_log.records import decode_value, encode_value
 from kvstore.acceptor_log.types import ClusterInfo
-from kvstore.admin.check import open_verified_log
 from kvstore.admin.errors import AdminError, describe_kept_states, require_file
+from kvstore.admin.log_records import LogRecords, collect_records
 from kvstore.admin.restore import RestoreSummary, restore, write_backup
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, NodeId, Payload, Slot
@@ -36,6 +35,7 @@ from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import StateCorrupt, StateUnusable, UnknownCommand
 from kvstore.state.store import Store
+from kvstore.system.read_errors import check_readable
 from kvstore.system.sqlite import vacuum_into
 
 _CLUSTER_ID_BYTES: Final = 8
@@ -48,19 +48,19 @@ class SalvageSummary:
     """The result of reading a surviving node's data directory.
 
     Attributes:
-        replayed_slots: Number of slots that were applied from its acceptor log.
-        log_error: Why the log was unusable, or None.
+        replayed_slots: Number of slots that were applied from its acceptor logs.
+        log_error: Why writes that the node had accepted may be missing, or None.
         configurations: The configurations (members and cluster-wide settings) that the node knew, oldest first.
     """
 
     replayed_slots: int
     log_error: str | None
     configurations: tuple[ClusterConfiguration, ...]
-    cluster_id: int = 0  # 0 if the log is unusable
+    cluster_id: int = 0  # 0 if no log names the cluster
 
 
 def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
-    """Write a backup of a node's state and the unapplied part of its log.
+    """Write a backup of a node's state and the unapplied part of its logs, including those that it has set aside.
 
     Args:
         backup: The file to create.
@@ -80,6 +80,7 @@ def salvage(data_dir: Path, backup: Path) -> SalvageSummary:
             summary = _update_from_log(copy, data_dir)
             write_backup(copy, backup, cluster_id=summary.cluster_id)
         except StateCorrupt as error:
+            check_readable(copy)
             raise AdminError(f"{state_db} is corrupt ({error}); {_CORRUPT_STATE_ADVICE}") from error
         except (StateUnusable, UnknownCommand) as error:
             raise AdminError(f"cannot recover from {state_db}: {error}") from error
@@ -95,49 +96,57 @@ def _copy_state(state_db: Path, copy: Path) -> None:
     except UnicodeDecodeError as error:
         raise StateCorrupt(error) from error
     except sqlite3.Error as error:
+        check_readable(state_db)
         raise AdminError(f"cannot copy the state database {state_db}: {error}; nothing in it was changed") from error
 
 
 def _update_from_log(copy: Path, data_dir: Path) -> SalvageSummary:
-    """Apply the rest of a node's log to a private copy of its state database, provided that the log is intact."""
+    """Apply the rest of a node's logs to a private copy of its state database."""
     with closing(open_state(copy)) as connection:
         store = Store(connection)
         configurations = tuple(ClusterConfiguration.of(entry.configuration) for entry in load_configurations(store))
-        cluster_id = 0
-        try:
-            with open_verified_log(data_dir) as (log, meta):
-                if meta.cluster_info is not None:
-                    cluster_id = int.from_bytes(meta.cluster_info.cluster_id, "big")
-                    configurations += (meta.cluster_info.configuration,)
-                replayed_slots = _replay_log(log, store)
-        except (AdminError, StorageError) as error:
-            summary = SalvageSummary(replayed_slots=0, log_error=str(error), configurations=configurations)
-        else:
-            summary = SalvageSummary(
-                replayed_slots=replayed_slots, log_error=None, configurations=configurations, cluster_id=cluster_id
-            )
-            store.checkpoint()
+        storage_ids = configurations[-1].storage_ids.values() if configurations else ()
+        records = collect_records(data_dir, copy.parent, first_slot=store.applied_end, storage_ids=storage_ids)
+        replayed_slots = _replay_log(records, store)
+        store.checkpoint()
         if store.applied_end == 0:
             raise AdminError(
                 f"the state in {data_dir} is empty, as after a repair or an unfinished join, and its log cannot "
                 f"replace it; use another node's directory or a backup{describe_kept_states(data_dir)}"
             )
-    return summary
+        log_error = _describe_loss(records, applied_end=store.applied_end)
+    cluster = records.cluster_info
+    return SalvageSummary(
+        replayed_slots=replayed_slots,
+        log_error=log_error,
+        configurations=configurations if cluster is None else (*configurations, cluster.configuration),
+        cluster_id=0 if cluster is None else int.from_bytes(cluster.cluster_id, "big"),
+    )
 
 
-def _replay_log(log: sqlite3.Connection, store: Store) -> int:
-    """Apply the log's last value for each unapplied slot, up to the first gap. Return the number of slots applied.
+def _describe_loss(records: LogRecords, *, applied_end: int) -> str | None:
+    """Return why some of the writes that the node had accepted are missing, or None if nothing points to that."""
+    if records.end > applied_end:
+        gap = f"it has no valid record of slot {applied_end}, but had slots up to {records.end - 1}"
+        return gap if records.error is None else f"{gap}; {records.error}"
+    if not records.is_readable:
+        return records.error or "a log that was set aside has unreadable records"
+    return None
+
+
+def _replay_log(records: LogRecords, store: Store) -> int:
+    """Apply the value of each unapplied slot, up to the first gap. Return the number of slots applied.
 
     Without a quorum, there is no way to tell which of these values were decided. The result therefore has all the
     writes that this node accepted, including some that may never have been acknowledged to a client.
     """
     first_slot = store.applied_end
-    values = dict(log.execute("SELECT slot, value FROM records WHERE slot >= ? ORDER BY sequence", (first_slot,)))
     # A configuration in the log takes effect only if its epoch is higher than the current epoch, and is otherwise
     # applied as a no-op. So keep track of the current epoch.
     epoch = max((entry.configuration.epoch for entry in load_configurations(store)), default=0)
-    while (encoded := values.get(store.applied_end)) is not None:
-        value = decode_value(encoded)
+    while (row := records.rows.get(store.applied_end)) is not None:
+        assert row.value is not None, f"record {row.sequence} of slot {row.slot} has no value"
+        value = decode_value(row.value)
         if isinstance(value, ClusterConfiguration) and value.epoch > epoch:
             epoch = value.epoch
             store.apply(store.applied_end, None, configuration=encode_value(value), members=member_set(value))

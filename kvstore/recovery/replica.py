@@ -9,6 +9,7 @@ The state database keeps a copy of it, so that recovery can append it to the log
 """
 
 import logging
+import shlex
 import sqlite3
 import struct
 import time
@@ -58,7 +59,7 @@ from kvstore.paxos.durability import (
     RecoveredState,
 )
 from kvstore.paxos.types import AcceptorId, Ballot, NodeId, PaxosConfig, Payload, Slot, WriteId, make_acceptor_id
-from kvstore.recovery.integrity import check_pages, verify_rows
+from kvstore.recovery.integrity import check_pages, check_thoroughly
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.leadership.handover import campaign_delay_s
 from kvstore.replica.replica import Replica
@@ -71,6 +72,7 @@ from kvstore.state.errors import StateCorrupt, StateFailed, StateFormatError
 from kvstore.state.reader import StoreReader
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
+from kvstore.system.read_errors import ReadFailed, rule_out_read_errors
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 from kvstore.system.timing import StageTimers
 
@@ -82,6 +84,8 @@ _BALLOT: Final = struct.Struct("<QQ")  # an unlogged record is stored as this ba
 # Marker files that make the next start replace a database.
 _CORRUPT_STATE_MARKER: Final = "state-corrupt"
 _LOG_ROLLBACK_MARKER: Final = "log-rolled-back"
+# A marker file that makes the next start run every check of the state, and replace the state only if a check fails.
+_SUSPECT_STATE_MARKER: Final = "state-suspect"
 
 _ONLY_COPY_ADVICE: Final = (
     "no peer has a copy, so keep this directory, and restore a backup into a new one with kv-admin restore, "
@@ -131,7 +135,10 @@ def open_log(directory: Path, *, node_id: NodeId, has_peers: bool) -> SqliteAcce
         with translate_os_errors(marker):
             if marker.exists():
                 raise LogRollbackDetected(marker.read_text(errors="replace"))
-        return SqliteAcceptorLog.open(directory, node_id=node_id)
+        open_existing = partial(SqliteAcceptorLog.open, directory, node_id=node_id)
+        return rule_out_read_errors(open_existing, directory / "acceptor.db")
+    except ReadFailed as error:
+        raise StorageError(f"{error}; {advise_on_read_error(is_log=True)}") from error
     except StorageError as error:
         if not error.is_corruption:
             raise
@@ -223,6 +230,14 @@ def advise_without_peers(directory: Path) -> str:
     return _ONLY_COPY_ADVICE
 
 
+def advise_on_read_error(*, is_log: bool = False) -> str:
+    """Return advice for the operator if the disk fails to read the state or, with `is_log`, the acceptor log."""
+    return (
+        "the file may be intact, so try again once the disk works; if it stays unreadable and the other nodes are "
+        f"ready, run kv-admin rebuild{' --log' if is_log else ''}"
+    )
+
+
 def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool) -> None:
     """Raise `UnrecoverableLog` if the other members could never admit a replacement for this node."""
     data = DataDirectory(directory)
@@ -249,7 +264,8 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
     # which must be finished.
     if not has_peers and not isinstance(error, UnfinishedReset):
         reason = "there is no peer to recover from"
-        remedy = f"keep the rest with `kv-admin force-new-cluster {directory}`, or restore a backup: kv-admin restore"
+        command = shlex.join(["kv-admin", "force-new-cluster", str(directory)])
+        remedy = f"keep the rest with `{command}`, or restore a backup: kv-admin restore"
         raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
 
 
@@ -273,10 +289,11 @@ def mark_diverged(directory: Path, finding: str) -> HistoryDiverged:
     Returns:
         The error that every later start on this directory raises.
     """
+    quoted = shlex.quote(str(directory))
     reason = (
         f"{finding}; this node serves nothing and keeps its files, which may hold acknowledged writes that the others "
-        f"lack; stop it, save those with `kv-admin force-new-cluster {directory} --to-backup FILE`, then run "
-        f"`kv-admin rebuild --log {directory}`"
+        f"lack; stop it, save those with `kv-admin force-new-cluster {quoted} --to-backup FILE`, then run "
+        f"`kv-admin rebuild --log {quoted}`"
     )
     marker = DataDirectory(directory).diverged_marker
     with translate_os_errors(marker):
@@ -293,10 +310,14 @@ def check_not_diverged(directory: DataDirectory) -> None:
             raise HistoryDiverged(marker.read_text(errors="replace") or f"this node's history has diverged: {marker}")
 
 
-def mark_state_corrupt(directory: Path) -> None:
-    """Durably mark the state database as corrupt, so that the next start rebuilds it."""
-    with translate_os_errors(directory / _CORRUPT_STATE_MARKER):
-        (directory / _CORRUPT_STATE_MARKER).touch(mode=0o600)
+def mark_state_corrupt(directory: Path, *, may_be_read_error: bool = False) -> None:
+    """Durably mark the state database as corrupt, so that the next start rebuilds it.
+
+    With `may_be_read_error`, the next start checks the database first, and keeps it if it is intact.
+    """
+    marker = directory / (_SUSPECT_STATE_MARKER if may_be_read_error else _CORRUPT_STATE_MARKER)
+    with translate_os_errors(marker):
+        marker.touch(mode=0o600)
         sync_directory(directory)
 
 
@@ -316,32 +337,38 @@ def open_store(
         after_crash: Whether to check the file's pages, which is done in a second thread while the key index loads.
 
     Raises:
-        StateFailed: If the database is corrupt or lost, and neither the log nor a peer can rebuild it.
+        StateFailed: If the database is corrupt or lost, and neither the log nor a peer can rebuild it. Also if the
+            disk fails to read it.
         StateFormatError: If the file is a backup.
         DirectoryUnusable: If the corrupt file cannot be moved aside.
     """
     state_db = log.directory.state
     marker = state_db.with_name(_CORRUPT_STATE_MARKER)
+    suspect_marker = state_db.with_name(_SUSPECT_STATE_MARKER)
     first_slot, _ = log.slot_range
     has_peers = log.cluster_info is None or len(log.cluster_info.configuration.storage_ids) > 1
     is_only_copy = first_slot > 0 and not has_peers
     if is_only_copy and is_state_lost(log.directory.path):
         raise StateFailed(f"{state_db} is missing or empty; {_ONLY_COPY_ADVICE}")
     try:
-        if is_only_copy and marker.exists():
-            # The state is marked as corrupt, but it cannot be rebuilt. Check it again before giving up, because the
-            # earlier fault may have been in memory and not on the disk.
-            check_pages(state_db, with_indexes=True)
-            verify_rows(state_db)
-            logger.warning("state.db was marked as corrupt, but passes every check; using it")
+        # A state that is marked as corrupt is checked again only if it cannot be rebuilt. The earlier fault may have
+        # been in memory and not on the disk.
+        needs_check = is_only_copy if marker.exists() else suspect_marker.exists()
+        if needs_check:
+            check_thoroughly(state_db)
+            logger.info("state.db was reported as corrupt, but passes every check; using it")
             with translate_os_errors(marker):
-                marker.unlink()
+                marker.unlink(missing_ok=True)
+                suspect_marker.unlink(missing_ok=True)
         if not marker.exists():
             min_applied_end = first_slot if is_only_copy else 0
-            return _load_store(state_db, timers, after_crash=after_crash, min_applied_end=min_applied_end)
+            load = partial(_load_store, state_db, timers, after_crash=after_crash, min_applied_end=min_applied_end)
+            return rule_out_read_errors(load, state_db)
         corruption = StateCorrupt("it was quarantined before this start")  # that is, `mark_state_corrupt` was called
+    except ReadFailed as error:
+        raise StateFailed(f"{error}; {advise_on_read_error()}") from error
     except StateCorrupt as error:
-        with translate_os_errors(state_db), state_db.open("rb") as file:
+        with translate_os_errors(state_db), suppress(FileNotFoundError), state_db.open("rb") as file:
             if file.read(len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC:
                 raise StateFormatError(f"{state_db} is a backup; move it away and run kv-admin restore") from error
         corruption = error
@@ -363,7 +390,8 @@ def set_state_aside(directory: DataDirectory) -> Path | None:
     """
     with translate_os_errors(directory.state):
         old_file = set_aside(directory.state)
-        (directory.path / _CORRUPT_STATE_MARKER).unlink(missing_ok=True)
+        for marker in (_CORRUPT_STATE_MARKER, _SUSPECT_STATE_MARKER):
+            (directory.path / marker).unlink(missing_ok=True)
         sync_directory(directory.path)
     return old_file
 

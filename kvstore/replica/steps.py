@@ -51,12 +51,16 @@ class CheckpointState:
 
 @dataclass(frozen=True, slots=True)
 class ReadLog:
-    """Call `AcceptorLog.read_decided` with the first three fields, and pass the entries to `deliver`."""
+    """Call `AcceptorLog.read_decided` with the first three fields, and pass the entries to `deliver`.
+
+    If the disk fails to read the log, pass the error to `on_read_error` instead. Without that callback, the node fails.
+    """
 
     start: Slot
     end: Slot
     bytes_max: int
     deliver: Callable[[tuple[DecidedEntry, ...]], None]
+    on_read_error: Callable[[Exception], None] | None = None
 
 
 @dataclass(frozen=True, slots=True)

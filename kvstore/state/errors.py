@@ -9,6 +9,8 @@ import sqlite3
 from kvproto.error_details import ErrorDetails
 from kvproto.status import Code, Reason
 
+from kvstore.system.read_errors import DamageReport
+
 
 class ApiError(Exception):
     """A failed call, with the gRPC status code, message and details that the client receives."""
@@ -267,15 +269,28 @@ class StateFailed(StateUnusable):
     """Any other failure of the database: the process must stop."""
 
 
-class StateCorrupt(StateFailed):
-    """The database is corrupt and must be rebuilt before further use."""
+class StateCorrupt(StateFailed, DamageReport):
+    """The database is corrupt and must be rebuilt before further use.
+
+    If `reason` is an error of SQLite, the database may only have been unreadable. See `rule_out_read_errors`.
+    """
 
     def __init__(self, reason: object) -> None:
+        self.may_be_read_error = isinstance(reason, sqlite3.Error | UnicodeDecodeError)
         # The sqlite3 module raises `UnicodeDecodeError` if SQLite's error message quotes corrupt bytes. Recover the
         # message from that exception.
         if isinstance(reason, UnicodeDecodeError):
             reason = reason.object.decode(errors="replace")
         super().__init__(f"state database is corrupt: {' '.join(str(reason).split())}")
+
+
+class PageCorrupt(StateCorrupt):
+    """SQLite's check of the file's structure has found `problem`. The check also reports pages that it cannot read."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(problem)
+        self.problem = problem
+        self.may_be_read_error = True
 
 
 def translate_error(error: sqlite3.Error) -> StateUnusable:
@@ -286,9 +301,9 @@ def translate_error(error: sqlite3.Error) -> StateUnusable:
     if code == sqlite3.SQLITE_FULL or extended_code == sqlite3.SQLITE_IOERR_SHMSIZE:
         return StateFull(f"no space to write the state database: {error}")
     if code in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
-        return StateCorrupt(str(error))
+        return StateCorrupt(error)
     if isinstance(error, sqlite3.OperationalError) and not code:  # sqlite3 found invalid UTF-8 in a text column
-        return StateCorrupt(str(error))
+        return StateCorrupt(error)
     return StateFailed(f"cannot use the state database: {error} ({getattr(error, 'sqlite_errorname', 'SQLite')})")
 
 
@@ -302,3 +317,15 @@ def translate_open_error(error: sqlite3.Error | UnicodeDecodeError) -> StateUnus
     if isinstance(error, UnicodeDecodeError) or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_ERROR:
         return StateCorrupt(error)
     return translate_error(error)
+
+
+def translate_check_error(error: sqlite3.Error | UnicodeDecodeError) -> StateUnusable:
+    """Convert an error raised by a check of the database.
+
+    The queries of a check cannot fail on an intact database. So the result is `StateCorrupt`, unless the error concerns
+    the disk, the locks or the open files.
+    """
+    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
+    if isinstance(error, sqlite3.OperationalError) and code not in (0, sqlite3.SQLITE_ERROR):
+        return translate_error(error)
+    return StateCorrupt(error)

@@ -64,11 +64,10 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-@pytest.mark.parametrize("name", ["lock", "acceptor.db", "acceptor.db-wal"])
-def test_write_to_a_deleted_file_fails(directory: Path, name: str) -> None:
+def test_write_without_the_lock_file_fails(directory: Path) -> None:
     log = open_sqlite_acceptor_log(directory)
-    (directory / name).unlink()
-    with pytest.raises(LogWriteFailed, match=f"{name}: it has been deleted"):
+    (directory / "lock").unlink()
+    with pytest.raises(LogWriteFailed, match="lock: it has been deleted"):
         log.append(write(promise(round_=2)))
     log.abandon()
 

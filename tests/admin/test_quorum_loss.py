@@ -4,17 +4,25 @@ A client with `exactly_once=False` uses etcd's unary RPCs instead of kvstore's s
 """
 
 import itertools
+import re
 import shutil
+import sqlite3
+import subprocess
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
 from kvclient import Client, ClusterChanged
 
-from kvstore.acceptor_log.errors import DirectoryUnusable
+from kvstore.acceptor_log.directory import open_state_read_only
+from kvstore.acceptor_log.errors import DirectoryUnusable, UnrecoverableLog
+from kvstore.acceptor_log.meta import read_meta, write_identity
+from kvstore.acceptor_log.opening import reset_log
 from kvstore.cli.admin import cli
-from kvstore.recovery.replica import open_log, open_store
+from kvstore.recovery.replica import mark_diverged, open_log, open_store
+from kvstore.system.sqlite import vacuum_into
 from tests.waiting import WAIT_S, block_until
 
 
@@ -123,6 +131,75 @@ def test_deleted_state_is_refused_unless_the_log_replaces_it(survivor, tmp_path,
     if log_fate == "corrupt":
         (survivor / "acceptor.db").write_bytes(b"garbage" * 1000)
 
+    has_every_slot = log_fate in ("whole", "reset")  # a reset keeps the old log beside the new log
     for result in (CliRunner().invoke(cli, to_backup), force_new_cluster(survivor)):
-        assert result.exit_code == (0 if log_fate == "whole" else 3), result.output
-    assert backup.exists() == (log_fate == "whole")
+        assert result.exit_code == (0 if has_every_slot else 3), result.output
+    assert backup.exists() == has_every_slot
+
+
+@pytest.fixture
+def behind_its_log(kv_cluster, tmp_path) -> Path:
+    """Return the directory of a crashed node whose state lacks 50 puts that its log has."""
+    directory = kv_cluster.data_dir / "1"
+    with Client(kv_cluster.endpoint(1), timeout=WAIT_S, exactly_once=False) as client:
+        client.put("key", "value")
+        kv_cluster.restart(1)  # a graceful stop commits the state
+        with closing(open_state_read_only(directory / "state.db")) as connection:
+            vacuum_into(connection, tmp_path / "old-state.db")
+        for number in range(50):
+            client.put(f"key/{number}", f"value of {number}.")
+    kv_cluster.restart(1)
+    for node_id in kv_cluster.node_ids:
+        kv_cluster.kill(node_id)
+    for file in directory.glob("state.db*"):
+        file.unlink()
+    (tmp_path / "old-state.db").rename(directory / "state.db")
+    return directory
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("resets", [0, 1, 2])
+@pytest.mark.parametrize("damage", ["high-water", "metadata", "record"])
+def test_valid_records_of_a_damaged_log_are_kept(behind_its_log, damage, resets):
+    directory = behind_its_log
+    with closing(sqlite3.connect(directory / "acceptor.db", isolation_level=None)) as log:
+        if damage == "high-water":
+            (directory / "high-water").unlink()
+        elif damage == "metadata":
+            log.execute("UPDATE meta SET checksum = 0")
+        else:
+            log.execute("UPDATE records SET checksum = 0 WHERE instr(value, CAST('value of 40.' AS BLOB))")
+    for _ in range(resets):
+        assert reset_log(directory)
+        open_log(directory, node_id=1, has_peers=True).close()
+    result = force_new_cluster(directory)
+    assert f" {41 if damage == 'record' else 51} keys at revision" in result.output
+    assert (result.exit_code, "unapplied writes are lost" in result.output) == (0, damage == "record"), result.output
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["acceptor.db", "acceptor.db.damaged"])
+def test_log_of_another_cluster_is_not_replayed(behind_its_log, name):
+    directory = behind_its_log
+    with closing(sqlite3.connect(directory / "acceptor.db", isolation_level=None)) as log:
+        meta = read_meta(log)
+        write_identity(log, replace(meta.identity, storage_id=bytes(len(meta.identity.storage_id))))
+        log.execute("DELETE FROM meta WHERE name = 'cluster_info'")
+    (directory / "acceptor.db").rename(directory / name)
+    assert " 1 keys at revision" in force_new_cluster(directory).output
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+def test_suggested_commands_survive_a_shell(survivor, tmp_path):
+    directory = shutil.copytree(survivor, tmp_path / "it's $(touch x) a; dir")
+    (directory / "high-water").unlink()
+    with pytest.raises(UnrecoverableLog) as refusal:
+        open_log(directory, node_id=1, has_peers=False)
+    messages = f"{refusal.value} {mark_diverged(directory, 'diverged')}"
+    commands = re.findall("`(kv-admin .*?)`", messages)
+    assert len(commands) == 3
+    for command in commands:
+        script = command.replace("kv-admin", "printf '%s\\n'", 1)
+        shell = subprocess.run(["sh", "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True)
+        assert str(directory) in shell.stdout.splitlines()

@@ -1,9 +1,9 @@
 /* LD_PRELOAD library that injects disk errors and delays, for failing_disk.py.
  *
  * $FAILING_DISK names a control file. While it exists, it holds one rule, "OPERATION NAME", which applies to every path
- * that contains NAME. The operations "sync", "write", "truncate" and "rename" fail with EIO; "shorten" makes pwrite
- * write only half of its buffer, "delay" makes each sync take 0.2 s, "crawl" 0.4 s, and "stall" holds syncs while the
- * rule lasts. */
+ * that contains NAME. The operations "sync", "write", "truncate" and "rename" fail with EIO; "read" makes pread fail
+ * with EIO, except in a file's first page; "shorten" makes pwrite write only half of its buffer, "delay" makes each sync
+ * take 0.2 s, "crawl" 0.4 s, and "stall" holds syncs while the rule lasts. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -53,6 +53,19 @@ int fdatasync(int fd) {
     wait_for_disk(fd);
     if (fd_fails("sync", fd)) { errno = EIO; return -1; }
     return REAL(fdatasync)(fd);
+}
+
+/* The first page stays readable, so that SQLite opens the database and meets the error in a query. */
+#define FIRST_PAGE_BYTES 16384
+
+ssize_t pread(int fd, void *data, size_t size, off_t offset) {
+    if (offset >= FIRST_PAGE_BYTES && fd_fails("read", fd)) { errno = EIO; return -1; }
+    return REAL(pread)(fd, data, size, offset);
+}
+
+ssize_t pread64(int fd, void *data, size_t size, off64_t offset) {
+    if (offset >= FIRST_PAGE_BYTES && fd_fails("read", fd)) { errno = EIO; return -1; }
+    return REAL(pread64)(fd, data, size, offset);
 }
 
 static size_t write_size(int fd, size_t size) {

@@ -9,7 +9,7 @@ class FailingDisk:
 
     A rule is "OPERATION NAME" and applies to every path that contains NAME. The operation fails with EIO, except that
     "shorten" makes each write store only half of its buffer, "delay" makes each sync take 0.2 s, "crawl" 0.4 s, and
-    "stall" holds every sync until the disk is repaired.
+    "stall" holds every sync until the disk is repaired. "read" spares the first page of a file.
     """
 
     def __init__(self, library: Path, control: Path) -> None:

@@ -120,7 +120,9 @@ def test_scrub_does_not_use_the_log_during_a_sync(tmp_path: Path, disk: FailingD
 
 def test_fatal_error_ends_the_process_while_a_checkpoint_is_stalled(tmp_path: Path, disk: FailingDisk) -> None:
     # The next sync of the log notices the deleted file. The periodic check would end the process by another path.
-    command = server_with_prelude("from kvstore.server.background import tasks; tasks._FILE_CHECK_S = 1e6")
+    command = server_with_prelude(
+        "from kvstore.server.background import lost_files; lost_files._CHECK_INTERVAL_S = 1e6"
+    )
     options = {"server_command": command, "flags": SHORT_ELECTION_TIMEOUT, "environment": disk.environment}
     with run_cluster(tmp_path / "cluster", **options) as cluster:
         follower, other = followers_of(cluster)
@@ -129,7 +131,7 @@ def test_fatal_error_ends_the_process_while_a_checkpoint_is_stalled(tmp_path: Pa
             for _ in range(20):  # enough for a checkpoint, but not to fill the backlog
                 retry(writer.put, "load", bytes(LARGE))
             wait_for_output(cluster, follower, "the disk has stalled")
-            (cluster.node_dir(follower) / "acceptor.db").unlink()
+            (cluster.node_dir(follower) / "lock").unlink()
             with writing(writer, value_bytes=SMALL):
                 wait_for_output(cluster, follower, "storage failure; exiting")
         block_until(lambda: not cluster.is_alive(follower))

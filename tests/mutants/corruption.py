@@ -8,6 +8,7 @@ that it has seen from that peer.
 
 from typing import Final
 
+from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.opening import verify_files_present, verify_log
 from kvstore.acceptor_log.records import verify_checksum, verify_row
 from kvstore.peers.bootstrap.divergence import Divergence
@@ -15,12 +16,23 @@ from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.transport.handshake import verify_handshake
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.state.slots.timeline import Timeline
+from kvstore.system.read_errors import rule_out_read_errors
 from tests.mutants.mutant import Edit, Mutant
 
 _DIVERGENCE: Final = "tests/sim/test_divergence.py"
 _SKIP_HASH_CHAIN: Final = Edit(verify_row, "if computed != row.chain_hash:", "if False:")
 
 MUTANTS: Final = (
+    Mutant(
+        "takes a failed read for corruption",
+        Edit(rule_out_read_errors, "check_readable(database)", "pass"),
+        test="tests/system/test_read_errors.py::test_unreadable_file_is_not_damaged",
+    ),
+    Mutant(
+        "votes although a file of its log is gone",
+        Edit(SqliteAcceptorLog._write_high_water_mark, "self.directory.may_have_changed()", "False"),
+        test="tests/acceptor_log/test_lost_files.py::test_append_returns_only_once_a_deleted_file_is_back",
+    ),
     Mutant(
         "accepts a peer on another timeline",
         Edit(verify_handshake, "if context.diverged_slot is not None:", "if False:"),

@@ -13,7 +13,7 @@ import pytest
 from kvstore.recovery import integrity
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
 from kvstore.state.database.connection import open_state
-from kvstore.state.errors import StateCorrupt
+from kvstore.state.errors import StateCorrupt, StateFailed
 from kvstore.state.store import Store
 from tests.waiting import until
 
@@ -21,7 +21,7 @@ from tests.waiting import until
 async def test_descriptor_exhaustion_is_not_corruption(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0.01)
+    monkeypatch.setattr(integrity, "_RETRY_S", 0.01)
     state_db = tmp_path / "state.db"
     Store(open_state(state_db)).close()
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -29,7 +29,7 @@ async def test_descriptor_exhaustion_is_not_corruption(
     resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))  # only stdin, stdout and stderr
     try:
         task = asyncio.create_task(verify_state(state_db))
-        await until(lambda: "cannot open state.db" in caplog.text)
+        await until(lambda: "cannot read state.db" in caplog.text)
         assert not task.done()
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
@@ -45,12 +45,13 @@ def test_failed_attempts_do_not_count_as_cpu_time(monkeypatch: pytest.MonkeyPatc
         nonlocal now
         now += (elapsed_s := next(durations))
         if elapsed_s == 5.0:
-            raise integrity._OpenFailed("too many open files")
+            raise StateFailed("too many open files")
         return "result"
 
-    monkeypatch.setattr(integrity, "_OPEN_RETRY_S", 0)
+    monkeypatch.setattr(integrity, "_RETRY_S", 0)
     monkeypatch.setattr(integrity, "time", SimpleNamespace(monotonic=lambda: now))
-    assert asyncio.run(integrity._run_check(check)) == ("result", 2.0)  # the duration of the successful attempt
+    result = asyncio.run(integrity._run_check(check, Path("state.db"), list))
+    assert result == ("result", 2.0)  # the duration of the successful attempt
 
 
 def test_shutdown_marker_is_valid_once_and_only_for_unchanged_file(tmp_path: Path) -> None:

@@ -30,6 +30,7 @@ from kvstore.replica.replica import Replica
 from kvstore.replica.storage.quota import Pressure
 from kvstore.state.errors import StateCorrupt, StateUnusable
 from kvstore.state.store import Phase, StoreMaintainer
+from kvstore.system.read_errors import ReadFailed
 
 T = TypeVar("T")
 
@@ -130,6 +131,8 @@ class SnapshotSender:
         room_bytes: Returns by how much the node's files can grow before it is low on disk space. May be negative.
         on_corruption: Called if the state turns out to be corrupt.
         frame_rows_max: Limit on the rows in a frame.
+        check_state: Raises `StateCorrupt` if the database is corrupt. It is called in a worker thread if SQLite reports
+            damage that may be only a failed read. Without it, every report of damage is believed.
     """
 
     def __init__(
@@ -143,7 +146,9 @@ class SnapshotSender:
         post: Post,
         run_blocking: RunBlocking = asyncio.to_thread,
         frame_rows_max: int = FRAME_ROWS_MAX,
+        check_state: Callable[[], None] | None = None,
     ) -> None:
+        self._check_state = check_state
         self._replica = replica
         self._store: StoreMaintainer = replica.store
         self._name = name
@@ -243,10 +248,22 @@ class SnapshotSender:
                 frame = reading.result()
             yield frame
         except StateCorrupt as error:
+            if not await self._is_corrupt(error):
+                raise SnapshotTransferError("this node's disk failed to read state.db; retry") from error
             self._on_corruption(error)
             raise SnapshotTransferError(_CORRUPT) from error
         except (StateUnusable, OSError) as error:
             raise SnapshotTransferError(str(error)) from error
+
+    async def _is_corrupt(self, report: StateCorrupt) -> bool:
+        """Return whether the damage in `report` is real, rather than a failed read."""
+        if not report.may_be_read_error or self._check_state is None:
+            return True
+        try:
+            await self._run_blocking(self._check_state)
+        except (StateUnusable, ReadFailed) as error:
+            return isinstance(error, StateCorrupt)
+        return False
 
     def _check_still_valid(self, history_version: str) -> None:
         if self._replica.is_quarantined:

@@ -1,15 +1,10 @@
 """The background tasks of a node. `Server.start` starts them last, once the node serves clients."""
 
-import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
 
-from kvstore.acceptor_log.directory import DataDirectory
-from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.auth.root_reset import apply_root_password_reset
-from kvstore.net import unix
 from kvstore.peers.transport.connector import Connector
 from kvstore.recovery.integrity import scrub
 from kvstore.server.background.advertise import (
@@ -20,8 +15,9 @@ from kvstore.server.background.advertise import (
     warn_while_unreachable,
 )
 from kvstore.server.background.disk_space import report_low_space
+from kvstore.server.background.lost_files import watch_files
 from kvstore.server.background.stuck_readers import leave_stuck_readers
-from kvstore.server.config.server_config import Address, ServerConfig
+from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.embedding.row_publisher import RowPublisher
 from kvstore.server.monitoring.slow_links import warn_of_slow_links
 from kvstore.server.startup.membership import JoinedCluster
@@ -29,8 +25,6 @@ from kvstore.server.startup.running import RunningNode
 from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Work
 from kvstore.server.tls import NodeTls
-
-_FILE_CHECK_S: Final = 0.5  # how often to check that the node's files still exist
 
 
 def background_tasks(
@@ -48,6 +42,10 @@ def background_tasks(
     transport = membership.transport
     directory = storage.log.directory
     acceptor_id = storage.log.acceptor_id
+
+    def find_lost_files() -> list[Path]:
+        return node.store.files.find_lost()
+
     tasks: dict[str, Work] = {}
     if config.embedded_socket is not None:
         # Let the clients of an embedded store answer gets themselves.
@@ -59,9 +57,11 @@ def background_tasks(
         # Watch the disk and the node's files.
         "disk space": report_low_space(storage.disk_space, node),
         "readers": leave_stuck_readers(node, directory.state, storage.disk_space),
-        "files": _fail_without_files(directory, config.embedded_socket, fail),
+        "files": watch_files(node, storage.log, config.embedded_socket, fail),
         # Look for corruption in the stored data.
-        "scrub": scrub(directory.state, node.read_decided, node.replica.status, storage.are_pages_checked),
+        "scrub": scrub(
+            directory.state, node.read_decided, node.replica.status, storage.are_pages_checked, find_lost_files
+        ),
         # An operator may have left a new root password in the data directory while the node was stopped.
         "root password": apply_root_password_reset(config.data_dir, node, audit),
         # Warn the operator of network problems.
@@ -70,21 +70,3 @@ def background_tasks(
         "other clusters": warn_of_other_clusters(config, node, Connector(tls.peer), membership.cluster.cluster_id),
         "slow links": warn_of_slow_links(node.replica, config.election_timeout_ms / 1000),
     }
-
-
-async def _fail_without_files(
-    directory: DataDirectory, embedded_socket: Address | None, fail: Callable[[BaseException], None]
-) -> None:
-    """Call `fail` once another program has deleted or moved a file that the node needs.
-
-    The acceptor log also checks for its files at each write, but an idle node does not write.
-    """
-    # Check the socket of an embedded node too. If the socket was deleted, the node exits, its clients restart it, and
-    # the new process creates the socket again.
-    sockets = [Path(embedded_socket.host.removeprefix(unix.SCHEME))] if embedded_socket else []
-    while True:  # polls, because there is no portable event for a deletion
-        missing = directory.find_missing(directory.state, *sockets)
-        if missing is not None:
-            fail(DirectoryUnusable(missing, reason="it has been deleted or moved"))
-            return
-        await asyncio.sleep(_FILE_CHECK_S)

@@ -24,7 +24,7 @@ from functools import partial
 from typing import assert_never
 
 from kvstore.acceptor_log import SqliteAcceptorLog
-from kvstore.acceptor_log.errors import DiskFull
+from kvstore.acceptor_log.errors import DiskFull, StorageError
 from kvstore.api.pacing import yield_to_requests
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import LogWrite
@@ -269,8 +269,8 @@ class NodeLoop:
     def _perform_rare_step(self, step: RareStep) -> None:
         """Perform one of the infrequent steps. `_run_iterations` performs the frequent steps itself."""
         match step:
-            case ReadLog(start, end, bytes_max, deliver):
-                deliver(self._log.read_decided(start, end, bytes_max=bytes_max))
+            case ReadLog():
+                self._read_log(step)
             case ReportLeadership(change):
                 self._node.on_leadership_change(change)
             case MembershipChanged(configuration):
@@ -290,6 +290,16 @@ class NodeLoop:
                     self._node.corrupt_alarm_decided.set()
             case _:
                 assert_never(step)
+
+    def _read_log(self, read: ReadLog) -> None:
+        try:
+            entries = self._log.read_decided(read.start, read.end, bytes_max=read.bytes_max)
+        except StorageError as error:
+            if error.is_corruption or read.on_read_error is None:
+                raise
+            read.on_read_error(error)
+        else:
+            read.deliver(entries)
 
     def _on_checkpointed(self, started_at: float, error: Exception | None, now: float) -> None:
         if isinstance(error, StateCorrupt):

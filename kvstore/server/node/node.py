@@ -34,6 +34,7 @@ from kvstore.paxos.types import AcceptorId, Ballot, NodeId, Slot, node_id_of
 from kvstore.peers.snapshot.send import SnapshotSender, between_iterations
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.peers.transport.transport import PeerTransport
+from kvstore.recovery.integrity import check_thoroughly
 from kvstore.replica.leadership.health import Fitness, HealthStatus, judge
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.replica import Replica
@@ -124,6 +125,7 @@ class Node(ClientRequests):
             connect=partial(open_state_read_only, log.directory.state),
             room_bytes=room_bytes,
             on_corruption=self.quarantine,
+            check_state=partial(check_thoroughly, log.directory.state),
             post=self.inbox.post,
         )
         self._backup_semaphore = asyncio.Semaphore(_BACKUPS_MAX)
@@ -386,7 +388,11 @@ class Node(ClientRequests):
             if not entries.cancelled():
                 entries.set_result(result)
 
-        self.replica.log_queue.read(entries, ReadLog(start, end, bytes_max, deliver))
+        def fail(error: Exception) -> None:
+            if not entries.cancelled():
+                entries.set_exception(error)
+
+        self.replica.log_queue.read(entries, ReadLog(start, end, bytes_max, deliver, on_read_error=fail))
         self.inbox.wake()
         try:
             return await entries

@@ -1,7 +1,7 @@
 """Takes a node whose state is corrupt out of service, and then restarts the process.
 
-The data directory is marked first, so that the next start rebuilds the state. `kvstore.replica.quarantine` defines what
-the replica does until the restart.
+The data directory is marked first, so that the next start rebuilds the state. If the damage may be only a failed read,
+the next start checks the state first. `kvstore.replica.quarantine` defines what the replica does until the restart.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ async def restart_when_quarantined(node: Node, serving: Serving, config: ServerC
         supervisor.fail(DirectoryUnusable(state_db, reason="it has been deleted or moved"))
         return
     logger.error("quarantined: no longer serving clients or snapshots", extra={"reason": corruption})
-    mark_state_corrupt(config.data_dir)
+    mark_state_corrupt(config.data_dir, may_be_read_error=corruption.may_be_read_error)
     was_corrupt_before = AlarmMember(memberID=config.node_id, alarm=CORRUPT) in node.store.alarms.all()
     serving.update()
 

@@ -14,6 +14,7 @@ from kvstore.paxos.types import PaxosConfig
 from kvstore.recovery.replica import SnapshotNeeded, recover_replica
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.replica import Replica
+from kvstore.server.background.lost_files import restore_lost_state
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.startup.membership import JoinedCluster
 from kvstore.server.startup.storage import Storage
@@ -100,3 +101,4 @@ async def recover(
     # of a slot. So in that case skip the commit. The next start applies the uncommitted slots again from the log.
     if supervisor.is_state_trusted and store.phase is not Phase.IN_SLOT:
         replica.commit_state()
+        restore_lost_state(replica, log.directory)

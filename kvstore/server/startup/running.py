@@ -21,6 +21,7 @@ from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.membership.changes import RaiseVersion
 from kvstore.replica.replica import Replica
 from kvstore.server.background.advertise import notify_systemd_if_led
+from kvstore.server.background.lost_files import restore_lost_state
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.monitoring.metrics import NodeMetrics
 from kvstore.server.node.inbox import Inbox
@@ -84,6 +85,7 @@ async def run_node(
     give the clients' remaining calls time to finish before the node loop stops.
     """
     log = storage.log
+    restore_lost_state(replica, log.directory)  # joining may have taken long, and nothing watched the files meanwhile
     transport = membership.transport
     frontend = port.frontend
 

@@ -20,7 +20,7 @@ from typing import Any, Final
 from kvstore.state.auth.access_control import read_auth_rows
 from kvstore.state.database.schema import read_progress
 from kvstore.state.database.tables import CHECKSUMMED_TABLES, RESPONSES
-from kvstore.state.errors import StateCorrupt
+from kvstore.state.errors import StateCorrupt, translate_check_error
 from kvstore.state.mvcc.history_table import check_rows
 from kvstore.system.sqlite import avoid_temporary_files
 
@@ -177,19 +177,21 @@ class Verification:
 
         Raises:
             StateCorrupt: If a check fails.
+            StateUnusable: If the database cannot be read. The step can be repeated.
         """
         try:
             avoid_temporary_files(connection)
             connection.execute("BEGIN")
             try:
-                self._after = self._scans[0].step(connection, self._after, rows_max)
-                if self._after is None and self._scans[0].table == "meta":
+                after = self._scans[0].step(connection, self._after, rows_max)
+                if after is None and self._scans[0].table == "meta":
                     # `meta` holds the users and roles. Reading them raises `StateCorrupt` if any is missing.
                     read_auth_rows(connection)
             finally:
-                connection.execute("ROLLBACK")
+                connection.rollback()  # does nothing if an I/O error has ended the transaction
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
-            raise StateCorrupt(error) from error
-        if self._after is None:
+            raise translate_check_error(error) from error
+        self._after = after
+        if after is None:
             self._scans.pop(0)
         return not self._scans

@@ -25,6 +25,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from kvstore.system.volumes import require_mounted
+
 _LINKS_MAX: Final = 40  # as in Linux
 
 
@@ -69,8 +71,10 @@ def resolve_directory(path: Path, *, exclusive: bool = False, created: list[Path
 
     Raises:
         UnsafePath: If an untrusted user owns a part of the path, can replace a part, or can write to the directory.
+        VolumeNotMounted: If the directory belongs on a volume that is not mounted.
         OSError: If a part is not a directory, or cannot be searched or created.
     """
+    require_mounted(path)
     resolved, directory = _follow(path, exclusive=exclusive, created=created)
     if directory is not None and _is_writable_by_strangers(directory, exclusive=exclusive):
         raise _writable_by_strangers(directory)

@@ -48,7 +48,7 @@ def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
             config = (UNITS / "kvstore.toml").read_text().replace("id = 1", f"id = {node_id}")
             (machine / "etc/kvstore.toml").write_text(config)
             mounts = {"/opt/kvstore": Path(sys.prefix), "/etc/kvstore": machine / "etc"}
-            for name in settings(SERVER, "StateDirectory") + settings(BACKUP, "StateDirectory"):
+            for name in {*settings(SERVER, "StateDirectory"), *settings(BACKUP, "StateDirectory")}:
                 (machine / name).mkdir(mode=0o700)
                 mounts[f"/var/lib/{name}"] = machine / name
             subprocess.run(["chown", "-R", SERVICE_USER, machine], check=True)

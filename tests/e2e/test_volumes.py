@@ -1,69 +1,76 @@
-"""Nodes start and restore on volumes as Kubernetes and Docker provide them, and keep their own files private."""
+"""Real programs on a real volume that is not mounted. Each runs in a mount namespace of its own, which needs root."""
 
 import os
 import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.clusters import KV_SERVER, kv_admin, script_path
-from tests.e2e.nodes import unstarted_nodes
-from tests.kernel import require_secure_bits
+from tests.e2e.nodes import Node, unstarted_nodes
+from tests.waiting import WAIT_S, block_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs("unshare"), pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
-FS_GROUP = 2000
-# The dac_read_search capability only lets the user read this checkout and pytest's directories, wherever they are.
-AS_POD_USER = (
-    "setpriv",
-    "--reuid=1000",
-    "--regid=1000",
-    f"--groups={FS_GROUP}",
-    "--inh-caps=+dac_read_search",
-    "--ambient-caps=+dac_read_search",
-    "--securebits=+no_setuid_fixup",
-)
+PROGRAMS = Path(sys.executable).parent
 
 
-def make_volume(path: Path, mode: int) -> None:
-    (path / "lost+found").mkdir(mode=0o700, parents=True)
-    os.chown(path, 0, FS_GROUP)
-    path.chmod(mode)
+def with_volume(point: Path, *command: object) -> list[str]:
+    """Return a command line that runs `command` with the directory `POINT.volume` mounted at `point`."""
+    script = 'mount --bind "$0.volume" "$0" && exec "$@"'
+    return ["unshare", "--mount", "sh", "-c", script, str(point), *map(str, command)]
 
 
-def files_open_to_others(volume: Path) -> list[str]:
-    return [path.name for path in volume.iterdir() if path.is_file() and path.stat().st_mode & 0o077]
+def run(command: list) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(command, capture_output=True, text=True, timeout=WAIT_S, check=False)
 
 
-@pytest.mark.needs("setpriv")
-@pytest.mark.parametrize(("mode", "user"), [(0o755, ()), (0o2775, AS_POD_USER)], ids=["root", "fsGroup"])
-def test_start_and_restore_on_a_volume(tmp_path: Path, mode: int, user: tuple[str, ...]) -> None:
-    if user:
-        require_secure_bits()
-    with unstarted_nodes(tmp_path, count=2) as nodes:
-        one, two = nodes.values()
-        for node in (one, two):
-            make_volume(node.directory, mode)
-            node.command = (
-                *user,
-                *KV_SERVER,
-                f"--data-dir={node.directory}",
-                "--id=1",
-                f"--peers=1={node.peer_address}",
-            )
-        one.restart().wait_voting().put_test_key("value")
-        kv_admin("backup", one.client_address, tmp_path / "backup.db")
-        one.kill()
-        assert files_open_to_others(one.directory) == []
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Node]:
+    with unstarted_nodes(tmp_path, count=1) as nodes:
+        yield nodes[1]
 
-        subprocess.run(["chmod", "g+rw", *one.directory.iterdir()], check=True)  # as the kubelet does at every mount
-        assert one.restart().wait_voting().get_test_key() == "value"
-        one.kill()
-        assert files_open_to_others(one.directory) == []
 
-        subprocess.run(
-            [*user, script_path("kv-admin"), "restore", tmp_path / "backup.db", "--data-dir", two.directory], check=True
-        )
-        assert files_open_to_others(two.directory) == []
-        assert two.restart().wait_voting().get_test_key() == "value"
-        assert two.directory.stat().st_mode & 0o7777 == mode
+@pytest.fixture
+def point(tmp_path: Path) -> Path:
+    for name in ("mnt", "mnt.volume"):
+        (tmp_path / name).mkdir()
+    return tmp_path / "mnt"
+
+
+def assert_refused(command: list, point: Path) -> None:
+    result = run(command)
+    assert result.returncode != 0
+    assert f"no volume is mounted at {point}" in result.stderr
+    assert not list(point.iterdir())
+
+
+def test_node_does_not_start_without_its_volume(node: Node, point: Path) -> None:
+    command = [PROGRAMS / "kv-server", "--id=1", f"--peers=1={node.peer_address}", f"--data-dir={point}"]
+    node.run(with_volume(point, *command)).wait_voting()
+    node.stop()
+    assert_refused(command, point)
+    assert_refused([*command, "--auto-join"], point)
+    assert_refused([PROGRAMS / "kv-admin", "restore", f"{point}.volume/state.db", f"--data-dir={point}"], point)
+
+    (point / "init").touch()
+    node.run([*map(str, command), "--require-init"])
+    block_until(lambda: f"no volume is mounted at {point}" in node.output)
+    node.stop()
+    assert os.listdir(point) == ["init"]
+
+
+def test_embedded_store_does_not_open_without_its_volume(point: Path) -> None:
+    command = [sys.executable, "-c", "import kvstore, sys; kvstore.open(sys.argv[1]).close()", point / "store"]
+    assert run(with_volume(point, *command)).returncode == 0
+    assert_refused(command, point)
+
+
+@pytest.mark.parametrize("arguments", ["backup {} --keep=2", "archive {}/archive --once"])
+def test_backup_is_not_saved_without_its_volume(node: Node, point: Path, arguments: str) -> None:
+    node.start("--id=1", f"--peers=1={node.peer_address}").wait_voting()
+    name, *rest = (word.format(point) for word in arguments.split())
+    command = [PROGRAMS / "kv-admin", name, node.client_address, *rest]
+    assert run(with_volume(point, *command)).returncode == 0
+    assert_refused(command, point)

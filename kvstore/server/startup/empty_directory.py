@@ -1,8 +1,9 @@
 """Implements `--require-init`, with which a starting node leaves an empty data directory alone.
 
-An empty directory may be a new disk, or the mount point of a volume that is not mounted yet. Only the operator can tell
-which, and does so by creating the file `INIT_MARKER` in the directory. The permission is a file and not a flag, because
-a flag would stay in the settings and apply to every later start. `join_cluster` deletes the file.
+An empty directory may be a new disk, or may stand in for a volume that is lost or not mounted. `kvstore.system.volumes`
+recognizes most missing volumes, but not from inside a container. The operator can always tell, and does so by creating
+the file `INIT_MARKER` in the directory. The permission is a file and not a flag, because a flag would stay in the
+settings and apply to every later start. `join_cluster` deletes the file.
 """
 
 import asyncio
@@ -23,12 +24,27 @@ from kvstore.server.monitoring.metrics import NodeState, NoNodeMetrics
 from kvstore.server.startup.bootstrap_or_join import REPORT_INTERVAL_S, RETRY_S, ClusterExists, has_running_cluster
 from kvstore.server.startup.ports import serving_probes_only
 from kvstore.server.tls import NodeTls
+from kvstore.system.volumes import describe_missing_volume, describe_unshared_locks
 
 logger = logging.getLogger(__name__)
 
 
 async def wait_for_data_or_init(config: ServerConfig, tls: NodeTls) -> None:
-    """With `--require-init`, wait until the data directory has data or `INIT_MARKER`.
+    """Return once the node may open its data directory. Only a node with `--require-init` waits.
+
+    Raises:
+        DirectoryUnusable: If the directory's volume is not mounted, or cannot be locked. With `--require-init`, also if
+            the directory does not exist.
+        ClusterExists: See `_wait_while_empty`.
+    """
+    await _wait_while_empty(config, tls)
+    # Check the volume before anything else looks at the directory, and mistakes a missing volume for lost data.
+    if problem := describe_missing_volume(config.data_dir) or describe_unshared_locks(config.data_dir):
+        raise DirectoryUnusable(config.data_dir, reason=problem)
+
+
+async def _wait_while_empty(config: ServerConfig, tls: NodeTls) -> None:
+    """With `--require-init`, wait until the data directory is mounted, and has data or `INIT_MARKER`.
 
     Meanwhile the node writes nothing, so that a backup can be restored into the directory. The node's peer port stays
     closed, so that other empty nodes cannot form a new cluster with this node.
@@ -41,7 +57,7 @@ async def wait_for_data_or_init(config: ServerConfig, tls: NodeTls) -> None:
     if not config.require_init or has_found_cluster:
         return
     directory = config.data_dir
-    if not _needs_init(directory):
+    if not describe_missing_volume(directory) and not _needs_init(directory):
         return
     reason = describe_empty_directory(config)
     if not directory.is_dir():
@@ -53,13 +69,18 @@ async def wait_for_data_or_init(config: ServerConfig, tls: NodeTls) -> None:
     metrics = CollectorRegistry()
     metrics.register(NoNodeMetrics(NodeState.STARTING))
     reported_at = -math.inf
-    async with serving_probes_only(config, tls, reason, metrics, refuses_grpc=False):
-        while _needs_init(directory) or _is_being_restored(directory):
+    async with serving_probes_only(config, tls, reason, metrics, refuses_grpc=False) as set_reason:
+        while (
+            (missing := describe_missing_volume(directory)) or _needs_init(directory) or _is_being_restored(directory)
+        ):
+            reason = describe_empty_directory(config)
+            set_reason(reason)
             # Repeat the reason, because `systemctl status` shows only the end of the log.
             if time.monotonic() >= reported_at + REPORT_INTERVAL_S:
                 reported_at = time.monotonic()
                 logger.warning("not ready", extra={"reason": reason})
-            if config.auto_join and _needs_init(directory) and await has_running_cluster(config, connector):
+            may_join = config.auto_join and not missing and _needs_init(directory)
+            if may_join and await has_running_cluster(config, connector):
                 raise ClusterExists("a node in --peers belongs to a running cluster")
             await asyncio.sleep(RETRY_S)
 
@@ -67,6 +88,8 @@ async def wait_for_data_or_init(config: ServerConfig, tls: NodeTls) -> None:
 def describe_empty_directory(config: ServerConfig) -> str:
     """Return why a node with `--require-init` does not use its empty directory, and what the operator can do."""
     directory = config.data_dir.absolute()
+    if missing := describe_missing_volume(directory):
+        return f"{directory} has no data: {missing}"
     marker = directory / INIT_MARKER
     if not config.may_bootstrap:
         advice = f"To let this node join its cluster without data, create the file {marker}"

@@ -1,0 +1,215 @@
+"""Refuses a directory whose volume is not mounted, and recognizes a volume that cannot hold a node's data.
+
+The mount point of a missing volume looks like a new disk. A node would serve an empty store from it, and a backup would
+be saved where the volume later hides it. Only something outside the volume can tell the difference:
+
+- /etc/fstab, or a mount unit of systemd.
+- A *record* in the user's home directory, which lists the mount points that led to the directory when it was last used.
+  There is one record for each directory and machine, because machines may share a home directory.
+
+Records are optional. If the home directory is missing or read-only, none is kept.
+"""
+
+import errno
+import hashlib
+import os
+import shlex
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from kvstore.system.mounts import ConfiguredMount, Mount, read_configured_mounts, read_mounts
+from kvstore.system.platform import fsync
+
+_RECORDS_MAX: Final = 256
+# A machine does not finish booting without these. If fstab lists one that is not mounted, this process is in a
+# container or chroot that was made from the image of a machine.
+_SYSTEM_DIRECTORIES: Final = frozenset(map(Path, ("/", "/home", "/tmp", "/usr", "/var", "/var/tmp")))  # noqa: S108
+_TEMPORARY_DIRECTORIES: Final = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108
+# File systems that give several machines the same files, but keep each machine's file locks to that machine.
+_WITHOUT_SHARED_LOCKS: Final = frozenset(("fuse.sshfs", "fuse.rclone", "fuse.s3fs", "fuse.gcsfuse", "fuse.goofys"))
+
+
+class VolumeNotMounted(OSError):
+    """A directory belongs on a volume that is not mounted."""
+
+    def __init__(self, problem: str) -> None:
+        super().__init__(errno.ENODEV, problem)
+
+    def __str__(self) -> str:
+        return str(self.strerror)
+
+
+def require_mounted(directory: Path) -> None:
+    """Raise `VolumeNotMounted` if the volume of `directory` is missing. Otherwise record where the volume is mounted.
+
+    The directory need not exist.
+    """
+    mounts = read_mounts()
+    if problem := _describe_missing_volume(directory, mounts):
+        raise VolumeNotMounted(problem)
+    with suppress(OSError):
+        _update_records(directory, mounts)
+
+
+def describe_missing_volume(directory: Path) -> str | None:
+    """Return the message with which `require_mounted` would refuse `directory`, or None. This writes nothing."""
+    return _describe_missing_volume(directory, read_mounts())
+
+
+def describe_unshared_locks(directory: Path) -> str | None:
+    """Return why a lock in `directory` would not keep out a node on another machine, or None."""
+    mount = _mount_of(_real(directory), read_mounts())
+    # sshfs without a host name is how Lima, Multipass and Vagrant show a laptop's own folder to its virtual machine.
+    if mount is None or mount.type not in _WITHOUT_SHARED_LOCKS or mount.source.startswith(":"):
+        return None
+    return (
+        f"{mount.point} is a network file system ({mount.type}) that does not share file locks between machines, so "
+        "two nodes could open the directory and corrupt it; move the directory to a local disk"
+    )
+
+
+def _describe_missing_volume(directory: Path, mounts: dict[Path, Mount]) -> str | None:
+    if not mounts:
+        return None
+    real = _real(directory)
+    changed_at_ns = _last_change_of_databases_ns(real)
+    # A directory that has been in use below a `noauto` entry shows that the entry is obsolete.
+    configured = [
+        entry._replace(point=_real(entry.point))
+        for entry in read_configured_mounts()
+        if entry.point.is_absolute()
+        and entry.point not in _SYSTEM_DIRECTORIES
+        and not (changed_at_ns and "noauto" in entry.options)
+    ]
+    # Databases that are newer than the record were moved here on purpose, to retire the volume. Older databases are an
+    # outdated copy, which the volume used to hide.
+    records = {record: _read_record(record, unless_before_ns=changed_at_ns) for record in _records_of(directory)}
+
+    for point in _find_bare_directories(real, mounts, configured):
+        files = sorted({str(entry.file) for entry in configured if entry.point == point})
+        stale_records = [str(record) for record, points in records.items() if point in points]
+        if not files and not stale_records:
+            continue
+        evidence = f"{files[0]} lists one" if files else "this directory was on a volume there when it was last used"
+        steps = [f"remove it from {file}" for file in files]
+        if stale_records:
+            steps.append(f"run: {shlex.join(['rm', *stale_records])}")
+        return (
+            f"no volume is mounted at {point}, although {evidence}. Mount the volume, and try again. If the volume is "
+            f"gone for good, {' and '.join(steps)}"
+        )
+    return None
+
+
+def _find_bare_directories(real: Path, mounts: dict[Path, Mount], configured: list[ConfiguredMount]) -> list[Path]:
+    """Return the directories at which a missing volume would hide `real`, innermost first."""
+    mount = _mount_of(real, mounts)
+    bare = _below_mount(real, mounts)
+    # A bind mount succeeds even if the volume of its source is missing, and then shows the bare source directory.
+    for entry in configured:
+        if mount is not None and entry.point == mount.point and not {"bind", "rbind"}.isdisjoint(entry.options):
+            with suppress(OSError):
+                if entry.point.samefile(entry.source):
+                    bare += _below_mount(_real(Path(entry.source)), mounts)
+    return bare
+
+
+def _below_mount(real: Path, mounts: dict[Path, Mount]) -> list[Path]:
+    """Return `real` and its ancestors, up to but excluding the nearest mount point."""
+    directories = []
+    while real not in mounts and real != real.parent:
+        directories.append(real)
+        real = real.parent
+    return directories
+
+
+def _mount_of(real: Path, mounts: dict[Path, Mount]) -> Mount | None:
+    return next((mounts[point] for point in (real, *real.parents) if point in mounts), None)
+
+
+def _real(path: Path) -> Path:
+    return Path(os.path.realpath(path))
+
+
+def _last_change_of_databases_ns(directory: Path) -> int:
+    """Return when a database or backup in `directory` was last written or moved, or 0 if there is none."""
+    with suppress(OSError):
+        return max((file.stat().st_ctime_ns for file in directory.glob("*.db")), default=0)
+    return 0
+
+
+def _records_of(directory: Path) -> list[Path]:
+    """Return the paths of the records of `directory` on this machine, whether or not they exist.
+
+    The path as given has a record too, because it may lead through a symbolic link that disappears with the volume.
+    """
+    state = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
+    if not state.is_absolute():  # the user has no home directory
+        return []
+    machine = os.fsencode(os.uname().nodename)
+    with suppress(OSError):
+        machine += Path("/etc/machine-id").read_bytes()
+    paths = dict.fromkeys((_real(directory), directory.absolute()))
+    return [state / "kvstore/volumes" / hashlib.sha256(machine + bytes(path)).hexdigest()[:16] for path in paths]
+
+
+def _read_record(record: Path, *, unless_before_ns: int = 0) -> list[Path]:
+    """Return the mount points in a record. A record that was last written before `unless_before_ns` has none."""
+    with suppress(OSError):
+        if record.stat().st_mtime_ns >= unless_before_ns:
+            _directory, *points = os.fsdecode(record.read_bytes()).split("\0")
+            return list(map(Path, points))
+    return []
+
+
+def _update_records(directory: Path, mounts: dict[Path, Mount]) -> None:
+    """Record the mount points that lead to `directory`. A record holds the directory and then those points."""
+    given = directory.absolute()
+    real = _real(given)
+    on_the_way = {_mount_of(_real(path), mounts) for path in (given, *given.parents)}
+    points = {mount.point for mount in on_the_way if mount is not None} - {Path("/")}
+    # Keep no record of a temporary directory, unless it has a volume of its own.
+    for temporary in map(_real, map(Path, filter(None, (os.environ.get("TMPDIR"), *_TEMPORARY_DIRECTORIES)))):
+        if real.is_relative_to(temporary):
+            points -= {temporary, *temporary.parents}
+
+    for record in _records_of(directory):
+        # A record on the same volume would be missing whenever it is needed.
+        useful = sorted(points.difference(_real(record).parents))
+        if not useful:
+            record.unlink(missing_ok=True)
+        elif _may_create(record):
+            record.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            _write_record(record, b"\0".join(map(bytes, (real, *useful))))
+
+
+def _may_create(record: Path) -> bool:
+    """Return whether writing `record` creates no home directory, and nothing in another user's home, as under sudo."""
+    existing = next(parent for parent in record.parents if parent.exists())
+    has_home = "XDG_STATE_HOME" in os.environ or os.path.isdir(os.path.expanduser("~"))
+    return has_home and existing.stat().st_uid == os.geteuid()
+
+
+def _write_record(record: Path, content: bytes) -> None:
+    with suppress(FileNotFoundError):
+        if record.read_bytes() == content:
+            record.touch()
+            return
+    with record.open("wb") as file:
+        file.write(content)
+        file.flush()
+        fsync(file.fileno())  # a volume is most likely to be missing at the boot that follows a power loss
+
+    records = list(record.parent.iterdir())
+    if len(records) > _RECORDS_MAX:
+        records.remove(record)
+        for old in sorted(records, key=_importance)[: _RECORDS_MAX // 2]:
+            old.unlink(missing_ok=True)
+
+
+def _importance(record: Path) -> tuple[bool, int]:
+    """Rank a record. The records of deleted directories rank lowest, and then the least recently used."""
+    directory, *points = os.fsdecode(record.read_bytes()).split("\0")
+    is_deleted = not os.path.exists(directory) and all(map(os.path.ismount, points))
+    return not is_deleted, record.stat().st_mtime_ns

@@ -1,8 +1,9 @@
-"""Deliberate bugs that let a node found a cluster on a guess. The generated test must find each without its input."""
+"""Deliberate bugs that let a node found a cluster on a guess. The generated test must find most without its input."""
 
 from typing import Final
 
 from kvstore.cli import etcd
+from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap
 from kvstore.server.config import peer_list
 from kvstore.server.startup import bootstrap_or_join
 from tests.mutants.mutant import Edit, Mutant
@@ -34,7 +35,22 @@ _EDITS: Final = {
     ),
 }
 
-MUTANTS: Final = tuple(
+_GUESSES: Final = tuple(
     Mutant(description, *edits, test="tests/cli/test_one_cluster.py::test_at_most_one_cluster_forms[few]")
     for description, edits in _EDITS.items()
+)
+
+_GROWN_CLUSTER: Final = "tests/server/test_second_cluster.py"
+MUTANTS: Final = (
+    *_GUESSES,
+    Mutant(
+        "founds a cluster alone before the members can call",
+        Edit(bootstrap_or_join._must_await_member_calls, "len(config.peers) == 1", "False"),
+        test=f"{_GROWN_CLUSTER}::test_first_node_founds_nothing_and_its_remedy_rejoins[False]",
+    ),
+    Mutant(
+        "ignores the calls of members that were added later",
+        Edit(ClusterBootstrap.on_member_call, "self.member_call = handshake", "pass"),
+        test=f"{_GROWN_CLUSTER}::test_three_founders_found_nothing_beside_the_added_members",
+    ),
 )

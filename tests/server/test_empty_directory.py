@@ -1,6 +1,7 @@
 """Nodes that start on an empty directory, as they do before their volume is mounted.
 
-`unmount` and `mount` exchange a node's directory by renaming it.
+`unmount` and `mount` exchange a node's directory by renaming it. As in a container, the node cannot see that a volume
+is missing.
 """
 
 import asyncio

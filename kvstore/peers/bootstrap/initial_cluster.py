@@ -19,6 +19,10 @@ then have lost promises and must not vote.
 A peer with a different member list or different settings is never counted. Neither node can tell which of them is
 wrong, so both report a *difference*, which is a message for the operator. They keep polling until one of them is
 restarted with the right flags.
+
+`--peers` does not list the members that were added later. If all listed nodes lose their data, they would therefore
+found a second cluster beside those members. But the members keep dialing the nodes that they miss. A node that gets
+such a call does not found a cluster, and does not confirm its peers either.
 """
 
 import asyncio
@@ -31,9 +35,9 @@ from typing import Any, Final
 from kvproto import paxos_pb2 as pb
 
 from kvstore.acceptor_log.types import STORAGE_ID_BYTES
-from kvstore.paxos.types import NodeId
+from kvstore.paxos.types import NodeId, node_id_of
 from kvstore.peers.transport.connector import Connector
-from kvstore.peers.transport.handshake import PROTOCOL_VERSION
+from kvstore.peers.transport.handshake import PROTOCOL_VERSION, Handshake
 
 _POLL_INTERVAL_S: Final = 0.1
 # A node may find that another node's settings, such as `--peers`, differ from its own. It reports the difference to the
@@ -102,6 +106,8 @@ class ClusterBootstrap:
 
     Attributes:
         outcome: The agreed identity or the failure, or None while the bootstrap is in progress.
+        member_call: The handshake of a member that knows this node with another data directory, if one has called. The
+            node must then not persist an agreed identity.
     """
 
     def __init__(
@@ -122,6 +128,7 @@ class ClusterBootstrap:
         self.node_id = node_id
         self.peers = dict(sorted(peers.items()))
         self.outcome: ClusterIdentity | BootstrapFailure | None = identity
+        self.member_call: Handshake | None = None
         self.other_nodes = [peer for peer in self.peers if peer != node_id]
 
         self._storage_id = storage_id
@@ -147,7 +154,8 @@ class ClusterBootstrap:
     @property
     def differences(self) -> list[str]:
         """Messages that say how other nodes have recently disagreed with this node, and what to do about it."""
-        return sorted(self._differences)
+        own = [] if self.member_call is None else [self._describe_member_call(self.member_call)]
+        return sorted({*own, *self._differences})
 
     @property
     def smaller_cluster_address(self) -> str | None:
@@ -218,6 +226,15 @@ class ClusterBootstrap:
             settings=self._settings,
             error=self._check_request(request) or "",
         )
+
+    def on_member_call(self, handshake: Handshake) -> None:
+        """Process the handshake of a member of a running cluster that has dialed this node."""
+        # A caller that is in `peers` needs no attention, because the bootstrap cannot finish without asking it.
+        is_polled = handshake.address in (self.peers[peer] for peer in self.other_nodes)
+        expected_storage_id = handshake.configuration.storage_ids.get(handshake.to_acceptor_id)
+        is_for_this_node = node_id_of(handshake.to_acceptor_id) == self.node_id
+        if self._persisted is None and is_for_this_node and not is_polled and expected_storage_id != self._storage_id:
+            self.member_call = handshake
 
     def on_persisted(self, identity: ClusterIdentity) -> None:
         """Start announcing the cluster identity, which is now durable."""
@@ -331,7 +348,24 @@ class ClusterBootstrap:
             return f"two nodes are running with node id {caller}"
         if self._persisted is not None and self._persisted.storage_ids.get(caller) != request.storage_id:
             return _describe_non_member(caller, request.storage_id, self._persisted)
+        if self.member_call is not None and request.HasField("settings"):
+            return self._describe_member_call(self.member_call)
         return None
+
+    def _describe_member_call(self, call: Handshake) -> str:
+        return (
+            f"node {self.node_id} founds no cluster, because {describe_caller(call)}. To keep that cluster's data, "
+            "replace the nodes that have lost theirs, or see docs/guides/quorum-loss.md if they are a majority. To "
+            f"start afresh, stop all members of that cluster, and then restart node {self.node_id}"
+        )
+
+
+def describe_caller(call: Handshake) -> str:
+    """Return a clause that says which member has sent the handshake `ClusterBootstrap.member_call`."""
+    return (
+        f"node {node_id_of(call.acceptor_id)} of the running cluster {call.cluster_id.hex()} calls it from "
+        f"{call.address}, and knows it as a member with another data directory"
+    )
 
 
 def _describe_options(settings: pb.InitialSettings) -> str:

@@ -74,6 +74,7 @@ class PeerListener:
         on_unconfirmed: Called with the handshake and the IP address of an unconfirmed caller of `Link`.
         on_diverged: Called with a peer whose history has diverged from this node's, and a slot at or before which the
             two histories differ.
+        on_early_call: Called with the unverified handshake of a `Link` call that arrives before the members are known.
         on_handshake: Called with every accepted or refreshed handshake.
         heard_from: Called at a limited rate while parts of an incomplete message arrive from a peer.
         on_lost: Called when a peer's consensus stream ends without being replaced.
@@ -100,6 +101,7 @@ class PeerListener:
         on_unconfirmed: Callable[[Handshake, str], None],
         on_diverged: Callable[[AcceptorId, int], None],
         # The events of a `Link` stream, from first to last.
+        on_early_call: Callable[[Handshake], None] = lambda _handshake: None,
         on_handshake: Callable[[Handshake], None],
         heard_from: Callable[[AcceptorId, Channel], None],
         on_messages: Callable[[AcceptorId, list[PeerMessage]], None],
@@ -125,6 +127,7 @@ class PeerListener:
         self._on_unconfirmed = on_unconfirmed
         self._on_diverged = on_diverged
 
+        self._on_early_call = on_early_call
         self._on_handshake = on_handshake
         self._heard_from = heard_from
         self._on_messages = on_messages
@@ -339,6 +342,7 @@ class PeerListener:
         The call is refused in any case. The address is recorded only if the caller passes the checks of its identity.
         """
         if not self._knows_members:
+            self._on_early_call(handshake)
             return
         rejection = self._confirm(handshake, self._verify_member(handshake, certificate))
         if rejection is None:

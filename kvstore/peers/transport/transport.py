@@ -102,6 +102,7 @@ class PeerTransport:
 
     Args:
         handle_hello: Answers a request for this node's identity, which the nodes of a new cluster send each other.
+        on_early_call: See `PeerListener`.
         handshaker: Creates this node's handshakes and verifies its peers' handshakes.
         connector: Opens outgoing connections. The listener uses the same TLS credentials.
         certificate_checker: Matches certificates with members. The transport tells it when the members change.
@@ -123,6 +124,7 @@ class PeerTransport:
         self,
         *,
         handle_hello: Callable[[pb.HelloRequest], pb.HelloReply],
+        on_early_call: Callable[[Handshake], None] = lambda _handshake: None,
         handshaker: Handshaker,
         listen_addresses: Sequence[str],
         connector: Connector,
@@ -174,6 +176,7 @@ class PeerTransport:
             confirm=self._confirm,
             on_unconfirmed=self._on_unconfirmed,
             on_diverged=self._handle_divergence,
+            on_early_call=on_early_call,
             on_handshake=self._on_handshake,
             heard_from=self._report_partial_message,
             on_messages=self._deliver,

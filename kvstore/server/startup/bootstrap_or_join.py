@@ -28,6 +28,7 @@ from kvproto import paxos_pb2 as pb
 from kvproto.etcd.rpc_pb2 import MemberListResponse
 
 from kvstore.acceptor_log import SqliteAcceptorLog
+from kvstore.acceptor_log.directory import INIT_MARKER
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.net import is_wildcard
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
@@ -43,11 +44,14 @@ from kvstore.peers.bootstrap.initial_cluster import (
     ClusterBootstrap,
     bootstrap_cluster,
     derive_cluster_id,
+    describe_caller,
 )
 from kvstore.peers.bootstrap.join import ClusterContact, Joiner, JoinFailed, must_rejoin
 from kvstore.peers.snapshot.install import SnapshotFetcher, SnapshotFiles
 from kvstore.peers.transport.connector import Connector
 from kvstore.peers.transport.fields import configuration_from_wire
+from kvstore.peers.transport.handshake import Handshake
+from kvstore.peers.transport.link import BACKOFF_MAX_S
 from kvstore.peers.transport.snapshots import ChunkHandler
 from kvstore.peers.transport.transport import PeerTransport
 from kvstore.peers.transport.wire import IDLE_TIMEOUT_S
@@ -73,6 +77,8 @@ T = TypeVar("T")
 _ELECTION_TIMEOUTS_PER_JOIN_CALL: Final = 5
 # The time limit for the DNS lookup in `check_may_found`. By default, a resolver tries twice and waits 5 s each time.
 _FOUNDING_LOOKUP_TIMEOUT_S: Final = 12.0
+# A member dials a missing member at least every `BACKOFF_MAX_S`. The rest is for setting up the connection.
+_MEMBER_CALL_WAIT_S: Final = 1.5 * BACKOFF_MAX_S
 RETRY_S: Final = 0.2
 """How long a starting node pauses before it checks again for what it is waiting for."""
 REPORT_INTERVAL_S: Final = 5.0
@@ -125,6 +131,41 @@ def refusal_to_start_empty(config: ServerConfig) -> ClusterMismatch:
         "a client endpoint of that cluster. To create a new cluster, give each node its own --id, and the same --peers "
         "with the ID=HOST:PORT of all nodes, even if there is only one"
     )
+
+
+def _refusal_to_found_second_cluster(config: ServerConfig, call: Handshake, *, is_restored: bool) -> ClusterMismatch:
+    """Return the error for a node that was about to found a cluster when a member of its earlier cluster called."""
+    problem = (
+        f"this node founds no cluster in {config.data_dir.absolute()}, because {describe_caller(call)}. If the node's "
+        "data is elsewhere, correct --data-dir. To found a new cluster, first stop all members of the running cluster"
+    )
+    if is_restored:
+        return ClusterMismatch(f"{problem}. To rejoin that cluster instead, start the node on an empty directory")
+    if config.uses_etcd_flags:
+        return ClusterMismatch(
+            f"{problem}. If the data is lost, run 'etcdctl member remove' and 'etcdctl member add', and start the "
+            "node with the flags that the second command prints"
+        )
+    addresses = {node_id_of(member): address for member, address in sorted(call.configuration.addresses.items())}
+    flags: dict[str, str | int] = {
+        "peers": ",".join(f"{node_id}={address}" for node_id, address in sorted(addresses.items()))
+    }
+    if not config.data_dir.is_absolute():
+        flags["data_dir"] = str(config.data_dir.absolute())
+    if not config.auto_join:
+        flags["replace"] = True
+    return ClusterMismatch(f"{problem}. {QUORUM_ADVICE}", Remedy(f"If node {config.node_id} has lost its data", flags))
+
+
+def _must_await_member_calls(config: ServerConfig) -> bool:
+    """Return whether a node must give the members of an earlier cluster time to call, before it founds a cluster.
+
+    A node with initial peers gets such calls while it polls its peers, but a single node would finish at once.
+    """
+    # `kv-cluster` and the test fixtures create `INIT_MARKER` to say that there are no other members. With
+    # --require-init the file does not say so, because a node needs the file to replace a member too.
+    is_known_to_be_new = not config.require_init and os.path.exists(config.data_dir / INIT_MARKER)
+    return len(config.peers) == 1 and config.listen_peer is not None and not is_known_to_be_new
 
 
 def refusal_to_join_restored(data_dir: Path, *, uses_etcd_flags: bool) -> ClusterMismatch:
@@ -245,6 +286,8 @@ class Startup:
             remedy = Remedy("To join that cluster", {"join": member}) if member else None
             self._report(reason, level, remedy)
 
+        if _must_await_member_calls(config):
+            await asyncio.sleep(_MEMBER_CALL_WAIT_S)
         outcome = await bootstrap_cluster(bootstrap, self._connector, rng=rng, report=report)
         if isinstance(outcome, BootstrapFailure):
             if outcome.cluster_exists and self._config.auto_join:
@@ -252,6 +295,9 @@ class Startup:
             if outcome.needs_replacement:
                 raise ReplacementNeeded(outcome.reason)
             raise ClusterMismatch(outcome.reason)
+        if bootstrap.member_call is not None:
+            is_restored = self._store.applied_end > 0
+            raise _refusal_to_found_second_cluster(config, bootstrap.member_call, is_restored=is_restored)
         # A store that lists members or configurations was used by an earlier cluster. A new or freshly restored store
         # lists neither.
         if self._store.members.all() or self._store.configurations():

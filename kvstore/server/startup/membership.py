@@ -98,6 +98,7 @@ async def join_cluster(
         address_overrides = {node_id: str(address) for node_id, address in config.peer_addresses.items()}
         transport = PeerTransport(
             handle_hello=handle_hello,
+            on_early_call=bootstrap.on_member_call,
             # The handshake introduces this node to a peer by the identity that is stored in its log.
             handshaker=LogHandshaker(
                 log, store, start_id=start_id, address=str(config.advertise_peer), release=RELEASE, clock=clock
@@ -144,8 +145,7 @@ async def join_cluster(
             # This needs the peer port to be open, because the founding nodes call each other.
             cluster = await startup.bootstrap(bootstrap, rng)
         with translate_os_errors(config.data_dir), suppress(FileNotFoundError):
-            if config.require_init:
-                (config.data_dir / INIT_MARKER).unlink(missing_ok=True)
+            (config.data_dir / INIT_MARKER).unlink(missing_ok=True)
             (config.data_dir / RESTORE_MARKER).rename(config.data_dir / RESTORED_MARKER)
         yield JoinedCluster(cluster, is_new, transport, startup, start_id, clock)
 

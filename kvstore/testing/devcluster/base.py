@@ -123,6 +123,12 @@ class ClusterLayout:
             ensure_certificates(self.certs.path, nodes=self.node_ids)
         self._partitions = Partitions(self.data_dir / "partitions")
         self._partitions.heal()
+        # A single node would wait for calls from other members before it founds a cluster. The file `init` tells the
+        # node that there are none.
+        directory = self.node_dir(self.node_ids[0])
+        if len(self.node_ids) == 1 and not directory.exists():
+            directory.mkdir(mode=0o700)
+            (directory / "init").touch(mode=0o600)
 
     def _prepare_joiner(self, node_id: int, settings: dict[str, Any]) -> None:
         """Check a new node's ports, issue its certificate, and record the settings with which it joins."""

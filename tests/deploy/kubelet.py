@@ -18,6 +18,7 @@ from tests.deploy.hosts import Host, Network
 
 NAMESPACE_PATH = "/api/v1/namespaces/default"
 DOMAIN = "default.svc.cluster.local"
+API_HOST = "kubernetes.default.svc"
 
 
 @dataclass
@@ -43,11 +44,15 @@ class Kubelet:
     Attributes:
         pods: The pods that were started and not yet deleted, by name.
         unschedulable: Names of pods that are not to start.
+        failed: Names of the pods of jobs that have failed, if `allows_failures` is set.
     """
 
-    def __init__(self, plane: ControlPlane, network: Network, directory: Path) -> None:
+    def __init__(self, plane: ControlPlane, network: Network, directory: Path, api_ca: Path) -> None:
         self.pods: dict[str, Pod] = {}
         self.unschedulable: set[str] = set()
+        self.allows_failures = False
+        self.failed: set[str] = set()
+        self._api_ca = api_ca
         self._plane = plane
         self._network = network
         self._directory = directory
@@ -81,7 +86,10 @@ class Kubelet:
         wanted = {pod["metadata"]["uid"]: pod for pod in self._get("pods")["items"]}
         for name, pod in list(self.pods.items()):
             if pod.metadata["uid"] not in wanted:
-                pod.host.stop()
+                if pod.spec["restartPolicy"] == "Never":
+                    pod.host.kill()
+                else:
+                    pod.host.stop()
                 pod.host.unplug()
                 del self.pods[name]
         for manifest in wanted.values():
@@ -95,16 +103,30 @@ class Kubelet:
     def _start(self, metadata: dict, spec: dict) -> Pod:
         user = "{runAsUser}:{runAsGroup}".format(**spec["securityContext"])
         group = spec["securityContext"]["fsGroup"]
-        volumes = {volume["name"]: self._volume(volume, metadata["uid"], group) for volume in spec["volumes"]}
+        volumes = {
+            volume["name"]: self._account_volume(spec["serviceAccountName"])
+            if "projected" in volume
+            else self._volume(volume, metadata["uid"], group)
+            for volume in spec.get("volumes", ())
+        }
         host = None
         for container in (*spec.get("initContainers", ()), *spec["containers"]):
             if host is not None:  # an init container
                 host.wait_exit(status=0)
-            mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container["volumeMounts"]}
+            mounts = {mount["mountPath"]: volumes[mount["name"]] for mount in container.get("volumeMounts", ())}
             host = self._network.add_host(user=user, mounts=mounts)
             host.env = self._environment(container, metadata)
             host.start(container["command"] + container.get("args", []))
         return Pod(metadata, spec, host)
+
+    def _account_volume(self, account: str) -> Path:
+        """Return a directory with the credentials of a service account."""
+        directory = self._directory / f"account-{account}"
+        directory.mkdir(exist_ok=True)
+        response = self._plane.request("POST", f"{NAMESPACE_PATH}/serviceaccounts/{account}/token", {"spec": {}})
+        (directory / "token").write_text(response["status"]["token"])
+        (directory / "ca.crt").write_bytes(self._api_ca.read_bytes())
+        return directory
 
     def _volume(self, volume: dict, pod_uid: str, group: int) -> Path:
         if secret := volume.get("secret"):
@@ -125,13 +147,16 @@ class Kubelet:
         return directory
 
     def _environment(self, container: dict, metadata: dict) -> dict[str, str]:
-        env: dict[str, str] = {}
+        env = {"KUBERNETES_SERVICE_HOST": API_HOST, "KUBERNETES_SERVICE_PORT": str(int(self._plane.port))}
         for variable in container.get("env", ()):
             match variable.get("valueFrom"):
                 case {"fieldRef": {"fieldPath": path}}:
                     value = metadata["labels"][re.fullmatch(r"metadata\.labels\['(.+)'\]", path)[1]]
-                case {"configMapKeyRef": {"name": name, "key": key}}:
-                    value = self._get(f"configmaps/{name}")["data"][key]
+                case {"configMapKeyRef": {"name": name, "key": key} as reference}:
+                    data = self._get(f"configmaps/{name}").get("data", {})
+                    if key not in data and reference.get("optional"):
+                        continue
+                    value = data[key]
                 case {"secretKeyRef": {"name": name, "key": key}}:
                     value = (self.sync_secret(name) / key).read_text()
                 case _:
@@ -143,7 +168,9 @@ class Kubelet:
         """Probe a pod, and update its status in the apiserver if that differs from `reported`."""
         name, exit_status = pod.metadata["name"], pod.host.exit_status
         if pod.spec["restartPolicy"] == "Never":
-            assert not exit_status, f"{name} has failed"
+            if exit_status:
+                assert self.allows_failures, f"{name} has failed"
+                self.failed.add(name)
         else:
             assert exit_status is None, f"{name} has exited"
             pod.has_started = pod.has_started or pod.probe("startup").startswith("200")
@@ -152,7 +179,7 @@ class Kubelet:
             # An empty result means no answer. That is allowed, because a kvstore server reopens its port when it starts
             # to join its cluster or has been removed from it.
             assert pod.probe("liveness")[:3] in ("200", ""), f"{name} is not live"
-        phase, ready = "Running" if exit_status is None else "Succeeded", str(pod.is_ready)
+        phase, ready = {None: "Running", 0: "Succeeded"}.get(exit_status, "Failed"), str(pod.is_ready)
         if (reported["phase"], [each["status"] for each in reported.get("conditions", ())]) != (phase, [ready]):
             condition = {"type": "Ready", "status": ready, "lastTransitionTime": pod.metadata["creationTimestamp"]}
             patch = {"metadata": {"uid": pod.metadata["uid"]}, "status": {"phase": phase, "conditions": [condition]}}
@@ -160,7 +187,7 @@ class Kubelet:
                 self._plane.request("PATCH", f"{NAMESPACE_PATH}/pods/{name}/status", patch)
 
     def _publish_dns_names(self) -> None:
-        addresses = {}
+        addresses = {API_HOST: "10.0.0.1"}  # the bridge
         for service in self._get("services?labelSelector=app.kubernetes.io/name")["items"]:
             name, spec = service["metadata"]["name"], service["spec"]
             for pod in self.pods.values():

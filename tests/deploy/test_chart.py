@@ -11,6 +11,7 @@ import socket
 import ssl
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -18,8 +19,9 @@ import pytest
 import yaml
 
 from benchmarks.kubernetes.control_plane import ControlPlane, KubernetesError, control_plane
+from kvstore.net.tls.authority import Authority
 from tests.deploy.hosts import NEEDS_NAMESPACES, ROOT, private_network
-from tests.deploy.kubelet import DOMAIN, NAMESPACE_PATH, Kubelet
+from tests.deploy.kubelet import API_HOST, DOMAIN, NAMESPACE_PATH, Kubelet
 from tests.e2e.nodes import unstarted_nodes
 from tests.waiting import WAIT_S
 
@@ -52,6 +54,19 @@ class Release:
             self._tls = ssl.create_default_context(cafile=root / "ca.crt")
             self._tls.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
             self._tls.load_cert_chain(root / "tls.crt", root / "tls.key")
+
+    def run_with_pods(self, *command: object) -> None:
+        """Run a command that waits for pods."""
+        with ThreadPoolExecutor(1) as pool:
+            result = pool.submit(self.plane.run, *command)
+            self.kubelet.run_until(result.done)
+            result.result()
+
+    def is_recorded(self) -> bool:
+        return "data" in self.plane.request("GET", f"{NAMESPACE_PATH}/configmaps/kv-founded")
+
+    def wait_ready(self, replicas: int) -> None:
+        self.kubelet.run_until(lambda: sum(pod.is_ready for pod in self.pods.values()) == replicas)
 
     def kv_client(self, arguments: str) -> str:
         return self.pods["kv-1"].host.run("kv-client", *arguments.split())
@@ -93,7 +108,7 @@ class Release:
                 and revisions == [status["updateRevision"]] * replicas
             )
 
-        self.kubelet.run_until(is_done)
+        self.kubelet.run_until(lambda: is_done() and self.is_recorded())
         for name in (f"kv-{node_id}" for node_id in ids):
             pairs = self.call(name, "kv/range", key="AA==", range_end="AA==")["kvs"]  # all keys
             assert {pair["key"] for pair in pairs if pair["key"] == pair["value"]} >= self.keys
@@ -140,11 +155,19 @@ def release(tmp_path: Path) -> Iterator[Release]:
     with private_network(tmp_path) as network, unstarted_nodes(tmp_path, count=1) as nodes:
         store = nodes[1].start("--id=1", f"--peers=1={nodes[1].peer_address}").wait_voting()
         no_finalizers = "--disable-admission-plugins=StorageObjectInUseProtection"
-        with control_plane(tmp_path / "plane", [f"http://{store.client_address}"], no_finalizers) as plane:
+        # Pods reach the apiserver over the bridge of this private network, with the permissions of their accounts.
+        authority = Authority.create(tmp_path / "api-certs")
+        cert, key = authority.issue_node(1, [API_HOST])
+        for_pods = (
+            "--bind-address=0.0.0.0",
+            f"--tls-sni-cert-key={cert},{key}:{API_HOST}",
+            "--authorization-mode=RBAC",
+        )
+        with control_plane(tmp_path / "plane", [f"http://{store.client_address}"], no_finalizers, *for_pods) as plane:
             plane.start_controllers("statefulset", "job", "serviceaccount")
             labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
             plane.request("PATCH", NAMESPACE_PATH, {"metadata": {"labels": labels}})
-            kubelet = Kubelet(plane, network, tmp_path)
+            kubelet = Kubelet(plane, network, tmp_path, authority.directory.ca.cert)
             kubelet.run_until(lambda: plane.request("GET", f"{NAMESPACE_PATH}/serviceaccounts")["items"])
             yield Release(plane, kubelet)
         assert not [host.interface for host in network.hosts if "Traceback" in host.output]
@@ -204,7 +227,7 @@ def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
     release.kubelet.unschedulable = {"kv-2", "kv-3"}
     release.crash("kv-2", "kv-3")
     release.crash("kv-1", lose_volumes=True)
-    release.wait_unready("waiting for initial members 2=", "kv-1")
+    release.wait_unready("has no data", "kv-1")
     release.kubelet.unschedulable.clear()
     release.wait_rollout(replicas=3)
 
@@ -212,7 +235,7 @@ def test_empty_pods_never_form_a_second_cluster(release: Release) -> None:
     release.kubelet.unschedulable = {"kv-3"}
     release.crash("kv-1", "kv-2", lose_volumes=True)
     release.crash("kv-3")
-    release.wait_unready("waiting for initial members 3=", "kv-1", "kv-2")
+    release.wait_unready("has no data", "kv-1", "kv-2")
     release.kubelet.unschedulable.clear()
     release.wait_unready("has no quorum", "kv-1", "kv-2")
 
@@ -318,7 +341,7 @@ def test_network_policy_admits_only_nodes_to_the_peer_port() -> None:
     assert objects["NetworkPolicy"]["spec"]["podSelector"] == nodes["podSelector"]
     assert sources() == {2379: [], 2380: [nodes], 2381: []}
     restricted = sources(clientsFrom=[shop], metricsFrom=[monitoring])
-    assert restricted == {2379: [shop, release], 2380: [nodes], 2381: [monitoring]}
+    assert restricted == {2379: [shop, release], 2380: [nodes], 2381: [monitoring, release]}
     assert "NetworkPolicy" not in render(networkPolicy={"enabled": False})
 
 
@@ -343,10 +366,10 @@ def test_extension_values_reach_the_pods_and_the_service() -> None:
 
 
 @pytest.mark.release("deployments")
-def test_require_init_stops_only_a_new_empty_cluster(release: Release) -> None:
+def test_default_values_stop_only_a_new_empty_cluster(release: Release) -> None:
     release.helm_upgrade("replicas=1")
     release.wait_rollout(replicas=1)
-    release.helm_upgrade("requireInit=true", "replicas=3")
+    release.helm_upgrade("replicas=3")
     release.wait_rollout(replicas=3)
     release.crash("kv-2", lose_volumes=True)
     release.wait_rollout(replicas=3)
@@ -359,3 +382,53 @@ def test_require_init_stops_only_a_new_empty_cluster(release: Release) -> None:
     for name in names:
         release.pods[name].host.run("touch", "/var/lib/kvstore/init")
     release.wait_rollout(replicas=3)
+
+
+@pytest.mark.release("deployments")
+def test_record_outlasts_a_rollback_but_not_the_release(release: Release) -> None:
+    install = ("helm", "install", "kv", CHART, IMAGE, "--set=replicas=1,backup.enabled=false", "--wait")
+    release.run_with_pods(*install)
+    release.kubelet.run_until(release.is_recorded)
+    release.helm_upgrade("replicas=2", "image.tag=other")
+    release.wait_rollout(replicas=2)
+
+    release.kubelet.allows_failures = True
+    with pytest.raises(KubernetesError, match="scale-check"):
+        release.run_with_pods("helm", "rollback", "kv", "1")
+    (check,) = release.kubelet.failed
+    assert "member remove 2" in release.pods[check].host.output
+    release.wait_rollout(replicas=2)
+    release.kv_client("member remove 2")
+    release.wait_unready("was removed", "kv-2")
+    release.run_with_pods("helm", "rollback", "kv", "1")
+    assert release.is_recorded()
+    release.wait_rollout(replicas=1)
+    release.crash("kv-1", lose_volumes=True)
+    release.wait_unready("/var/lib/kvstore/init", "kv-1")
+
+    release.plane.run("helm", "uninstall", "kv")
+    release.plane.run("kubectl", "delete", "pods,pvc", "--all")
+    release.kubelet.run_until(lambda: not release.pods)
+    release.run_with_pods(*install)
+    release.wait_ready(replicas=1)
+
+
+@pytest.mark.release("deployments")
+@pytest.mark.parametrize("mode", ["--server-side=false", "--server-side=true"])
+def test_rendered_chart_can_be_applied_repeatedly(release: Release, mode: str) -> None:
+    """Argo CD deploys a chart in this way too."""
+
+    def apply(tag: str) -> None:
+        values = f"--set=replicas=1,tls.enabled=false,backup.enabled=false,image.tag={tag}"
+        rendered = release.plane.run("helm", "template", "kv", CHART, IMAGE, values)
+        release.plane.run("kubectl", "apply", mode, "-f-", stdin=rendered)
+
+    apply("first")
+    assert not release.is_recorded()
+    release.wait_ready(replicas=1)
+    release.kubelet.run_until(release.is_recorded)
+    apply("first")
+    release.crash("kv-1", lose_volumes=True)
+    release.wait_unready("/var/lib/kvstore/init", "kv-1")
+    apply("second")
+    assert release.is_recorded()

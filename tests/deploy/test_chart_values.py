@@ -70,8 +70,7 @@ def test_slip_is_refused_or_changes_nothing(path: str, default: object) -> None:
     if default:
         assert render(path, "") is None
     assert render(path, "false" if isinstance(default, bool) else False) is None
-    if not path.startswith("podSecurityContext."):  # Kubernetes defines its fields, and the defaults stay
-        assert render(path + "x", default or "x") is None
+    assert render(path + "x", default or "x") is None
 
 
 @pytest.mark.parametrize(("path", "default"), list(all_values(DEFAULTS)))
@@ -97,6 +96,13 @@ def test_null_that_an_installation_accepts_is_valid_when_reused(path: str, defau
         ("networkPolicy.clientsFrom", None),
         ("networkPolicy.metricsFrom", None),
         ("podSecurityContext", None),
+        ("service.extraSpec", {"loadBalancerSourceRange": ["192.0.2.0/24"]}),
+        # This is what `--set` makes of a list whose only entry has an empty value.
+        ("networkPolicy.clientsFrom", []),
+        ("networkPolicy.metricsFrom", []),
+        ("service.extraSpec", {"loadBalancerSourceRanges": []}),
+        ("networkPolicy.clientsFrom", "none"),
+        ("networkPolicy.clientsFrom", [{"podSelector": {"matchLabels": {}}}]),
         # Kubernetes drops the fields that are unknown or null, and a selector without fields selects every pod.
         ("networkPolicy.clientsFrom", [None]),
         ("networkPolicy.clientsFrom", [{"podSelector": {"matchLabel": {"app": "shop"}}}]),

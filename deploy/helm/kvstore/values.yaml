@@ -4,9 +4,12 @@
 # Before you lower this, remove the members with the highest ids.
 replicas: 3
 
-# If true, pods whose volumes are all empty wait for you, instead of forming a new cluster that has no data and no
-# authentication. In production, set this to true after the first installation.
+# Once the cluster has run, pods whose volumes are all empty wait for you, instead of forming a new cluster that has no
+# data and no authentication. If this is true, they wait at the first installation too.
 requireInit: false
+# The Job that records that the cluster has run needs a Role. If you may not create Roles, set this to true, and turn on
+# requireInit after the first installation.
+disableRbac: false
 
 image:
   repository: "" # required: build deploy/Dockerfile and push it to your registry
@@ -35,9 +38,9 @@ service:
 networkPolicy:
   enabled: true
   # Who may connect to the client port and to the metrics port, such as [{podSelector: {matchLabels: {app: shop}}}].
-  # An empty list allows anyone.
-  clientsFrom: [] # the pods of this Helm release are always allowed
-  metricsFrom: []
+  # The pods of this Helm release are always allowed.
+  clientsFrom: anyone
+  metricsFrom: anyone
 
 # Each node's volume needs 5 times the quota plus 256 MiB. The quota is 8 GiB by default (--quota-backend-bytes).
 # These settings cannot be changed after installation.
@@ -47,7 +50,7 @@ storage:
 
 tls:
   enabled: true # cannot be changed after installation
-  requireClientCertificate: true # if false, enable authentication, or anyone can connect
+  requireClientCertificate: true # if false, other pods are refused until you enable authentication
   users: [] # each user gets a client certificate in the Secret RELEASE-client-USER; root gets one even if not listed
   extraHosts: [] # further DNS names at which clients reach the nodes
   days: 1825 # how long certificates are valid; every `helm upgrade` renews them, and the CA lasts ten years

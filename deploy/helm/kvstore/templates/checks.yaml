@@ -11,6 +11,15 @@
   {{- fail "set both tls.nodeSecret and tls.rootSecret, or neither" }}
 {{- end }}
 {{- /*
+`--set` drops a list entry whose value is empty, so an empty list must not admit everyone. The exception is the default
+values of chart 1.0.0, which `--reuse-values` brings along. They have empty lists, and no `disableRbac`.
+*/}}
+{{- range $name := list "clientsFrom" "metricsFrom" }}
+  {{- if and $.Values.networkPolicy.enabled (hasKey $.Values "disableRbac") (empty (get $.Values.networkPolicy $name)) }}
+    {{- fail (printf "networkPolicy.%s is an empty list, perhaps because the value in its entry is empty; list who may connect, or set networkPolicy.%s=anyone" $name $name) }}
+  {{- end }}
+{{- end }}
+{{- /*
 Fail if none of the pods has a volume yet, but higher-numbered volumes exist. An example is replicas=1 when only the
 claims of pods 2 and 3 remain. The empty pods would create a new cluster, and scaling up later would bring the old
 cluster back beside it.
@@ -25,7 +34,7 @@ cluster back beside it.
   {{- fail (printf "with replicas=%d a new cluster would start beside the earlier one whose data is in the claim data-%s-%d; to bring the earlier cluster back, set replicas to its previous value. Its claims may hold the last copy of its data, so delete them only if you want to discard that cluster, and then delete the claims of all its nodes" $replicas .Release.Name (first $claimed)) }}
 {{- end }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-  {{- if eq $.Values.tls.enabled (has "--insecure" (first .spec.template.spec.containers).args) }}
+  {{- if ne $.Values.tls.enabled (has "--certs-dir=/etc/kvstore/node" (first .spec.template.spec.containers).args) }}
     {{- fail "tls.enabled cannot change in a rolling update; uninstall, which keeps the data, and install again" }}
   {{- end }}
   {{- /* Refuse to scale down if that would delete a ready pod. The pod of a removed member is not ready. A pod's number is its node id. */}}

@@ -13,10 +13,11 @@ spec:
       from:
         - podSelector:
             matchLabels: {{- include "kvstore.nodeLabels" . | nindent 14 }}
-    - ports: [{ port: 2379 }]
-      {{- with .Values.networkPolicy.clientsFrom }}
-      from: {{ append . (dict "podSelector" (dict "matchLabels" (include "kvstore.labels" $ | fromYaml))) | toJson }}
+    {{- $release := dict "podSelector" (dict "matchLabels" (include "kvstore.labels" . | fromYaml)) }}
+    {{- range $port, $sources := dict "2379" .Values.networkPolicy.clientsFrom "2381" .Values.networkPolicy.metricsFrom }}
+    - ports: [{ port: {{ $port }} }]
+      {{- if and $sources (kindIs "slice" $sources) }}
+      from: {{ append $sources $release | toJson }}
       {{- end }}
-    - ports: [{ port: 2381 }]
-      from: {{ toJson .Values.networkPolicy.metricsFrom }}
+    {{- end }}
 {{- end }}

@@ -94,6 +94,9 @@ spec:
             - name: KV_PEERS
               valueFrom:
                 configMapKeyRef: { name: {{ .Release.Name }}-peers, key: peers }
+            - name: KV_REQUIRE_INIT # see founded.yaml
+              valueFrom:
+                configMapKeyRef: { name: {{ .Release.Name }}-founded, key: founded, optional: true }
             # For `kubectl exec POD -- kv-client`.
             - { name: KV_ENDPOINTS, value: "{{ .Release.Name }}-$(KV_ID).{{ $domain }}:2379" }
             {{- if .Values.tls.enabled }}

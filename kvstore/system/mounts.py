@@ -75,7 +75,7 @@ def read_configured_mounts() -> Iterator[ConfiguredMount]:
             case [source, point, *rest] if not source.startswith("#") and rest[:1] not in (["swap"], ["ignore"]):
                 yield ConfiguredMount(Path(point), source, ",".join(rest[1:2]).split(","), FSTAB)
 
-    units = {}
+    units: dict[str, Path] = {}
     for directory in UNIT_DIRECTORIES:
         with suppress(OSError):
             units |= {name: directory / name for name in os.listdir(directory) if name.endswith(".mount")}

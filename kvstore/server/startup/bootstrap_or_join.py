@@ -148,7 +148,8 @@ def _refusal_to_found_second_cluster(config: ServerConfig, call: Handshake, *, i
         )
     addresses = {node_id_of(member): address for member, address in sorted(call.configuration.addresses.items())}
     flags: dict[str, str | int] = {
-        "peers": ",".join(f"{node_id}={address}" for node_id, address in sorted(addresses.items()))
+        "id": config.node_id,
+        "peers": ",".join(f"{node_id}={address}" for node_id, address in sorted(addresses.items())),
     }
     if not config.data_dir.is_absolute():
         flags["data_dir"] = str(config.data_dir.absolute())

@@ -23,9 +23,17 @@ app.kubernetes.io/component: node
 automountServiceAccountToken: false
 enableServiceLinks: false # otherwise a Service named kv would add KV_* variables to the environment
 securityContext: {{ toJson .Values.podSecurityContext }}
-imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
-nodeSelector: {{ toJson .Values.nodeSelector }}
-tolerations: {{ toJson .Values.tolerations }}
+imagePullSecrets: {{ .Values.image.pullSecrets | default list | toJson }}
+nodeSelector: {{ .Values.nodeSelector | default dict | toJson }}
+tolerations: {{ .Values.tolerations | default list | toJson }}
+{{- end }}
+
+{{/* For the Jobs that a deployment may wait for. The sidecar of a service mesh would keep them from finishing. */}}
+{{- define "kvstore.jobPodMetadata" -}}
+labels:
+  {{- include "kvstore.labels" . | nindent 2 }}
+  sidecar.istio.io/inject: "false"
+annotations: { linkerd.io/inject: disabled }
 {{- end }}
 
 {{/* Settings of every container. */}}

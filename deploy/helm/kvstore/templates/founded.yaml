@@ -6,8 +6,7 @@ A Job writes the record through the Kubernetes API, because `lookup` and hooks d
 */}}
 {{- $name := print .Release.Name "-founded" }}
 {{- define "kvstore.foundedPod" -}}
-metadata:
-  labels: {{- include "kvstore.labels" . | nindent 4 }}
+metadata: {{- include "kvstore.jobPodMetadata" . | nindent 2 }}
 spec:
   {{- omit (include "kvstore.pod" . | fromYaml) "automountServiceAccountToken" | toYaml | nindent 2 }}
   serviceAccountName: {{ .Release.Name }}-founded
@@ -20,6 +19,7 @@ spec:
       args: [{{ quote .Release.Namespace }}, {{ quote .Release.Name }}]
       resources:
         requests: { cpu: 10m, memory: 32Mi }
+        limits: { cpu: 500m, memory: 128Mi } # a ResourceQuota may require limits
 {{- end }}
 # The chart gives this ConfigMap no data, so upgrades and rollbacks leave the key that the Job adds.
 apiVersion: v1

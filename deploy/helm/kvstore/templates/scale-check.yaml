@@ -3,8 +3,7 @@
 member. `kubectl apply` runs it as an ordinary Job, which changes nothing.
 */}}
 {{- define "kvstore.scaleCheckPod" -}}
-metadata:
-  labels: {{- include "kvstore.labels" . | nindent 4 }}
+metadata: {{- include "kvstore.jobPodMetadata" . | nindent 2 }}
 spec:
   {{- include "kvstore.pod" . | nindent 2 }}
   restartPolicy: Never
@@ -15,6 +14,7 @@ spec:
       args: [{{ quote .Release.Name }}, {{ include "kvstore.peerDomain" . | quote }}, {{ quote .Values.replicas }}]
       resources:
         requests: { cpu: 10m, memory: 32Mi }
+        limits: { cpu: 500m, memory: 128Mi } # a ResourceQuota may require limits
 {{- end }}
 {{- $pod := include "kvstore.scaleCheckPod" . }}
 apiVersion: batch/v1

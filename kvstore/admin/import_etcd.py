@@ -29,6 +29,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvstore.admin.errors import AdminError
 from kvstore.admin.restore import write_backup
+from kvstore.recovery.backup_origin import record_etcd_members
 from kvstore.state.auth.access_control import ROOT
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import RequestRejected, StateUnusable
@@ -108,6 +109,7 @@ def import_etcd(source: Client, backup: Path, *, progress: Progress = lambda *_:
             auth_enabled = _copy_auth(source, state_db)
             keys = _build_state(state_db, copy, leases, revision, progress)
             source_changed = _current_revision(source) != first_revision
+            record_etcd_members(state_db, len(source.members()))
             write_backup(state_db, backup)
     except OSError as error:
         raise AdminError(f"cannot write {backup}: {error.strerror or error}") from error

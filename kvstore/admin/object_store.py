@@ -33,6 +33,7 @@ from kvstore.admin.file_systems import Directory, FsspecDirectory, LocalDirector
 from kvstore.admin.s3 import Bucket
 from kvstore.system.safe_paths import resolve_directory
 from kvstore.system.sqlite import is_database
+from kvstore.system.volumes import require_mounted
 
 T = TypeVar("T")
 
@@ -369,6 +370,7 @@ def _uploading(location: Location, name: str, warn: Warn) -> Iterator[Path]:
 
 
 def _check_replaceable(path: Path) -> None:
+    require_mounted(path.parent)
     refuse_node_file(path)
     if is_database(path):
         raise AdminError(f"{path} is a database, which a backup would overwrite; choose another file")

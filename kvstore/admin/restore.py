@@ -44,6 +44,7 @@ from kvstore.peers.snapshot.stream import (
     SnapshotWriter,
     open_frame,
 )
+from kvstore.recovery.backup_origin import note_members_of_backup
 from kvstore.recovery.integrity import verify_rows
 from kvstore.recovery.replica import load_configurations
 from kvstore.state.auth.access_control import read_auth_rows
@@ -272,6 +273,7 @@ def restore(
                 auth_enabled=store.auth.is_enabled,
             )
 
+            note_members_of_backup(connection, store, data_dir)
             options = _bump_revision(store, bump_revision)
             # Remove the data that belongs to the old cluster, such as its members, and record `origin` in the state.
             # When the restored nodes form a new cluster, they compare their `origin` values, to check that they all

@@ -5,7 +5,6 @@ segment and span.
 """
 
 import contextlib
-import io
 import json
 import logging
 import math
@@ -26,9 +25,9 @@ from typing import Any, BinaryIO, Final, TextIO
 import click
 import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
-from kvclient._connection.credentials import Credentials, decode_password
+from kvclient._connection.credentials import Credentials, read_password_line
 from kvclient._data_files import refuse_node_file
-from kvclient._input import InputTooLarge, read_limited
+from kvclient._input import InputTooLarge
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
@@ -97,9 +96,9 @@ from kvstore.state.errors import StateCorrupt
 from kvstore.system.output import DroppedLines, print_any_text, stderr_in_background
 from kvstore.system.safe_paths import resolve_directory
 from kvstore.system.sqlite import is_database
+from kvstore.system.volumes import describe_missing_volume
 
 _PROGRESS_LINE_INTERVAL_S: Final = 5.0
-_PASSWORD_BYTES_MAX: Final = 1 << 20
 
 _console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
 _errors: Final = Console(stderr=True, highlight=False, emoji=False)
@@ -164,6 +163,8 @@ def _check_destination(_ctx: click.Context, _parameter: click.Parameter, destina
         check_url(str(destination))
     except AdminError as error:
         raise click.BadParameter(str(error)) from None
+    if is_local(str(destination)) and (problem := describe_missing_volume(Path(destination))):
+        raise AdminError(problem)
     return destination
 
 
@@ -802,10 +803,11 @@ def reset_root_password(*, directory: Path, password_file: BinaryIO | None) -> N
         if password_file is None:
             password = click.prompt("New root password", hide_input=True, confirmation_prompt=True, err=True)
         else:
-            line = io.BytesIO(password_file.readline(_PASSWORD_BYTES_MAX + 1))  # a pipe may stay open after the line
-            password = decode_password(read_limited(line, limit_bytes=_PASSWORD_BYTES_MAX, subject="the password"))
-    except UnicodeDecodeError:
-        raise click.UsageError("the password must be valid UTF-8") from None
+            password = read_password_line(password_file)
+    except ValueError as error:
+        # The text of a UnicodeError, which the prompt can raise, would show a part of the password.
+        cause = "the password must be valid UTF-8" if isinstance(error, UnicodeError) else str(error)
+        raise _Refused(cause) from None
     if not password:
         raise AdminError("the first line of the password file is empty")
     try:
@@ -895,7 +897,7 @@ def _showing_warnings(logger: logging.Logger) -> Iterator[None]:
 
 def _warn_about_log(salvaged: SalvageSummary) -> None:
     if salvaged.log_error is not None:
-        _warn(f"the acceptor log is unusable, so its unapplied writes are lost: {salvaged.log_error}")
+        _warn(f"the acceptor log is incomplete, so some unapplied writes are lost: {salvaged.log_error}")
 
 
 def _print_rows(columns: Iterable[str], rows: Iterable[Sequence[str]], output: str) -> None:

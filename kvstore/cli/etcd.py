@@ -44,6 +44,7 @@ from kvstore.net import is_wildcard
 from kvstore.net.tls import TlsConfig, TlsConfigError, TlsCredentials
 from kvstore.paxos.types import node_id_of
 from kvstore.peers.transport.connector import Connector
+from kvstore.recovery.backup_origin import is_backup_of_single_member
 from kvstore.server.config.addresses import parse_client_urls
 from kvstore.server.config.server_config import (
     QUOTA_BYTES,
@@ -243,7 +244,8 @@ class _InitialCluster:
         # a temporary single etcd. A migrated member that has since lost its data is recognized by the file
         # `ETCD_MEMBER`, which the operator creates during the migration.
         is_migrated = is_restored or os.path.isfile(directory / ETCD_MEMBER)
-        has_telling_listener = is_migrated and self._listen_urls != _PEER_URL
+        was_alone = is_backup_of_single_member(directory)
+        has_telling_listener = is_migrated and not was_alone and self._listen_urls != _PEER_URL
         if not self._are_members_given and (has_telling_listener or not has_default_address):
             # The custom peer URL suggests a cluster of several members. Without --initial-cluster, each of them would
             # found a separate cluster of one, as happens in etcd. So refuse to start.

@@ -116,7 +116,7 @@ def _open(path: str | os.PathLike[str], settings: dict[str, Any], *, is_async: b
 
         from kvstore.embedded import clients  # noqa: PLC0415
 
-        check_uwsgi_options(lambda: not node.is_released)
+        check_uwsgi_options(node.stop_before_fork)
         client_class = clients.EmbeddedAsyncClient if is_async else clients.EmbeddedClient
         client = client_class(node, options)
         node.wait_started()

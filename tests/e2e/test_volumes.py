@@ -67,7 +67,10 @@ def test_embedded_store_does_not_open_without_its_volume(point: Path) -> None:
     assert_refused(command, point)
 
 
-@pytest.mark.parametrize("arguments", ["backup {} --keep=2", "archive {}/archive --once"])
+@pytest.mark.parametrize(
+    "arguments",
+    ["backup {} --keep=2", "backup {}/backup.db", "backup file://{}/backup.db", "archive {}/archive --once"],
+)
 def test_backup_is_not_saved_without_its_volume(node: Node, point: Path, arguments: str) -> None:
     node.start("--id=1", f"--peers=1={node.peer_address}").wait_voting()
     name, *rest = (word.format(point) for word in arguments.split())

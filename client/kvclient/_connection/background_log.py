@@ -57,7 +57,7 @@ class BackgroundLog:
             return
         path, line, function, _ = logger.findCaller(stacklevel=2)
         record = logger.makeRecord(logger.name, logging.WARNING, path, line, message, arguments, None, function)
-        if not self.uses_thread:
+        if not self.uses_thread or process.is_before_unsafe_fork():  # the thread could make uWSGI's workers hang
             logger.handle(record)
             return
         self._waiting.append(partial(contextvars.copy_context().run, logger.handle, record))

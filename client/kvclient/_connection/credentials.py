@@ -12,7 +12,7 @@ import os
 import re
 import ssl
 import stat
-from typing import Any, Final, NoReturn, TypeAlias, cast
+from typing import IO, Any, Final, NoReturn, TypeAlias, cast
 
 from kvclient._input import read_limited
 from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text, is_surely_path
@@ -72,6 +72,14 @@ def decode_password(content: bytes) -> str:
         return line.decode("utf-8-sig")
     except UnicodeDecodeError:
         raise ValueError("the password is not valid UTF-8; save it as UTF-8") from None
+
+
+def read_password_line(file: IO[bytes]) -> str:
+    """Return the password on the next line of `file`, or raise ValueError. A pipe may stay open after that line."""
+    line = file.readline(PASSWORD_FILE_BYTES_MAX + 1)
+    if len(line) > PASSWORD_FILE_BYTES_MAX:
+        raise ValueError(f"the password is longer than the limit of {PASSWORD_FILE_BYTES_MAX:,} bytes")
+    return decode_password(line)
 
 
 def read_password(path: str) -> str:

@@ -41,6 +41,7 @@ from kvclient.api.cancel_scope import CancelScope
 from kvclient.api.renewal import Renewer, renew_once
 from kvclient.errors import (
     ClientClosed,
+    ClusterBehind,
     ClusterChanged,
     ClusterChangedLeaseLost,
     Code,
@@ -391,6 +392,9 @@ class KeepAlive:
         left_s = remaining_s(self._deadline.expires_at, requested_at)
         try:
             ttl_s = await self._renewer.renew(left_s, cluster_id=self.cluster_id, patience_s=self._patience_s)
+        except ClusterBehind as error:
+            self._deadline.reset(0, requested_at=requested_at)
+            self._failure = Failure(error.code, error.message, error.endpoint)
         except ClusterChanged:
             self._deadline.reset(0, requested_at=requested_at)  # `_on_cluster_changed` has recorded the reason
         except KvError as error:  # the server rejected the renewal, or the TTL is about to run out

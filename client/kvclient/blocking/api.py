@@ -498,6 +498,9 @@ class Maintenance(Blocking[AsyncMaintenance]):
     def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
         """Save a consistent backup from the first endpoint that can provide one, and return its size in bytes.
 
+        An existing backup at `path` is replaced only if the new backup has all of its writes. Otherwise, for example if
+        the store has come back empty, it is renamed, as in `backup.kept-9f3a01bc.db`, and a warning is logged.
+
         Args:
             path: The file to write. It is made readable only by its owner, and does not appear until the backup's
                 checksum has been verified.

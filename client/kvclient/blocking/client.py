@@ -228,8 +228,8 @@ class Client(Blocking[AsyncClient[V]]):
         do neither and `KV_ENDPOINTS` is not set, the client uses the context selected with `kv-client context use`, if
         any.
 
-        Empty variables are ignored, with two exceptions. An empty `KV_CONTEXT` is an error. An empty `KV_ENDPOINTS` is
-        an error if the client would otherwise use the context selected with `kv-client context use`.
+        A misspelled variable, such as `KV_ENDPOINT`, is an error. An empty variable is an error if ignoring it would
+        select another cluster or lower security, as with `KV_ENDPOINTS` and `KV_CONTEXT`.
 
         Args:
             **overrides: Arguments of `Client`, which take precedence over the environment.

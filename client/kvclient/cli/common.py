@@ -18,6 +18,7 @@ import click
 
 from kvclient._connection.calls import Call
 from kvclient._connection.endpoints import absolute_urls
+from kvclient._connection.retry import PERMISSION_DENIED
 from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
 from kvclient._secrets import cut_at_key_text
 from kvclient._shell import quote
@@ -164,7 +165,7 @@ class Settings:
 
     def explain(self, error: KvError) -> str:
         """Return the error's text, with its cause and a remedy if they can be found. This may contact the server."""
-        if isinstance(error, PermissionDenied):
+        if isinstance(error, PermissionDenied) and f"{PERMISSION_DENIED}: " not in str(error):  # or the node says why
             return f"{error}; {denials.describe(self.credentials)}"
         if isinstance(error, Compacted):
             return (

@@ -50,7 +50,7 @@ storage:
 
 tls:
   enabled: true # cannot be changed after installation
-  requireClientCertificate: true # if false, other pods are refused until you enable authentication
+  requireClientCertificate: true # if false, clients without a certificate are refused until you enable authentication
   users: [] # each user gets a client certificate in the Secret RELEASE-client-USER; root gets one even if not listed
   extraHosts: [] # further DNS names at which clients reach the nodes
   days: 1825 # how long certificates are valid; every `helm upgrade` renews them, and the CA lasts ten years

@@ -1,35 +1,27 @@
 """Parses X.509 certificates and revocation lists, and checks which hosts and nodes a certificate is valid for.
 
 Verifying signatures and validity periods is left to OpenSSL.
+
+The parser is `asn1crypto`, because `cryptography` refuses a whole certificate for a flaw that OpenSSL and etcd tolerate
+and that real CAs produce, such as an `&` in a PrintableString. It is imported on first use, because a node without TLS
+does not need it.
 """
 
 import base64
 import ipaddress
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
-from kvstore.net.tls import der
 from kvstore.net.tls.config import NODE_URI_PREFIX
 
 EXPIRY_WARNING: Final = timedelta(days=30)
 
-# The encodings of the object identifiers that this module looks for (RFC 5280).
-_COMMON_NAME: Final = bytes.fromhex("550403")
-_ALTERNATIVE_NAMES: Final = bytes.fromhex("551d11")
-_EXTENDED_KEY_USAGE: Final = bytes.fromhex("551d25")
-_SERVER_AUTH: Final = bytes.fromhex("2b06010505070301")
-# The DER tags of a certificate's optional fields, and of the kinds of subject alternative name.
-_VERSION_TAG: Final = 0xA0
-_EXTENSIONS_TAG: Final = 0xA3
-_DNS_TAG: Final = 0x82
-_URI_TAG: Final = 0x86
-_IP_TAG: Final = 0x87
-
-Name: TypeAlias = tuple[tuple[bytes, str], ...]
-"""The object identifier and the text of each attribute of an issuer's name."""
+Name: TypeAlias = tuple[tuple[str, str], ...]
+"""The type and the text of each attribute of an issuer's name."""
 
 Serial: TypeAlias = tuple[Name, int]
 """An issuer's name and a serial number, which together identify a certificate."""
@@ -60,25 +52,30 @@ class Certificate:
     @classmethod
     def from_der(cls, encoded: bytes) -> "Certificate":
         """Parse a DER certificate, or raise `ValueError`."""
-        fields = [field for field in _signed_fields(encoded) if field.tag != _VERSION_TAG]
-        serial, _algorithm, issuer, validity, subject, _public_key, *optional_fields = fields
-        not_before, not_after = validity.items()
-        common_names = [value.text() for kind, value in _attributes(subject) if kind == _COMMON_NAME]
+        from asn1crypto import x509  # noqa: PLC0415
 
-        extensions = _extensions(optional_fields)
-        names = der.parse(extensions[_ALTERNATIVE_NAMES]).items() if _ALTERNATIVE_NAMES in extensions else []
-        uris = [name.text() for name in names if name.tag == _URI_TAG]
-        usages = der.parse(extensions[_EXTENDED_KEY_USAGE]).items() if _EXTENDED_KEY_USAGE in extensions else None
-        return cls(
-            serial=(_name(issuer), serial.integer()),
-            common_name=common_names[-1] if common_names else "",
-            dns_names=tuple(name.text().lower().rstrip(".") for name in names if name.tag == _DNS_TAG),
-            ip_addresses=tuple(str(ipaddress.ip_address(name.content)) for name in names if name.tag == _IP_TAG),
-            node_ids=tuple(uri.removeprefix(NODE_URI_PREFIX) for uri in uris if uri.startswith(NODE_URI_PREFIX)),
-            allows_server_auth=usages is None or der.Value(der.OBJECT_IDENTIFIER, _SERVER_AUTH) in usages,
-            not_before=not_before.time(),
-            not_after=not_after.time(),
-        )
+        with _parsing():
+            parsed = x509.Certificate.load(encoded, strict=True)
+            extension_ids = [extension["extn_id"].dotted for extension in parsed["tbs_certificate"]["extensions"]]
+            if len(set(extension_ids)) < len(extension_ids):
+                raise ValueError("an extension occurs twice")
+
+            def alternative_names(kind: str) -> list[bytes]:
+                return [name.chosen.contents for name in parsed.subject_alt_name_value or () if name.name == kind]
+
+            common_names = [text for kind, text in _attributes(parsed.subject) if kind == "common_name"]
+            uris = [uri.decode() for uri in alternative_names("uniform_resource_identifier")]
+            usages = parsed.extended_key_usage_value
+            return cls(
+                serial=(_attributes(parsed.issuer), parsed.serial_number),
+                common_name=common_names[-1] if common_names else "",
+                dns_names=tuple(name.decode().lower().rstrip(".") for name in alternative_names("dns_name")),
+                ip_addresses=tuple(str(ipaddress.ip_address(address)) for address in alternative_names("ip_address")),
+                node_ids=tuple(uri.removeprefix(NODE_URI_PREFIX) for uri in uris if uri.startswith(NODE_URI_PREFIX)),
+                allows_server_auth=usages is None or "server_auth" in usages.native,
+                not_before=parsed.not_valid_before,
+                not_after=parsed.not_valid_after,
+            )
 
     def __str__(self) -> str:
         return f"certificate {self.common_name!r}"
@@ -163,47 +160,31 @@ def parse_revoked(content: bytes) -> frozenset[Serial]:
     Raises:
         ValueError: If a list is malformed.
     """
+    from asn1crypto import crl  # noqa: PLC0415
+
     revoked: set[Serial] = set()
     for encoded in _pem_blocks(content, b"X509 CRL") or [content]:
-        fields = [field for field in _signed_fields(encoded) if field.tag != der.INTEGER]  # without the version
-        _algorithm, issuer, issued_at, *optional_fields = fields
-        issued_at.time()  # tells a revocation list from a certificate, which has a sequence here
-        name = _name(issuer)
-        for entries in (field for field in optional_fields if field.tag == der.SEQUENCE):
-            for entry in entries.items():
-                serial, *_ = entry.items()
-                revoked.add((name, serial.integer()))
+        with _parsing():
+            parsed = crl.CertificateList.load(encoded, strict=True)
+            issuer = _attributes(parsed.issuer)
+            entries = parsed["tbs_cert_list"]["revoked_certificates"]
+            revoked.update((issuer, entry["user_certificate"].native) for entry in entries)
     return frozenset(revoked)
 
 
-def _signed_fields(encoded: bytes) -> list[der.Value]:
-    """Return the fields of a certificate or a revocation list, without its signature."""
-    signed, _algorithm, signature = der.parse(encoded).items()
-    signature.expect(der.BIT_STRING)
-    return signed.items()
+@contextmanager
+def _parsing() -> Iterator[None]:
+    """Turn the other errors that `asn1crypto` raises for malformed input into `ValueError`."""
+    try:
+        yield
+    except (TypeError, LookupError, AttributeError, OverflowError) as error:
+        raise ValueError(str(error)) from error
 
 
-def _attributes(name: der.Value) -> list[tuple[bytes, der.Value]]:
-    """Return the object identifier and the value of each attribute of a subject or an issuer."""
-    pairs = [attribute.items() for part in name.items() for attribute in part.items(der.SET)]
-    return [(kind.expect(der.OBJECT_IDENTIFIER), value) for kind, value in pairs]
-
-
-def _name(issuer: der.Value) -> Name:
-    # Compare the texts, because a CA may encode its name with other string types in its revocation list.
-    return tuple((kind, value.text("backslashreplace")) for kind, value in _attributes(issuer))
-
-
-def _extensions(optional_fields: list[der.Value]) -> dict[bytes, bytes]:
-    """Return the encoded value of each extension of a certificate, by its object identifier."""
-    extensions = {}
-    for field in optional_fields:
-        for extension in der.parse(field.content).items() if field.tag == _EXTENSIONS_TAG else ():
-            kind, *_critical, value = extension.items()
-            if kind.content in extensions:
-                raise ValueError("an extension occurs twice")
-            extensions[kind.content] = value.expect(der.OCTET_STRING)
-    return extensions
+def _attributes(name: Any) -> Name:
+    """Return the attributes of a subject or an issuer, in the order of their encoding."""
+    # Use the texts, because a CA may encode its name with other string types in its revocation list.
+    return tuple((pair["type"].native, str(pair["value"].native)) for part in name.chosen for pair in part)
 
 
 def _pem_blocks(content: bytes, label: bytes) -> list[bytes]:

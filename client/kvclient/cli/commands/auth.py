@@ -3,11 +3,10 @@
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Final
 
 import click
 
-from kvclient._connection.credentials import decode_password
+from kvclient._connection.credentials import read_password_line
 from kvclient.api.auth import ACCESS_TYPES, Access, permission_range
 from kvclient.blocking.client import Client
 from kvclient.cli.common import (
@@ -33,21 +32,13 @@ from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.model.keys import KeyRange, prefix_range, to_bytes
 
-_PASSWORD_BYTES_MAX: Final = 64 << 10
-
 
 def _read_new_password(name: str) -> str:
     """Prompt for a password, or read the first line of standard input if that is not a terminal."""
     if sys.stdin is not None and sys.stdin.isatty():
         return str(click.prompt(f"New password for {name}", hide_input=True, confirmation_prompt=True, err=True))
-    # Read only one line, because the program that writes to the pipe may keep it open.
-    line = b"" if sys.stdin is None else sys.stdin.buffer.readline(_PASSWORD_BYTES_MAX + 1)
-    if len(line) > _PASSWORD_BYTES_MAX:
-        fail(
-            ExitCode.USAGE, f"the password on standard input is longer than the limit of {_PASSWORD_BYTES_MAX:,} bytes"
-        )
     try:
-        password = decode_password(line)
+        password = "" if sys.stdin is None else read_password_line(sys.stdin.buffer)
     except ValueError as error:
         fail(ExitCode.USAGE, f"standard input: {error}")
     if not password:
@@ -93,7 +84,7 @@ def add_user(settings: Settings, name: str, *, no_password: bool) -> None:
 
     The password is prompted for, or read from standard input if that is not a terminal. NAME:PASSWORD also works, but
     shows the password to other users of this machine. A password on standard input is the first line, which must be
-    UTF-8 and at most 64 KiB long.
+    UTF-8 and at most 1 MiB long.
 
     \b
     Examples:

@@ -202,10 +202,8 @@ def lock(
     COMMAND may leave processes behind. If COMMAND exits with 0, the lock is held until these processes have exited too.
     If COMMAND fails or was told to stop, they get SIGTERM, and SIGKILL 30 s later.
 
-    Daemons, which are processes that have started a session of their own, follow different rules. If COMMAND exits,
-    with any status, kv-client lists the daemons and leaves them running without the lock. If COMMAND dies of a signal
-    that kv-client also received, as with Ctrl-C, only the daemons whose parent was still running are stopped. If
-    COMMAND dies of any other signal, such as SIGSEGV, all daemons are stopped.
+    Daemons, which are processes that have started a session of their own, are not waited for. If COMMAND succeeds,
+    kv-client lists them and leaves them running without the lock. Otherwise they are stopped like the other processes.
 
     If the lock is lost or cannot be renewed, all of COMMAND's processes get SIGTERM, and then SIGKILL before the lease
     can expire. The exit code is then 3. The processes are also stopped if kv-client is killed.

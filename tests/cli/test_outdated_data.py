@@ -6,6 +6,7 @@ after its version was raised to 14, with one more base in its archive. That data
 
 import shutil
 import sqlite3
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -208,5 +209,7 @@ def test_archiver_does_not_rely_on_an_outdated_base(finalized: Path, node: Node)
     (finalized / "data").rename(node.directory)
     make_fixture.start(node)
     login = f"--user=root:{make_fixture.PASSWORD}"
-    kv_admin("archive", node.client_address, archive, "--once", "--base-hours=1000000", login)
+    with pytest.raises(subprocess.CalledProcessError) as raised:
+        kv_admin("archive", node.client_address, archive, "--once", "--base-hours=1000000", login)
+    assert raised.value.returncode == 1  # the latest state is archived, and the outdated base is reported
     kv_admin("restore", archive, "--data-dir", finalized / "new")

@@ -163,7 +163,7 @@ MUTANTS: Final = (
     Mutant(
         "serves other hosts while authentication is off",
         Edit(AuthInterceptor._identify, "context.check_host(auth)", "pass"),
-        test=f"{_OTHER_HOST_TESTS}::test_other_host_is_refused_by_every_transport[Put]",
+        test=f"{_OTHER_HOST_TESTS}::test_other_host_is_refused_by_every_transport[Status]",
     ),
     Mutant(
         "lets a watch from another host go on after auth disable",

@@ -13,7 +13,10 @@ from tests.environment import USER_ENVIRONMENT
 
 pytestmark = pytest.mark.slow
 
-PACKAGES = {".": ("kvstore", "client/kvclient", "protos/kvproto"), "client": ("client/kvclient", "protos/kvproto")}
+PACKAGES = {
+    ".": ("kvstore", "client/kvclient", "client/kvcommon", "protos/kvproto"),
+    "client": ("client/kvclient", "client/kvcommon", "protos/kvproto"),
+}
 LEFTOVERS = (
     "build/lib/kvclient/removed.py",
     "client/build/lib/kvclient/removed.py",

@@ -23,11 +23,12 @@ from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final
 
+from kvcommon.key_text import has_key_text
+from kvcommon.limits import read_limited
+
 from kvclient._connection.endpoints import UNIX_SCHEME, parse_endpoints, split_urls, url_scheme
 from kvclient._connection.variables import CLIENT_VARIABLES
-from kvclient._input import read_limited
 from kvclient._partial_files import PartialFile
-from kvclient._secrets import has_key_text
 
 DEFAULT_CONTEXT: Final = "default"
 """The name that means "no context", as in Docker. The `KV_*` variables then apply, or else the default endpoint."""
@@ -38,23 +39,6 @@ CLUSTER_VARIABLES: Final = ("KV_ENDPOINTS", *TLS_VARIABLES, *LOGIN_VARIABLES)
 PATH_SETTINGS: Final = ("cacert", "cert", "key", "password_file")
 FILE_BYTES_MAX: Final = 1 << 20
 
-# `tomllib` needs quadratic time for a key with very many dotted parts, so such a key is refused before parsing.
-_KEY_PARTS_MAX: Final = 32
-_LONG_KEY: Final = r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+)""" + f"{{{_KEY_PARTS_MAX}}}"
-# Frequent causes of a syntax error, each with a pattern that finds it in a line.
-_SYNTAX_MISTAKES: Final = (
-    (r"[\u2018\u2019\u201c\u201d]", "has curly quotes; use straight quotes"),
-    (
-        r"[\u00a0\u2000-\u200f\u202f\u2060\u3000\ufeff]",
-        "has an invisible character, such as a no-break space; retype it",
-    ),
-    (r'=\s*"[^"]*\\[^"\\]', "has a backslash in double quotes; put the value in single quotes"),
-    (r"""^\s*\w+\s*=\s*[^\s"'\[{]""", "has a value without quotes; put the value in quotes"),
-    (r"^\s*\w+\s*:", 'has a colon; write `name = "value"`'),
-    (r"\r.", "ends with a carriage return alone; save the file with LF or CRLF line ends"),
-    (r"^\s*```", "is a Markdown fence; delete it"),
-    (r"^\s*(//|;)", "is not a TOML comment; begin a comment with #"),
-)
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]*")
 _HEADER: Final = "# The contexts of kv-client and kv-admin. `kv-client context` rewrites this file, without comments."
 
@@ -255,38 +239,12 @@ def read_contexts() -> ContextsFile:
         raise ValueError(f"cannot use {path}: {error}; correct the file, or delete it") from None
 
 
-def _parse_toml(content: bytes) -> dict[str, Any]:
-    import tomllib  # noqa: PLC0415  # deferred, so that users without contexts do not pay for this import
-
-    if b"\0" in content:
-        raise ValueError("it contains a zero byte, as text in UTF-16 does, but it must be UTF-8")
-    try:
-        text = content.decode("utf-8-sig")
-    except UnicodeDecodeError as error:
-        line_number = error.object.count(b"\n", 0, error.start) + 1
-        raise ValueError(f"line {line_number} is not valid UTF-8") from None
-    if re.search(_LONG_KEY, text):
-        raise ValueError(f"a key is nested deeper than the limit of {_KEY_PARTS_MAX} levels")
-    try:
-        return tomllib.loads(text)
-    except RecursionError:
-        raise ValueError("a value is nested too deeply; each setting must be a string") from None
-    except tomllib.TOMLDecodeError as error:
-        raise ValueError(f"{error}{_describe_syntax_mistake(text)}") from None
-
-
-def _describe_syntax_mistake(text: str) -> str:
-    """Return a clause about the first frequent mistake in `text`, or "" if there is none."""
-    for number, line in enumerate(text.split("\n"), start=1):
-        setting, _, _ = line[:1000].partition("#")
-        for pattern, cause in _SYNTAX_MISTAKES if setting else ():
-            if re.search(pattern, setting):
-                return f"; line {number} {cause}"
-    return ""
-
-
 def _parse(content: bytes) -> ContextsFile:
-    document = _parse_toml(content)
+    # Deferred, so that users without contexts do not pay for these imports.
+    from kvcommon.characters import decode  # noqa: PLC0415
+    from kvcommon.toml import load_toml  # noqa: PLC0415
+
+    document = load_toml(decode(content))
     selected = document.pop("selected", DEFAULT_CONTEXT)
     tables = document.pop("contexts", {})
     if document or not isinstance(selected, str) or not isinstance(tables, dict):

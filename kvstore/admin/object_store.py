@@ -26,7 +26,7 @@ from fsspec.implementations.dirfs import DirFileSystem
 from fsspec.implementations.local import LocalFileSystem
 from kvclient._backup_files import Position, describe_kept, find_position, name_to_keep, read_position
 from kvclient._data_files import refuse_node_file
-from kvclient._input import read_limited
+from kvcommon.limits import read_limited
 
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.file_systems import Directory, FsspecDirectory, LocalDirectory

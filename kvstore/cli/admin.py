@@ -27,12 +27,12 @@ import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
 from kvclient._connection.credentials import Credentials, read_password_line
 from kvclient._data_files import refuse_node_file
-from kvclient._input import InputTooLarge
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
 from kvclient.errors import Unauthenticated
 from kvclient.types import EndpointStatus, Member
+from kvcommon.limits import InputTooLarge
 from prometheus_client import REGISTRY
 from rich.console import Console
 from rich.markup import escape

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import click
-from kvclient._shell import quote
 from kvclient.cli.common import OUTPUT_FORMATS
 from kvclient.cli.parsing.suggestions import SuggestingGroup
+from kvcommon.shell import quote
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table

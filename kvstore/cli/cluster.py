@@ -4,7 +4,6 @@
 nodes through a state file in the data directory (`LocalCluster.attach`).
 """
 
-import shlex
 import signal
 import time
 from collections.abc import Iterator
@@ -14,6 +13,7 @@ from typing import Final
 
 import click
 from click.core import ParameterSource
+from kvcommon import shell
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
@@ -260,7 +260,7 @@ def _print_exports(cluster: LocalCluster) -> None:
         variables = {"ENDPOINTS": urls, "CACERT": tls["ca_cert"], "CERT": tls["cert"], "KEY": tls["key"]}
     for prefix in prefixes:
         for name, value in variables.items():
-            _console.print(f"export {prefix}_{name}={shlex.quote(value)}", markup=False, emoji=False)
+            _console.print(f"export {prefix}_{name}={shell.quote(value)}", markup=False, emoji=False)
 
 
 def _report_changes(cluster: LocalCluster) -> None:

@@ -8,12 +8,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import yaml
+from kvcommon.characters import describe_character, find_invisible
+from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
+from kvcommon.limits import DEPTH_MAX, too_deep
 
 from kvstore.cli.etcd_flags import NEVER_MISSPELLED
 from kvstore.cli.near_misses import find_intended
-from kvstore.server.config.files import NESTING_MAX, TOO_DEEP, describe_odd_character, looks_like_utf16, read_limited
+from kvstore.server.config.files import read_settings_file
 from kvstore.server.config.settings import ConfigError
-from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 # etcd's parser is a port of libyaml. Like etcd, and unlike PyYAML's own parser, libyaml accepts a tab after a colon and
 # in JSON. PyYAML lacks libyaml only if it was built from source without that library.
@@ -91,7 +93,7 @@ def read_config_file(path: Path, known_flags: Collection[str]) -> ConfigFile:
     Raises:
         ConfigError: If the file is unreadable or malformed, or misspells a setting that must not be ignored.
     """
-    content = read_limited(path, flag="--config-file")
+    content = read_settings_file(path, flag="--config-file")
     try:
         _check_limits(content)
         return _translate(list(_parse(content)), known_flags)
@@ -128,8 +130,8 @@ def _check_limits(content: bytes) -> None:
             case yaml.CollectionEndEvent():
                 anchor, count_at_start = enclosing.pop()
                 count_by_anchor[anchor] = count - count_at_start
-        if len(enclosing) > NESTING_MAX:
-            raise ValueError(TOO_DEEP)
+        if len(enclosing) > DEPTH_MAX:
+            raise too_deep()
         if count > _VALUES_MAX:
             raise ValueError(f"the file has more than the limit of {_VALUES_MAX:,} values")
 
@@ -137,7 +139,7 @@ def _check_limits(content: bytes) -> None:
 def _explain(error: yaml.YAMLError, content: bytes) -> str:
     """Return the cause of a syntax error in one line."""
     if isinstance(error, yaml.reader.ReaderError):
-        if looks_like_utf16(content):
+        if b"\0" in content[:2]:  # PyYAML itself reads UTF-16 that has a byte order mark
             return "the file is in UTF-16; save it as UTF-8"
         line = content.count(b"\n", 0, error.position) + 1
         return f"line {line} is not UTF-8, or has a control character; save the file as UTF-8"
@@ -145,7 +147,11 @@ def _explain(error: yaml.YAMLError, content: bytes) -> str:
         index = error.problem_mark.line
         if re.match(rb" *\t", b"".join(content.splitlines()[index : index + 1])):
             return f"line {index + 1} is indented with a tab; use spaces"
-    return " ".join(str(error).split()) + describe_odd_character(content.decode("utf-8-sig", "replace"))
+    problem = " ".join(str(error).split())
+    for number, text in enumerate(content.decode("utf-8-sig", "replace").split("\n"), start=1):
+        if invisible := find_invisible(text.partition("#")[0].replace("\t", " ")):
+            return f"{problem}; line {number} has {describe_character(invisible)}"
+    return problem
 
 
 def _parse(content: bytes) -> Iterator[_Setting]:

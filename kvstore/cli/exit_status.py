@@ -5,8 +5,7 @@ from typing import Any, ClassVar
 import click
 from kvclient.cli.common import ExitCode, exit_after_broken_pipe, exit_by_signal
 from kvclient.cli.parsing.sections import SectionedGroup
-
-from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
+from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 
 class NegativeResult(click.ClickException):

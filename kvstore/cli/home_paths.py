@@ -5,10 +5,11 @@ variables that systemd or Docker set.
 """
 
 import os
-import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
+
+from kvcommon import shell
 
 from kvstore.net import unix
 from kvstore.server.config.settings import ConfigError, flag_of
@@ -60,7 +61,7 @@ def _check_nothing_hidden(literal: Path, expanded: Path) -> None:
     """Raise `ConfigError` if the data directory also exists, with files in it, below a folder named `~`."""
     has_files = os.path.isdir(literal) and any(literal.glob("*"))
     if has_files and os.path.realpath(literal) != os.path.realpath(expanded):
-        found = shlex.quote(str(literal.absolute()))
+        found = shell.quote(str(literal.absolute()))
         raise ConfigError(
             f"--data-dir {literal} means {expanded}, but there is data in {found}, below a folder named "
             f"{literal.parts[0]}. To use that data, set the data directory to {found}. Otherwise move that data away"

@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn
 import click
 import uvloop
 from click.core import ParameterSource
+from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.cli.home_paths import PATH_SUFFIXES
@@ -23,7 +24,6 @@ from kvstore.server.config.settings import StartError, flag_of
 from kvstore.server.memory import tune_gc_and_malloc
 from kvstore.state.errors import StateUnusable
 from kvstore.system import platform
-from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, encode_start_error
 from kvstore.system.output import stderr_in_background
 from kvstore.system.sqlite import describe_unsuitable_sqlite

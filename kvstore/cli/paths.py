@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import click
-from kvclient._shell import quote
+from kvcommon.shell import quote
 
 
 class _ExpandsHome:

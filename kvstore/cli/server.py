@@ -6,13 +6,14 @@ Most flags are generated from the fields of `ServerConfig` and `TlsFlags`. This 
 
 import logging
 import os
-import shlex
 import textwrap
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
 
 import click
+from kvcommon import shell
+from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 from kvstore.acceptor_log.directory import holds_store
 from kvstore.cli.home_paths import expand_home, expand_paths
@@ -38,7 +39,6 @@ from kvstore.server.startup.bootstrap_or_join import ClusterMismatch, Replacemen
 from kvstore.server.startup.empty_directory import describe_empty_directory
 from kvstore.server.tls import NodeTls
 from kvstore.system import failpoints
-from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
 from kvstore.system.options import ListOption, SingleOption
 
 logger = logging.getLogger(__name__)
@@ -240,7 +240,7 @@ def _refuse_extra_arguments(arguments: list[str], peers: str | None) -> None:
     """Raise `ConfigError` for positional arguments. If they look like more peers, suggest the corrected `--peers`."""
     if not arguments:
         return
-    problem = f"got unexpected extra arguments ({shlex.join(arguments)})"
+    problem = f"got unexpected extra arguments ({shell.join(arguments)})"
     joined = ",".join([peers or "", *arguments])
     entries = dict.fromkeys(entry for entry in joined.split(",") if entry)
     are_addresses = all(":" in argument for argument in arguments)

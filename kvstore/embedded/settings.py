@@ -13,7 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
-from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
+from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 Settings = dict[str, str | int]
 

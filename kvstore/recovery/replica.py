@@ -9,7 +9,6 @@ The state database keeps a copy of it, so that recovery can append it to the log
 """
 
 import logging
-import shlex
 import sqlite3
 import struct
 import time
@@ -21,6 +20,8 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Final
+
+from kvcommon import shell
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.directory import (
@@ -264,7 +265,7 @@ def _check_replaceable(directory: Path, error: StorageError, *, has_peers: bool)
     # which must be finished.
     if not has_peers and not isinstance(error, UnfinishedReset):
         reason = "there is no peer to recover from"
-        command = shlex.join(["kv-admin", "force-new-cluster", str(directory)])
+        command = shell.join(["kv-admin", "force-new-cluster", str(directory)])
         remedy = f"keep the rest with `{command}`, or restore a backup: kv-admin restore"
         raise UnrecoverableLog(error, reason=reason, remedy=remedy) from error
 
@@ -289,7 +290,7 @@ def mark_diverged(directory: Path, finding: str) -> HistoryDiverged:
     Returns:
         The error that every later start on this directory raises.
     """
-    quoted = shlex.quote(str(directory))
+    quoted = shell.quote(str(directory))
     reason = (
         f"{finding}; this node serves nothing and keeps its files, which may hold acknowledged writes that the others "
         f"lack; stop it, save those with `kv-admin force-new-cluster {quoted} --to-backup FILE`, then run "

@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import click
-
-from kvstore.system.key_text import KEY_TEXT_PROBLEM, has_key_text
+from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 
 class DirectoryType(click.Path):

@@ -13,10 +13,11 @@ Records are optional. If the home directory is missing or read-only, none is kep
 import errno
 import hashlib
 import os
-import shlex
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
+
+from kvcommon import shell
 
 from kvstore.system.mounts import ConfiguredMount, Mount, read_configured_mounts, read_mounts
 from kvstore.system.platform import fsync
@@ -94,7 +95,7 @@ def _describe_missing_volume(directory: Path, mounts: dict[Path, Mount]) -> str 
         evidence = f"{files[0]} lists one" if files else "this directory was on a volume there when it was last used"
         steps = [f"remove it from {file}" for file in files]
         if stale_records:
-            steps.append(f"run: {shlex.join(['rm', *stale_records])}")
+            steps.append(f"run: {shell.join(['rm', *stale_records])}")
         return (
             f"no volume is mounted at {point}, although {evidence}. Mount the volume, and try again. If the volume is "
             f"gone for good, {' and '.join(steps)}"

@@ -13,13 +13,13 @@ import trustme
 from click.testing import CliRunner
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
-from kvclient import AsyncClient, Client, _secrets
+from kvclient import AsyncClient, Client
 from kvclient.cli.parsing.credentials import CredentialOptions
 from kvclient.cli.program import main as kv_client
+from kvcommon.key_text import has_key_text
 
 import kvstore
 from kvstore.cli import admin, cluster, etcd, server
-from kvstore.system.key_text import has_key_text
 
 AUTHORITY = trustme.CA()
 PEM = AUTHORITY.private_key_pem.bytes().decode()
@@ -148,8 +148,7 @@ def test_credentials(monkeypatch, name: str, secret: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("recognizes", [has_key_text, _secrets.has_key_text], ids=["kvstore", "kvclient"])
-def test_every_kind_of_key_is_recognized_but_no_token(recognizes: Callable[[str], bool]) -> None:
+def test_every_kind_of_key_is_recognized_but_no_token() -> None:
     curves = (ec.SECP256R1(), ec.SECP384R1(), ec.SECP521R1())
     keys = (
         rsa.generate_private_key(65537, 2048),
@@ -160,9 +159,9 @@ def test_every_kind_of_key_is_recognized_but_no_token(recognizes: Callable[[str]
         der = key.private_bytes(
             serialization.Encoding.DER, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
         )
-        assert recognizes(base64.b64encode(der).decode())
+        assert has_key_text(base64.b64encode(der).decode())
     for harmless in (f"root:MA{'x' * 62}", "SELECT key FROM kv WHERE value LIKE '-----BEGIN PRIVATE KEY-----%'"):
-        assert not recognizes(harmless)
+        assert not has_key_text(harmless)
 
 
 def test_password_in_other_places() -> None:

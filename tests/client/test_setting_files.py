@@ -69,11 +69,11 @@ def test_other_encodings_are_refused_with_their_cause(home, encoding: str) -> No
     ("old", "new", "cause"),
     [
         ('"db1:2379"', "\u201cdb1:2379\u201d", "line 4 has curly quotes"),
-        ("endpoints =", "endpoints\u00a0=", "line 4 has an invisible character"),
+        ("endpoints =", "endpoints\u00a0=", "line 4, .*invisible character"),
         ('"db1:2379"', "db1:2379", "line 4 has a value without quotes"),
         ("endpoints =", "endpoints:", "line 4 has a colon"),
         ('user = "zoë"', r'cacert = "C:\Users\ca.crt"', "line 5 has a backslash"),
-        ("\n", "\r", "line 1 ends with a carriage return"),
+        ("\n", "\r", "ends with a carriage return"),
         ('"db1:2379"', '["db1:2379"]', "commas"),
         ("endpoints", "endpoint", "'endpoint' is not a known setting"),
         ("[contexts.", "[context.", "'context'"),
@@ -152,8 +152,8 @@ def test_huge_or_endless_file_is_refused(home, files, option: str) -> None:
 
 @pytest.mark.e2e
 @pytest.mark.slow
-@pytest.mark.parametrize("text", ["a = " + "[" * 500_000, "a." * 400_000 + "a = 1"], ids=["arrays", "keys"])
+@pytest.mark.parametrize("text", ["a = " + "[" * 400_000, "a." * 400_000 + "a = 1"], ids=["arrays", "keys"])
 def test_deeply_nested_contexts_file_is_refused(text: str) -> None:
     contexts_path().write_text(text)
     code, (line,) = run_with_memory_cap("--context=dev")
-    assert (code, "nested" in line.replace(str(contexts_path()), "")) == (2, True)
+    assert (code, "nesting" in line.replace(str(contexts_path()), "")) == (2, True)

@@ -473,7 +473,9 @@ def test_node_imports_what_its_opener_does(tmp_path, data):
     """The interpreter has no packages of its own, and ignores a variable that leads to a broken one."""
     (tmp_path / "uvloop.py").write_text("raise SystemExit('imported from the working directory')")
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "bare"], check=True)
-    homes = [str(Path(sys.modules[name].__file__).parents[1]) for name in ("kvstore", "kvclient", "kvproto")]
+    homes = [
+        str(Path(sys.modules[name].__file__).parents[1]) for name in ("kvstore", "kvclient", "kvcommon", "kvproto")
+    ]
     paths = ["", *homes, *(path for path in sys.path if path.endswith("-packages"))]
     script = f"import sys; sys.path += {paths}; import kvstore; kvstore.open(sys.argv[1], timeout=60).put('a', '')"
     environment = os.environ | {"PYTHONPATH": str(tmp_path), "PYTHONHOME": str(tmp_path)}

@@ -6,24 +6,22 @@ separate thread, and passes the result to `reload_if_changed`.
 A password that comes from a file can be rotated too. After a failed login, the pool calls `read_password_again`.
 """
 
-import codecs
 import logging
 import os
-import re
 import ssl
 import stat
 from typing import IO, Any, Final, NoReturn, TypeAlias, cast
 
-from kvclient._input import read_limited
-from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text, is_surely_path
-from kvclient._shell import quote
+from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text, is_surely_path
+from kvcommon.limits import read_limited
+from kvcommon.pem import PEM_BYTES_MAX, find_pem_mistake
+from kvcommon.shell import quote
 
 logger = logging.getLogger(__name__)
 
 File: TypeAlias = str | os.PathLike[str] | None
 
 PASSWORD_FILE_BYTES_MAX: Final = 1 << 20
-PEM_FILE_BYTES_MAX: Final = 4 << 20  # a bundle of all public CAs has about 250 kB
 
 _UNKNOWN_ISSUER_CODES: Final = (2, 7, 18, 19, 20, 21)  # OpenSSL's X509_V_ERR_* numbers
 _NOT_TLS: Final = "the server does not use TLS; use an http:// endpoint without certificates"
@@ -110,27 +108,12 @@ def _read_pem_file(path: str, subject: str) -> bytes:
     """Return the contents of a certificate or key file, or raise ValueError. Errors call the file `subject`."""
     try:
         if not stat.S_ISREG(os.stat(path).st_mode):  # OpenSSL opens the file again, and so does each new connection
-            raise ValueError(f"it must be a regular file of at most {PEM_FILE_BYTES_MAX:,} bytes")
+            raise ValueError(f"it must be a regular file of at most {PEM_BYTES_MAX:,} bytes")
         with open(path, "rb") as file:
-            return read_limited(file, limit_bytes=PEM_FILE_BYTES_MAX, subject="it")
+            return read_limited(file, limit_bytes=PEM_BYTES_MAX, subject="it")
     except (OSError, ValueError) as error:
         cause = error.strerror if isinstance(error, OSError) else error
         raise ValueError(f"cannot use {subject} {quote(path)}: {cause}") from None
-
-
-def _find_pem_mistake(content: bytes, label: bytes) -> str | None:
-    """Say why OpenSSL cannot find a PEM block in `content` whose label ends with `label`, or return None."""
-    text = content.removeprefix(codecs.BOM_UTF8)
-    if text.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return "it is UTF-16 text; save it as UTF-8"
-    begin = rb"-----BEGIN [A-Z0-9 ]{0,32}" + label + rb"-----"
-    if not re.search(begin, text):
-        return f"it holds no {label.decode().lower()} in PEM format"
-    if re.search(rb"(?m)^(?:[ \t]|\xc2\xa0)+(?:" + begin + rb"|-----END )", text):
-        return "its lines are indented; remove the spaces at the start of each line"
-    if not re.search(rb"(?m)^" + begin + rb"[ \t\r]*$", text):
-        return "its BEGIN marker is not on a line of its own; remove any quotes, and restore the line breaks"
-    return None
 
 
 class Credentials:
@@ -239,7 +222,7 @@ class Credentials:
             else:
                 context.load_default_certs()
         except OSError as error:
-            mistake = _find_pem_mistake(contents[self.ca_cert], b"CERTIFICATE") if self.ca_cert else None
+            mistake = find_pem_mistake(contents[self.ca_cert], b"CERTIFICATE") if self.ca_cert else None
             subject = f"the CA certificate {quote(self.ca_cert)}" if self.ca_cert else "this machine's CA certificates"
             raise ValueError(f"cannot use {subject}: {mistake or _explain_file_error(error)}") from None
         if self.cert:
@@ -252,13 +235,13 @@ class Credentials:
     def _explain_bad_pair(self, cert: str, contents: dict[str, bytes], error: OSError) -> str:
         """Say which of the certificate and its key is unusable, because OpenSSL reports the same error for both."""
         key = self.key or cert
-        if mistake := _find_pem_mistake(contents[cert], b"CERTIFICATE"):
+        if mistake := find_pem_mistake(contents[cert], b"CERTIFICATE"):
             return f"cannot use the certificate {quote(cert)}: {mistake}"
         try:
             self._create_context().load_verify_locations(cert)
         except OSError as certificate_error:
             return f"cannot use the certificate {quote(cert)}: {_explain_file_error(certificate_error)}"
-        cause = _find_pem_mistake(contents[key], b"PRIVATE KEY") or _explain_file_error(error)
+        cause = find_pem_mistake(contents[key], b"PRIVATE KEY") or _explain_file_error(error)
         if self.key:
             return f"cannot use the private key {quote(key)} for the certificate {quote(cert)}: {cause}"
         return f"cannot use {quote(cert)} as the private key, and no other key was given: {cause}"

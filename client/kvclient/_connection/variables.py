@@ -9,7 +9,7 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from kvclient._shell import quote
+from kvcommon.shell import quote
 
 # For each variable, a pattern for other usual names of the same setting, without `KV` and without underscores.
 # `KV_CERT_FILE`, `KV_KEY_FILE` and `KV_TRUSTED_CA_FILE` are not listed, because they are variables of `kv-server`.

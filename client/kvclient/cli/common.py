@@ -15,13 +15,13 @@ from functools import cached_property, partial
 from typing import Any, Final, NoReturn, TextIO, TypeVar
 
 import click
+from kvcommon.key_text import cut_at_key_text
+from kvcommon.shell import join, quote
 
 from kvclient._connection.calls import Call
 from kvclient._connection.endpoints import absolute_urls
 from kvclient._connection.retry import PERMISSION_DENIED
 from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
-from kvclient._secrets import cut_at_key_text
-from kvclient._shell import quote
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking._base import run_inline
 from kvclient.blocking.client import Client
@@ -149,7 +149,7 @@ class Settings:
         """
         name = self.credentials.context_name
         cluster = ["--context", name] if name else ["--endpoints", absolute_urls(self.endpoints)]
-        return " ".join(map(quote, [*cluster, *self.credentials.public_arguments()]))
+        return join([*cluster, *self.credentials.public_arguments()])
 
     def child_variables(self) -> dict[str, str]:
         """Return the environment variables to change, so that a child process follows this command's choice of context.

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from typing import Final
 
 import click
+from kvcommon.shell import quote
 
-from kvclient._shell import quote
 from kvclient.cli.parsing.credentials import CredentialOptions
 from kvclient.model.keys import to_printable
 

@@ -5,10 +5,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvcommon.limits import InputTooLarge, read_limited
+from kvcommon.pem import PEM_BYTES_MAX
+
 NODE_URI_PREFIX: Final = "urn:kvstore:node:"
 """A certificate with a subject alternative name such as `urn:kvstore:node:3` is valid only for that node id."""
 
-PEM_BYTES_MAX: Final = 4 << 20  # a bundle of all public CAs takes about 250 KiB
 CRL_BYTES_MAX: Final = 32 << 20  # over half a million entries
 
 
@@ -18,11 +20,11 @@ class TlsConfigError(Exception):
 
 def read_tls_file(path: Path, *, limit_bytes: int = PEM_BYTES_MAX) -> bytes:
     """Return the content of a file. Raise `TlsConfigError` if it is too large, or `OSError` if it cannot be read."""
-    with path.open("rb") as file:
-        content = file.read(limit_bytes + 1)
-    if len(content) > limit_bytes:
-        raise TlsConfigError(f"{path} is larger than the limit of {limit_bytes >> 20} MiB")
-    return content
+    try:
+        with path.open("rb") as file:
+            return read_limited(file, limit_bytes=limit_bytes, subject=str(path))
+    except InputTooLarge as error:
+        raise TlsConfigError(str(error)) from error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,9 +10,7 @@ A reload leaves established connections open, with two exceptions:
 """
 
 import asyncio
-import codecs
 import logging
-import re
 import ssl
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -21,8 +19,10 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
+from kvcommon.pem import PEM_BYTES_MAX, find_layout_mistake
+
 from kvstore.net.tls.certificate import Certificate, CertificateCheck, Serial, parse_certificates, parse_revoked
-from kvstore.net.tls.config import CRL_BYTES_MAX, PEM_BYTES_MAX, TlsConfig, TlsConfigError, read_tls_file
+from kvstore.net.tls.config import CRL_BYTES_MAX, TlsConfig, TlsConfigError, read_tls_file
 from kvstore.net.tls.expiry import WARNING_INTERVAL_S, ExpiringClients
 from kvstore.system.threads import run_in_own_thread
 
@@ -283,7 +283,8 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
     ca_path = config.trusted_ca_file
     cert_pem, _, ca_pem = content
     for file, pem in zip((path, config.key_file, ca_path), content, strict=True):
-        _check_layout(file, pem)
+        if mistake := find_layout_mistake(pem):
+            raise TlsConfigError(f"cannot use {file}: {mistake}")
     certificate, *intermediates = _parse(parse_certificates, cert_pem, f"{path} is not a PEM certificate")
     authorities = _parse(parse_certificates, ca_pem, f"{ca_path} is not a PEM certificate") if ca_path else []
 
@@ -307,15 +308,6 @@ def _load(config: TlsConfig, content: tuple[bytes, ...]) -> LoadedFiles:
         server_without_client_auth = _context(replace(config, trusted_ca_file=None), is_server=True)
         trust_problem = _check_handshake(server_without_client_auth, client)
     return LoadedFiles(content, certificate, intermediates, authorities, trust_problem, server, client)
-
-
-def _check_layout(path: Path | None, pem: bytes) -> None:
-    """Raise `TlsConfigError` for a PEM file whose blocks OpenSSL would skip without saying why."""
-    if pem.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        raise TlsConfigError(f"{path} is in UTF-16; save it as ASCII or UTF-8")
-    if indented := re.search(rb"^(?:[ \t]|\xc2\xa0)++-----(BEGIN|END) ", pem, re.MULTILINE):
-        line = pem.count(b"\n", 0, indented.start()) + 1
-        raise TlsConfigError(f"{path} is indented on line {line}; remove the white space at the start of its lines")
 
 
 def _check_intermediates(files: LoadedFiles) -> str | None:

@@ -25,6 +25,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
+from kvcommon import shell
 from kvproto import paxos_pb2 as pb
 
 from kvstore.acceptor_log.log import AcceptorLog
@@ -392,7 +393,8 @@ def check_newcomer(request: pb.JoinRequest, answer: pb.HelloReply | None, addres
     return Refusal(
         RefusalReason.IN_PROGRESS,
         f"the cluster cannot reach this node at {address}, the address of node {node_id} in the member list. If node "
-        f"{node_id} has moved to this machine, run 'kv-client member update {node_id} {new_address}'. {copy_advice}",
+        f"{node_id} has moved to this machine, run `kv-client member update {node_id} {shell.quote(new_address)}`. "
+        f"{copy_advice}",
     )
 
 

@@ -23,6 +23,7 @@ and `Join` asks to become a member.
 
 from collections.abc import Callable, Mapping
 
+from kvcommon import shell
 from kvproto import paxos_pb2 as pb
 
 from kvstore.net.tls import Certificate
@@ -130,7 +131,7 @@ class PeerCertificateChecker:
         elif join.node_id not in self._listed_addresses:
             return (
                 f"{certificate} is valid only for known members, and node {join.node_id} is not one; "
-                f"first run 'kv-client member add --id {join.node_id} {join.address}' as root"
+                f"first run `kv-client member add --id {join.node_id} {shell.quote(join.address)}` as root"
             )
         return self.check_member(certificate, join.node_id, claimed_address=join.address)
 

@@ -14,10 +14,10 @@ import asyncio
 import contextlib
 import logging
 import os
-import shlex
 import time
 from typing import Final
 
+from kvcommon import shell
 from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.paxos_pb2 import JoinRequest
 
@@ -130,7 +130,7 @@ def _client_command(config: ServerConfig) -> str:
     tls = config.client_tls
     if tls is None or address.is_unix or address in config.plaintext_addresses:
         endpoint = f"127.0.0.1:{address.port}" if is_wildcard(address.host) else str(address)
-        return shlex.join(["kv-client", "--endpoints", endpoint, "status"])
+        return shell.join(["kv-client", "--endpoints", endpoint, "status"])
 
     # The host name on which the node listens may not be in its certificate, so use the advertised host name.
     first_url = config.advertise_client.split(",")[0]
@@ -143,7 +143,7 @@ def _client_command(config: ServerConfig) -> str:
             options += ["--cert", str(root.cert), "--key", str(root.key)]
         else:
             options += ["--cert", "CERT_FILE", "--key", "KEY_FILE"]
-    return shlex.join(["kv-client", "--endpoints", endpoint, *options, "status"])
+    return shell.join(["kv-client", "--endpoints", endpoint, *options, "status"])
 
 
 def _advise_on_moved_members(config: ServerConfig, configuration: ClusterConfiguration) -> str:
@@ -158,7 +158,7 @@ def _advise_on_moved_members(config: ServerConfig, configuration: ClusterConfigu
     others = stored.keys() - {config.node_id}
     if all(addresses[node_id] == stored[node_id] for node_id in others):
         return "if they have moved, restart each node with all new addresses in --peer-addresses ID=HOST:PORT,…"
-    return f"if they have moved, restart each node with --peer-addresses {format_peers(addresses)}"
+    return f"if they have moved, restart each node with --peer-addresses {shell.quote(format_peers(addresses))}"
 
 
 async def publish_member(config: ServerConfig, node: Node) -> None:
@@ -233,9 +233,10 @@ def _warn_of_other_address(config: ServerConfig, configuration: ClusterConfigura
     if config.uses_etcd_flags:
         remedy = "if it has moved, run 'etcdctl member update'"
     elif len(configuration.members) == 1:
-        remedy = f"if it has moved, restart it with --advertise-peer {config.listen_peer}"
+        remedy = f"if it has moved, restart it with --advertise-peer {shell.quote(str(config.listen_peer))}"
     else:
-        remedy = f"if only this node has moved, run 'kv-client member update {config.node_id} {config.listen_peer}'"
+        update = shell.join(["kv-client", "member", "update", str(config.node_id), str(config.listen_peer)])
+        remedy = f"if only this node has moved, run `{update}`"
         remedy += f". Other nodes keep their stored addresses too; {_advise_on_moved_members(config, configuration)}"
     fields = {"address": listed, "listen_peer": config.listen_peer, "remedy": remedy}
     logger.warning("peers dial this node at another address", extra=fields)
@@ -259,7 +260,7 @@ async def warn_while_unreachable(config: ServerConfig, node: Node, transport: Pe
         if not peers and not loopback_advice:
             continue
         new_address = "HOST:PORT" if str(config.advertise_peer) in members else str(config.advertise_peer)
-        separate = shlex.join(["kv-admin", "force-new-cluster", str(config.data_dir.absolute())])
+        separate = shell.join(["kv-admin", "force-new-cluster", str(config.data_dir.absolute())])
         remedy = loopback_advice or (
             f"If this node has moved, {_advise_on_move(config, config.node_id, new_address)}. If it is "
             f"a copy, stop it, and make it a separate cluster with `{separate}` "
@@ -327,8 +328,9 @@ async def warn_of_other_clusters(config: ServerConfig, node: Node, connector: Co
 def _advise_on_move(config: ServerConfig, node_id: int, address: str) -> str:
     """Return advice for the operator on how to tell the other members that a node has moved to `address`."""
     if config.uses_etcd_flags:
-        return f"run 'etcdctl member update {node_id:x} --peer-urls={config.peer_scheme}://{address}'"
+        url = f"{config.peer_scheme}://{address}"
+        return f"run `etcdctl member update {node_id:x} --peer-urls={shell.quote(url)}`"
     return (
-        f"run 'kv-client member update {node_id} {address}', or restart each node that still has its old address "
-        f"with --peer-addresses {node_id}={address}"
+        f"run `kv-client member update {node_id} {shell.quote(address)}`, or restart each node that still has its old "
+        f"address with --peer-addresses {shell.quote(f'{node_id}={address}')}"
     )

@@ -6,13 +6,13 @@ For example, the field `heartbeat_ms: int = setting(100, "Heartbeat interval.")`
 The module also defines the errors for settings with which a node cannot start, and the remedies that they suggest.
 """
 
-import shlex
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
 import click
+from kvcommon import shell
 
 from kvstore.system.options import ListOption
 
@@ -52,17 +52,17 @@ class Remedy(NamedTuple):
             if not is_replaced:
                 kept_arguments.append(argument)
 
-        command = shlex.join(["kv-server", *kept_arguments, *self.arguments])
+        command = shell.join(["kv-server", *kept_arguments, *self.arguments])
         if self.first:
-            command = f"{shlex.join(self.first)} && {command}"
+            command = f"{shell.join(self.first)} && {command}"
         return f"{self.condition}, run: {command}"
 
     def __str__(self) -> str:
         steps = []
         if self.first:
-            steps.append(f"run `{shlex.join(self.first)}`")
+            steps.append(f"run `{shell.join(self.first)}`")
         if self.flags:
-            steps.append(f"pass {shlex.join(self.arguments)}")
+            steps.append(f"pass {shell.join(self.arguments)}")
         return f"{self.condition}, {' and '.join(steps)}"
 
 

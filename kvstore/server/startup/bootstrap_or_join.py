@@ -24,6 +24,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final, TypeVar
 
+from kvcommon import shell
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd.rpc_pb2 import MemberListResponse
 
@@ -615,7 +616,8 @@ async def find_own_node_id(connector: Connector, address: Address, peers: Sequen
     member = newest.member_at_address(str(address))
     if member is None:
         url = f"{connector.scheme}://{address}"
-        raise ClusterMismatch(f"no member has the peer URL {url}; first run: etcdctl member add NAME --peer-urls={url}")
+        command = shell.join(["etcdctl", "member", "add", "NAME", f"--peer-urls={url}"])
+        raise ClusterMismatch(f"no member has the peer URL {url}; first run: {command}")
     if member in newest.storage_ids:
         raise ReplacementNeeded(f"node {node_id_of(member)} is already a member, with another data directory")
     return node_id_of(member)

@@ -9,7 +9,6 @@ import enum
 import fcntl
 import json
 import os
-import shlex
 import signal
 import ssl
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,6 +16,8 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Self
+
+from kvcommon import shell
 
 from kvstore.acceptor_log.opening import try_read_meta
 from kvstore.net.partitions import Partitions
@@ -348,7 +349,7 @@ class LocalCluster(Cluster):
             return
         raise ClusterError(
             f"a cluster is already running in {self.data_dir} ({detail}): "
-            f"stop it with kv-cluster down --data-dir {shlex.quote(str(self.data_dir))}"
+            f"stop it with kv-cluster down --data-dir {shell.quote(str(self.data_dir))}"
         )
 
 

@@ -171,12 +171,10 @@ async def test_swallowed_cancellation_is_repeated(virtual_cluster, place):
 
 
 @pytest.mark.real_clock
-@pytest.mark.parametrize("steps", range(4))
+@pytest.mark.parametrize("steps", range(0 if sys.version_info < (3, 12) else 1, 4))  # later, 0 steps would never yield
 @pytest.mark.parametrize("place", [directly, in_group_alone])
 async def test_loop_of_short_wait_for_calls_ends(place, steps):
     """Python 3.11's `wait_for` swallows every cancellation of a loop whose calls end at once."""
-    if steps == 0 and sys.version_info >= (3, 12):
-        pytest.skip("the loop would never yield")
 
     async def call() -> None:
         for _ in range(steps):
@@ -318,15 +316,17 @@ class Cleanup:
         self.is_complete = True
 
 
+# From Python 3.13 on, a cancelled task group whose task fails cancels its parent again by itself.
+UNINTERRUPTED = [way for way in CLEANUPS if way is not with_failing_step or sys.version_info < (3, 13)]
+
+
 @pytest.mark.parametrize(
     ("place", "way"),
-    [(directly, way) for way in CLEANUPS]
-    + [(in_task_group, way) for way in CLEANUPS[1:]]
+    [(directly, way) for way in UNINTERRUPTED]
+    + [(in_task_group, way) for way in UNINTERRUPTED if way is not CLEANUPS[0]]
     + [(place, with_finally) for place in PLACES[1:]],
 )
 async def test_cleanup_is_not_interrupted(virtual_cluster, place, way):
-    if way is with_failing_step and sys.version_info >= (3, 13):
-        pytest.skip("a cancelled task group whose task fails cancels its parent again by itself")
     cleanup = Cleanup()
     await lose(virtual_cluster.client(), lambda: place(lambda: way(cleanup.__call__)))
     assert cleanup.is_complete

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import click
+from kvcommon.shell import quote
 
 from kvclient._connection.credentials import read_password
 from kvclient._connection.endpoints import absolute_urls
@@ -19,7 +20,6 @@ from kvclient._contexts import (
     editing_contexts,
     read_contexts,
 )
-from kvclient._shell import quote
 from kvclient.async_client import AsyncClient
 from kvclient.cli.common import ExitCode, Settings, fail, print_error
 from kvclient.cli.output import render

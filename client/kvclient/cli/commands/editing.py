@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 import click
+from kvcommon.shell import quote
 
-from kvclient._shell import quote
 from kvclient.blocking.client import Client
 from kvclient.cli.common import ExitCode, Settings, fail, parse_key, preview, print_error
 from kvclient.cli.output import render

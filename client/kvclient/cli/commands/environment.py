@@ -7,8 +7,8 @@ from functools import partial
 from typing import Final
 
 import click
+from kvcommon.shell import quote
 
-from kvclient._shell import quote
 from kvclient.blocking.client import Client
 from kvclient.cli import denials
 from kvclient.cli.common import (

@@ -19,9 +19,9 @@ from itertools import chain
 from typing import IO, Final, NamedTuple, NoReturn
 
 import click
+from kvcommon.limits import InputTooLarge, read_limited
+from kvcommon.shell import quote
 
-from kvclient._input import InputTooLarge, read_limited
-from kvclient._shell import quote
 from kvclient.api.history import Moment
 from kvclient.api.plan import Plan, split_into_steps
 from kvclient.blocking.client import Client

@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import BinaryIO
 
 import click
+from kvcommon.limits import InputTooLarge, read_limited
 
-from kvclient._input import InputTooLarge, read_limited
 from kvclient.api.history import Moment
 from kvclient.blocking.api import Watch
 from kvclient.blocking.client import Client

@@ -16,15 +16,18 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
+from kvcommon.characters import BYTE_ORDER_MARK, decode
+from kvcommon.errors import FormatError, LimitExceeded
+from kvcommon.limits import check_count, too_deep
+
 from kvclient.cli.common import preview
-from kvclient.cli.formats.characters import BYTE_ORDER_MARK, decode
 from kvclient.cli.formats.editor import Editor
 from kvclient.cli.formats.env import parse_env
 from kvclient.cli.formats.layers import Layer, folders_of, merge_layers, merge_trees, update_last_layer
-from kvclient.cli.formats.limits import LimitExceeded, check_count, check_size, size_limit, too_deep
+from kvclient.cli.formats.limits import check_size, size_limit
 from kvclient.cli.formats.lines import encode_line, parse_lines, read_lines, refuse_output_of_get, write_lines
 from kvclient.cli.formats.parsers import parse_json, parse_toml
-from kvclient.cli.formats.tree import Document, FormatError, Table, describe, flatten, leaves
+from kvclient.cli.formats.tree import Document, Table, describe, flatten, leaves
 from kvclient.cli.formats.yaml_syntax import parse_yaml
 
 __all__ = [

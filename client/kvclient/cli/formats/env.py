@@ -12,15 +12,15 @@ from typing import Final
 from dotenv.parser import Binding, Reader, parse_binding
 from dotenv.variables import Variable, parse_variables
 from dotenv.version import __version__ as dotenv_version
+from kvcommon.characters import BYTE_ORDER_MARK, describe_character, find_invisible
+from kvcommon.errors import FormatError
+from kvcommon.limits import check_count
 
-from kvclient.cli.formats.characters import BYTE_ORDER_MARK, describe_character, find_invisible
-from kvclient.cli.formats.limits import check_count
 from kvclient.cli.formats.tree import (
     EXPANSION_BYTES_MAX,
     Default,
     Document,
     Entry,
-    FormatError,
     Scalar,
     Table,
     describe,

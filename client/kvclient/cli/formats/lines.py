@@ -12,11 +12,13 @@ from collections.abc import Collection, Iterable, Iterator
 from functools import partial
 from typing import IO, Any, Final
 
+from kvcommon.characters import decode
+from kvcommon.errors import FormatError, LimitExceeded
+from kvcommon.limits import too_deep
+
 from kvclient.cli.common import preview
-from kvclient.cli.formats.characters import decode
-from kvclient.cli.formats.limits import FILE_BYTES_MAX, LimitExceeded, too_deep
+from kvclient.cli.formats.limits import FILE_BYTES_MAX
 from kvclient.cli.formats.parsers import check_json_limits, describe_json_error
-from kvclient.cli.formats.tree import FormatError
 from kvclient.cli.output.render import json_line, text_field
 
 _LINE_END: Final = b"}\n"

@@ -5,17 +5,18 @@ Each parser raises `FormatError` if the text is malformed.
 
 import json
 import re
-import tomllib
 from typing import Any, Final
 
-from kvclient.cli.formats.characters import describe_character, is_invisible
-from kvclient.cli.formats.limits import DEPTH_MAX, VALUES_MAX, check_count, too_deep
+from kvcommon.characters import describe_character, is_invisible
+from kvcommon.errors import FormatError
+from kvcommon.limits import DEPTH_MAX, VALUES_MAX, check_count, too_deep
+from kvcommon.toml import load_toml
+
 from kvclient.cli.formats.tree import (
     NULL,
     Array,
     Document,
     Entry,
-    FormatError,
     Kind,
     Node,
     Path,
@@ -34,7 +35,7 @@ def _number(text: str) -> Scalar:
 _JSON_DECODER: Final = json.JSONDecoder(parse_int=_number, parse_float=_number, parse_constant=str)
 _JSON_TOKEN: Final = re.compile(r"[^\s,]")  # the first character of a token other than a comma
 
-# These patterns skip strings and comments, and capture the next punctuation that bears on the limits.
+# This pattern skips strings, and captures the next punctuation that bears on the limits.
 _JSON_PUNCTUATION: Final = re.compile(
     r"""
     (?: [^"\[\]{},]++
@@ -43,19 +44,6 @@ _JSON_PUNCTUATION: Final = re.compile(
     """,
     re.VERBOSE,
 )
-_TOML_PUNCTUATION: Final = re.compile(
-    r"""
-    (?: [^"'\#\[,=.\n]++
-      | \"{3} (?: [^"\\]++ | \\.? | "(?!"") )*+ "{0,5}
-      | '{3} (?: [^']++ | '(?!'') )*+ '{0,5}
-      | " (?: [^"\\\n]++ | \\.? )*+ "?
-      | ' [^'\n]*+ '?
-      | \# [^\n]*+
-    )*+ ( [\[,=.] | \n\s*+ | \Z )
-    """,
-    re.VERBOSE | re.DOTALL,
-)
-_TOML_ERROR_PLACE: Final = re.compile(r"(\d+), column (\d+)\)$")  # tomllib reports it only in the error's text
 
 
 def parse_json(text: str) -> Document:
@@ -147,58 +135,11 @@ def parse_toml(text: str) -> Document:
             return Scalar(written)
         return _number(written.replace("_", "").removeprefix("+"))
 
-    _check_toml_limits(text)
-    try:
-        document = tomllib.loads(text, parse_float=parse_float)
-    except ValueError as error:
-        raise FormatError(f"{error}{_explain_toml_error(text, str(error))}") from None
-    return Document(_to_node(document))
+    return Document(_to_node(load_toml(text, parse_float=parse_float)))
 
 
-def _check_toml_limits(text: str) -> None:
-    """Raise `LimitExceeded` for too many values, or for a name such as `a.b.c` that has too many parts.
-
-    tomllib has no limits of its own, and its time and memory grow with the square of the number of parts in a name.
-    """
-    value_count = 0
-    dot_count = 0
-    for match in _TOML_PUNCTUATION.finditer(text):
-        dot_count = dot_count + 1 if match[1] == "." else 0
-        if dot_count > DEPTH_MAX:
-            raise too_deep(text.count("\n", 0, match.end()) + 1)
-        # The first dot may be a decimal point. Each further dot stands for a mapping.
-        value_count += match[1] in ("[", ",", "=") or dot_count > 1
-        check_count(value_count)
-
-
-def _explain_toml_error(text: str, message: str) -> str:
-    """Return a cause to append to tomllib's `message`, or "" if no cause is known."""
-    place = _TOML_ERROR_PLACE.search(message)
-    if place is None:
-        return ""
-    line, column = map(int, place.groups())
-    rest = text.split("\n", line - 1)[-1][column - 1 :]
-    before = text.removesuffix(rest)
-
-    if rest and is_invisible(rest[0]):
-        return f"; remove {describe_character(rest[0])}"
-    if rest.startswith(("\n", "\r\n", "#")) and before.count("{") > before.count("}"):
-        feature = "a line break between { and }"
-    elif rest.startswith("}") and before.rstrip().endswith(","):
-        feature = "a comma before }"
-    elif before.endswith(("\\e", "\\x")):
-        feature = f"the escape {before[-2:]}"
-    elif re.match(r"[Tt ]?\d{0,2}:\d\d(?![:\d])", rest):
-        feature = "a time without seconds"
-    else:
-        return ""
-    return f"; {feature} needs TOML 1.1, but only TOML 1.0 can be imported"
-
-
-def _to_node(value: Any, depth: int = 0) -> Node:
+def _to_node(value: Any) -> Node:
     """Convert a result of the JSON or TOML parser."""
-    if depth > DEPTH_MAX:
-        raise too_deep()
     match value:
         case str():
             return Scalar(value)
@@ -211,8 +152,8 @@ def _to_node(value: Any, depth: int = 0) -> Node:
         case int():
             return _number(str(value))
         case dict():
-            return Table({name: Entry(name, _to_node(item, depth + 1)) for name, item in value.items()})
+            return Table({name: Entry(name, _to_node(item)) for name, item in value.items()})
         case list():
-            return Array([Entry("", _to_node(item, depth + 1)) for item in value])
+            return Array([Entry("", _to_node(item)) for item in value])
         case _:  # a TOML date or time
             return Scalar(value.isoformat())

@@ -6,8 +6,10 @@ The messages never quote a value, which may be secret.
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
 
+from kvcommon.errors import FormatError
+
 from kvclient.cli.formats.layers import Layer, folders_of, merge_layers
-from kvclient.cli.formats.tree import NULL, Entry, FormatError, Kind, Node, Scalar, Table, describe, leaves, to_text
+from kvclient.cli.formats.tree import NULL, Entry, Kind, Node, Scalar, Table, describe, leaves, to_text
 from kvclient.cli.formats.update import update_tree
 from kvclient.cli.formats.yaml_syntax import implied_type
 

@@ -21,16 +21,14 @@ from itertools import zip_longest
 from json.encoder import encode_basestring
 from typing import Final, NamedTuple, TypeAlias
 
+from kvcommon.errors import FormatError
+
 from kvclient.cli.common import preview
 
 EXPANSION_BYTES_MAX: Final = 16 << 20  # the total size to which a file's aliases or variables may expand
 # The limit on the total size of the keys that a file produces. Together, the keys can be much larger than the file,
 # because each key repeats the names of all its parents.
 _NAME_BYTES_MAX: Final = 256 << 20
-
-
-class FormatError(ValueError):
-    """A file is malformed, or a format cannot hold some data. The message says where the problem is."""
 
 
 class Kind(Enum):

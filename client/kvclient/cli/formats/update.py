@@ -15,21 +15,10 @@ from dataclasses import replace
 from decimal import Decimal
 from typing import Final
 
+from kvcommon.errors import FormatError
+
 from kvclient.cli.formats.parsers import parse_json
-from kvclient.cli.formats.tree import (
-    NULL,
-    Array,
-    Entry,
-    FormatError,
-    Kind,
-    Node,
-    Scalar,
-    Table,
-    align,
-    leaves,
-    to_json,
-    to_text,
-)
+from kvclient.cli.formats.tree import NULL, Array, Entry, Kind, Node, Scalar, Table, align, leaves, to_json, to_text
 from kvclient.cli.formats.yaml_syntax import JSON_NUMBER, implied_type, is_loadable, read_unquoted
 
 # The deepest nesting that an export creates. If a key has more levels, the rest of its path becomes a single name with

@@ -16,16 +16,16 @@ from functools import lru_cache
 from typing import Any, Final
 
 import yaml
+from kvcommon.characters import BYTE_ORDER_MARK, describe_character, find_invisible, is_invisible
+from kvcommon.errors import FormatError
+from kvcommon.limits import DEPTH_MAX, check_count, too_deep
 
-from kvclient.cli.formats.characters import BYTE_ORDER_MARK, describe_character, find_invisible, is_invisible
-from kvclient.cli.formats.limits import DEPTH_MAX, check_count, too_deep
 from kvclient.cli.formats.tree import (
     EXPANSION_BYTES_MAX,
     NULL,
     Array,
     Document,
     Entry,
-    FormatError,
     Kind,
     Node,
     Path,

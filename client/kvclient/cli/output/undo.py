@@ -3,7 +3,8 @@
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from kvclient._shell import quote
+from kvcommon.shell import quote
+
 from kvclient.cli.common import ExitCode, Settings, fail, is_bare_name
 from kvclient.errors import PartlyApplied
 

@@ -10,11 +10,11 @@ from typing import Any, Final, TypeVar, Unpack
 
 import click
 from click.core import ParameterSource
+from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 from kvclient._connection.credentials import read_password
 from kvclient._connection.variables import refuse_misspelled_variables
 from kvclient._contexts import TLS_VARIABLES, choose_context, variables_in_effect, variables_set
-from kvclient._secrets import KEY_TEXT_PROBLEM, has_key_text
 from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
 from kvclient.options import (

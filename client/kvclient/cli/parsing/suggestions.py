@@ -5,9 +5,8 @@ from itertools import pairwise
 from typing import Final
 
 import click
-
-from kvclient._secrets import is_surely_path
-from kvclient._shell import quote
+from kvcommon.key_text import is_surely_path
+from kvcommon.shell import join
 
 _DELETE: Final = ("del", "delete", "remove", "revoke")
 _LIST: Final = ("list", "get --prefix --keys-only", "get --prefix --keys-only ''", "status")
@@ -52,7 +51,7 @@ class SuggestingGroup(click.Group):
         corrected = self._correct(args) if is_unknown else None
         if corrected is not None:
             leading_words = _without_password(ctx.meta[_COMMAND_LINE][: -len(args)])
-            command = " ".join(map(quote, [str(ctx.find_root().info_name), *leading_words, *corrected]))
+            command = join([str(ctx.find_root().info_name), *leading_words, *corrected])
             ctx.fail(f"No such command {args[0]!r}. Did you mean `{command}`?")
         return super().resolve_command(ctx, args)
 

@@ -4,7 +4,7 @@ import codecs
 import unicodedata
 from typing import Final
 
-from kvclient.cli.formats.tree import FormatError
+from kvcommon.errors import FormatError
 
 BYTE_ORDER_MARK: Final = "\N{BYTE ORDER MARK}"
 
@@ -22,7 +22,8 @@ def decode(data: bytes, *, first_line: int = 1) -> str:
         return data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
         line = first_line + error.object.count(b"\n", 0, error.start)
-        actual = " but UTF-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else ""
+        is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) or b"\0" in data[:2]
+        actual = " but UTF-16" if is_utf16 else ""
         raise FormatError(f"line {line}: the text is not UTF-8{actual}; save it as UTF-8") from None
 
 

@@ -2,6 +2,7 @@
 
 import os
 import shlex
+from collections.abc import Iterable
 
 
 def quote(word: str | bytes | os.PathLike[str]) -> str:
@@ -15,3 +16,8 @@ def quote(word: str | bytes | os.PathLike[str]) -> str:
     if text.isprintable():
         return shlex.quote(text)
     return "$'" + "".join(f"\\x{byte:02x}" for byte in raw) + "'"
+
+
+def join(words: Iterable[str | bytes | os.PathLike[str]]) -> str:
+    """Return the shell command that consists of `words`."""
+    return " ".join(map(quote, words))

@@ -177,6 +177,9 @@ def variables_in_effect(option: str | None, *, overridden: Collection[str]) -> s
         overridden: The variables for which an option or an argument was given.
     """
     variables = set(CLIENT_VARIABLES).difference(overridden)
+    passwords = ("KV_PASSWORD", "KV_PASSWORD_FILE")
+    if not variables.issuperset(passwords) or ":" in os.environ.get("KV_USER", ""):
+        variables.difference_update(passwords)
     if option is not None or "KV_ENDPOINTS" in overridden:
         variables.discard("KV_CONTEXT")
     return variables if option in (None, DEFAULT_CONTEXT) else variables.difference(CLUSTER_VARIABLES)

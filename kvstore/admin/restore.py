@@ -62,6 +62,7 @@ from kvstore.system import platform
 from kvstore.system.outdated import describe_refusal, is_outdated_state, lacks_application_id
 from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error, is_database
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
+from kvstore.system.volumes import describe_missing_volume
 
 _DIGEST_BYTES: Final = 32
 _BBOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")  # identifies etcd's database format
@@ -190,13 +191,13 @@ def hold_for_restore(data_dir: Path) -> Iterator[None]:
 def _noting_what_is_left(data_dir: Path) -> Iterator[None]:
     """If the block raises, add a note to the exception that tells the operator how to proceed.
 
-    No note is added if the directory holds a store or is locked.
+    No note is added if the directory holds a store, is locked, or lacks its volume.
     """
     try:
         yield
     except Exception as error:
         marker = data_dir / RESTORE_MARKER
-        if holds_store(data_dir) or isinstance(error, DirectoryLocked):
+        if holds_store(data_dir) or isinstance(error, DirectoryLocked) or describe_missing_volume(data_dir):
             raise
         if os.path.lexists(marker):
             note = f"No node starts on {data_dir} until a restore succeeds; for an empty store instead, delete {marker}"

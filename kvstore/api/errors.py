@@ -28,8 +28,9 @@ class OtherHostDenied(AccessDenied):
     # kvclient takes only the prefix "etcdserver: " as proof that a node has refused the request, and not a proxy.
     message = (
         "etcdserver: permission denied: this node serves only its own host while authentication is disabled. Enable "
-        "authentication from the node's host, require client certificates with --trusted-ca-file, or start the node "
-        "with --insecure if everyone on the network may read and change all data"
+        "authentication from the node's host, require client certificates with --trusted-ca-file and "
+        "--client-cert-auth, or start the node with --insecure if everyone on the network may read and change all "
+        "data"
     )
 
 

@@ -1,7 +1,6 @@
 """The `kv-admin certs` commands, which create a certificate authority (CA) and node and client certificates."""
 
 import json
-import os
 import re
 from pathlib import Path
 from typing import Any
@@ -20,18 +19,10 @@ from kvstore.net.tls.certificate import parse_certificates
 from kvstore.net.tls.config import KeyPair, read_tls_file
 from kvstore.system.options import DirectoryType
 
-
-class _CertsDirectoryType(DirectoryType):
-    """Expands `~` as `kv-server` does, which reads the same variable KV_CERTS_DIR."""
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        return super().convert(os.path.expanduser(value), param, ctx)
-
-
 _certs_dir = click.option(
     "--certs-dir",
     metavar="DIR",
-    type=_CertsDirectoryType(),
+    type=DirectoryType(),
     default=Path("certs"),
     envvar="KV_CERTS_DIR",
     show_envvar=True,

@@ -205,6 +205,12 @@ def _translate(settings: list[_Setting], known_flags: Collection[str]) -> Config
         elif text and not setting.section and setting.name in _TLS_SETTINGS:
             file.doubts.append(f"{setting} belongs under {' or '.join(_TLS_SECTIONS)}")
 
+    for setting in settings:
+        prefix = _PREFIX_BY_SECTION.get(setting.section, "")
+        partner = {"cert-file": "key-file", "key-file": "cert-file"}.get(setting.name)
+        if partner and setting.value and not file.flags.get(prefix + partner):
+            file.doubts.append(f"{setting} has no {partner} beside it")
+
     for setting in unknown:
         _check_spelling(setting, file, known_flags, sections={setting.section for setting in settings})
         is_misplaced = setting.name in known_flags

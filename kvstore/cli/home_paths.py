@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvcommon import shell
+from kvcommon.paths import refuse_carriage_return
 
 from kvstore.net import unix
 from kvstore.server.config.settings import ConfigError, flag_of
@@ -36,8 +37,11 @@ def expand_home(path: str, *, flag: str) -> str:
     """Expand `~` or `~USER` at the start of `path`, or raise a `ConfigError` that mentions `flag`."""
     try:
         os.fsencode(path)
+        refuse_carriage_return(path)
     except UnicodeEncodeError:  # a configuration file is UTF-8 in every locale
         raise ConfigError(f"{flag} {path!a} cannot be written in this locale; set LC_ALL=C.UTF-8") from None
+    except ValueError as error:
+        raise ConfigError(f"{flag} {error}") from None
     if path.startswith("./~"):
         # `Path` would drop the "./", and a command that a message suggests would then lead to the home directory.
         return os.path.abspath(path)

@@ -1,24 +1,20 @@
-"""The types of `kv-admin`'s path arguments, and the quoting of paths in the commands that it suggests.
+"""The types of `kv-admin`'s path arguments, and the quoting of paths in the commands that it suggests."""
 
-A shell does not expand the tilde in `--data-dir=~/kv` or in a quoted word, and systemd, cron's variables and Kubernetes
-do not expand it at all. These types therefore expand a leading `~` themselves.
-"""
-
-import os
 from pathlib import Path
 from typing import Any
 
 import click
+from kvcommon.paths import expand_path
 from kvcommon.shell import quote
 
 
 class _ExpandsHome:
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        if isinstance(value, str) and (expanded := os.path.expanduser(value)) != value:
-            if os.path.lexists(value):
-                choices = f"{quote(expanded)} or {quote(f'./{value}')}"
-                raise click.BadParameter(f"{value} can mean {choices}; give one of these paths", ctx, param)
-            value = expanded
+        if isinstance(value, str):
+            try:
+                value = expand_path(value)
+            except ValueError as error:
+                raise click.BadParameter(str(error), ctx, param) from None
         return super().convert(value, param, ctx)  # type: ignore[misc]  # the subclass supplies the type to convert to
 
 

@@ -40,6 +40,7 @@ from kvstore.server.startup.empty_directory import describe_empty_directory
 from kvstore.server.tls import NodeTls
 from kvstore.system import failpoints
 from kvstore.system.options import ListOption, SingleOption
+from kvstore.system.volumes import describe_missing_volume, describe_unshared_locks
 
 logger = logging.getLogger(__name__)
 
@@ -214,11 +215,7 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
         configure_logging(level=config.log_level, log_format=config.log_format, node_id=config.node_id)
         warn_of_blank_settings(list(blank.values()))
         if dry_run:
-            NodeTls(config).warn()
-            if config.require_init and not holds_store(config.data_dir):
-                problem = "is empty" if config.data_dir.is_dir() else "does not exist, so the node would exit"
-                logger.warning("the data directory %s", problem, extra={"reason": describe_empty_directory(config)})
-            click.echo("the settings are valid; no node was started")
+            _report_dry_run(config)
         else:
             _run(config)
     except StartError as error:
@@ -228,6 +225,19 @@ def command(context: click.Context, /, *, dry_run: bool, **settings: Any) -> Non
             raise StartError(". ".join([error.problem, *map(_as_keywords, error.remedies)])) from error
         separator = ". " if len(error.remedies) == 1 else "\n  "
         raise StartError(separator.join([error.problem, *map(Remedy.as_command, error.remedies)])) from error
+
+
+def _report_dry_run(config: ServerConfig) -> None:
+    """Report what would keep the node from starting or from serving its clients. This changes no file."""
+    NodeTls(config).warn()
+    if config.require_init and not holds_store(config.data_dir):
+        state = "is empty" if config.data_dir.is_dir() else "does not exist, so the node would exit"
+        logger.warning("the data directory %s", state, extra={"reason": describe_empty_directory(config)})
+    elif problem := describe_missing_volume(config.data_dir) or describe_unshared_locks(config.data_dir):
+        raise ConfigError(f"--data-dir {config.data_dir}: {problem}")
+    if not config.admits_anyone and config.exposed_addresses_without_client_certificates():
+        logger.warning("unless authentication is enabled, clients on other hosts need a certificate, or --insecure")
+    click.echo("the settings are valid; no node was started")
 
 
 def _variable_settings(program: click.Command) -> list[str]:

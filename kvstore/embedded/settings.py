@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
+from kvcommon.paths import refuse_carriage_return
 
 Settings = dict[str, str | int]
 
@@ -58,7 +59,7 @@ def from_toml(text: str) -> Settings:
 
 
 def check_path(path: str | os.PathLike[str], settings: Mapping[str, Any]) -> None:
-    """Raise `OpenError` if a store's path is empty or looks like a network address.
+    """Raise `OpenError` if a store's path is empty, has a carriage return, or looks like a network address.
 
     With `auto_join` or `replace`, a relative path is refused too.
     """
@@ -68,6 +69,10 @@ def check_path(path: str | os.PathLike[str], settings: Mapping[str, Any]) -> Non
             f"cannot open {text!r}: expected the path of a directory. To reach a running store by its address, use "
             "kvclient.Client. For a directory with a colon in its name, pass an absolute path"
         )
+    try:
+        refuse_carriage_return(text)
+    except ValueError as error:
+        raise OpenError(f"cannot open the store: {error}") from None
     may_replace_itself = settings.get("auto_join") or settings.get("replace")
     if may_replace_itself and not os.path.isabs(os.path.expanduser(text)):
         raise OpenError(

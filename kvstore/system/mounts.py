@@ -22,7 +22,10 @@ UNIT_DIRECTORIES: Final = (
 
 
 class Mount(NamedTuple):
-    """A mounted file system. `root` is the directory within the file system that appears at `point`."""
+    """A mounted file system. `root` is the directory within the file system that appears at `point`.
+
+    For Btrfs, `device` includes the id of the subvolume, because subvolumes are mounted like separate file systems.
+    """
 
     point: Path
     type: str
@@ -51,7 +54,8 @@ def read_mounts() -> dict[Path, Mount]:
         fields = list(map(_unescape, line.split(" ")))
         mount_id, parent_id, device, root, point = fields[:5]
         separator = fields.index("-", 5)
-        file_system_type, source = fields[separator + 1 : separator + 3]
+        file_system_type, source, options = fields[separator + 1 : separator + 4]
+        device += "".join(re.findall(r",subvolid=\d+", options))
         entries[mount_id] = parent_id, Mount(Path(point), file_system_type, source, device, Path(root))
 
     mounts = {}

@@ -4,16 +4,18 @@ By default, click keeps only the last occurrence of an option and silently drops
 the values instead, and `SingleOption` refuses values that differ. Pass either as `cls=` to `click.option`.
 """
 
+import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import click
 from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
+from kvcommon.paths import expand_path
 
 
 class DirectoryType(click.Path):
-    """The path of a directory.
+    """The path of a directory, which may begin with `~`.
 
     An empty value is refused, because it would silently mean the working directory. The text of a private key or
     certificate is refused too.
@@ -28,7 +30,10 @@ class DirectoryType(click.Path):
             self.fail("it is empty; for the working directory, write a dot", param, ctx)
         if has_key_text(value):
             self.fail(f"it {KEY_TEXT_PROBLEM}", param, ctx)
-        return super().convert(value, param, ctx)
+        try:
+            return super().convert(expand_path(os.fspath(value)), param, ctx)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
 
 
 class _RepeatableOption(click.Option):

@@ -81,6 +81,7 @@ def _describe_missing_volume(directory: Path, mounts: dict[Path, Mount]) -> str 
         for entry in read_configured_mounts()
         if entry.point.is_absolute()
         and entry.point not in _SYSTEM_DIRECTORIES
+        and entry.point != Path(entry.source)  # a directory that is bound onto itself, to change its mount options
         and not (changed_at_ns and "noauto" in entry.options)
     ]
     # Databases that are newer than the record were moved here on purpose, to retire the volume. Older databases are an
@@ -93,7 +94,7 @@ def _describe_missing_volume(directory: Path, mounts: dict[Path, Mount]) -> str 
         if not files and not stale_records:
             continue
         evidence = f"{files[0]} lists one" if files else "this directory was on a volume there when it was last used"
-        steps = [f"remove it from {file}" for file in files]
+        steps = [f"delete {file}" if file.endswith(".mount") else f"remove it from {file}" for file in files]
         if stale_records:
             steps.append(f"run: {shell.join(['rm', *stale_records])}")
         return (

@@ -117,6 +117,12 @@ def test_error_mentions_the_misplaced_line(config_or_exit_status, capfd, text):
     assert "line 4" in line
 
 
+def test_error_mentions_a_key_in_the_wrong_section(config_or_exit_status, capfd):
+    Path("etcd.yml").write_text("client-transport-security:\n  cert-file: a\npeer-transport-security:\n  key-file: b")
+    assert config_or_exit_status(etcd.main, "--config-file=etcd.yml") == 2
+    assert "key-file on line 4" in capfd.readouterr().err
+
+
 def test_etcd_file_does_not_drop_a_restriction_of_a_flag(config_or_exit_status):
     Path("etcd.yml").write_text(ETCD_TLS)
     assert config_or_exit_status(etcd.main, "--config-file=etcd.yml", "--trusted-ca-file=ca.crt") == 2

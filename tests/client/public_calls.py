@@ -89,7 +89,10 @@ def look_back(client) -> None:
     client.put("a", "2")
     client.put("b", "1", ttl=TTL_S)
     client.revision_at("0s")
-    list(client.history("a", since=before))
+    changes = client.history("a", since=before)
+    list(changes)
+    assert changes.compact_revision == 0
+    (changes.close if hasattr(changes, "close") else changes.aclose)()
     client.diff("", before, prefix=True)
     client.rollback("", before, prefix=True)
     client.put_many({"a": "3"})

@@ -46,6 +46,8 @@ def test_sync_and_async_signatures_match(name):
     async_signatures = public_signatures(EXPORTS[f"Async{name}"])
     for helper in ("next_nowait", "loss_error"):  # async-only members that the sync classes use internally
         async_signatures.pop(helper, None)
+    if "aclose" in async_signatures:  # named as for an asynchronous generator
+        async_signatures["close"] = async_signatures.pop("aclose")
     if "update" in async_signatures:  # the async version also accepts a coroutine function as its callback
         async_signatures["update"] = async_signatures["update"].replace(short(AsyncUpdater), short(Updater))
     assert public_signatures(EXPORTS[name]) == async_signatures

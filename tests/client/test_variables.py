@@ -91,6 +91,24 @@ def test_misspelled_variable_is_accepted_where_it_changes_nothing(monkeypatch, s
 
 
 @pytest.mark.parametrize(
+    ("variables", "options"),
+    [
+        ({}, ("--user", "ada", "--password-file", "password")),
+        ({"KV_USERNAME": "ada"}, ("--user", "ada:secret")),
+        ({"KV_USER": "ada:secret"}, ()),
+    ],
+)
+def test_script_may_keep_the_password_in_a_variable_of_its_own(
+    monkeypatch, tmp_path, server, variables, options
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "password").write_text("secret\n")
+    for name, value in {"KV_ENDPOINTS": server.endpoint, "KV_PASS": "secret", **variables}.items():
+        monkeypatch.setenv(name, value)
+    assert run(kv_client, *options, "del", "key")[0] == 0
+
+
+@pytest.mark.parametrize(
     "variables",
     [
         {"KV_ENDPOINTS": ""},

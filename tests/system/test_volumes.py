@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.cli import server
+from kvstore.server.config.settings import StartError
 from kvstore.system import mounts, volumes
 from kvstore.system.safe_paths import resolve_directory
 from kvstore.system.volumes import VolumeNotMounted, describe_unshared_locks
@@ -104,6 +106,29 @@ def test_sandbox_of_a_service_is_not_the_volume(machine: Machine) -> None:
     machine.write_fstab("/dev/sdb {point} ext4")
     machine.mount(device="8:1", root=machine.point)
     machine.refusal()
+
+
+def test_directory_that_fstab_binds_onto_itself_is_mounted(machine: Machine) -> None:
+    machine.write_fstab("{point} {point} none bind,nodev,nosuid")
+    machine.mount(device="8:1", root=machine.point)
+    resolve_directory(machine.data)
+
+
+@pytest.mark.parametrize(("subvolume", "is_volume"), [(257, True), (256, False)])
+def test_nested_subvolume_is_a_volume_but_a_sandbox_is_not(machine: Machine, subvolume: int, is_volume: bool) -> None:
+    machine.write_fstab("/dev/sda1 {point} btrfs subvol=@{point}")
+    point = escape(machine.point)
+    (machine.root / "mountinfo").write_text(
+        "1 1 0:30 /@ / rw - btrfs /dev/sda1 rw,subvolid=256,subvol=/@\n"
+        f"2 1 0:30 /@{point} {point} rw - btrfs /dev/sda1 rw,subvolid={subvolume}\n"
+    )
+    assert (volumes.describe_missing_volume(machine.data) is None) == is_volume
+
+
+def test_dry_run_refuses_a_missing_volume(machine: Machine) -> None:
+    machine.write_fstab("/dev/sdb {point} ext4")
+    with pytest.raises(StartError, match="no volume is mounted"):
+        server.command.main(["--dry-run", "--data-dir", str(machine.data)], standalone_mode=False)
 
 
 def test_bind_mount_needs_the_volume_of_its_source(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

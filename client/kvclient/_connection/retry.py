@@ -29,12 +29,14 @@ INVALID_TOKEN = "etcdserver: invalid auth token"  # noqa: S105  # an error messa
 STALE_TOKEN_MESSAGES = (INVALID_TOKEN, "etcdserver: user name is empty", "etcdserver: revision of auth store is old")
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
 # etcd returns this message if a transaction has an operation that etcd does not know. etcd also uses the message for a
-# put with `ignore_value` or `ignore_lease`, but this client never sends those options.
+# put with `ignore_value` or `ignore_lease` if the key is absent. This client sends `ignore_lease` only after a
+# comparison has shown that the key exists.
 UNKNOWN_OPERATION = "etcdserver: key not found"
 NO_LEADER = "etcdserver: no leader"
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"  # rejects a membership change that would lose the quorum
-SIZE_MESSAGE_PARTS = ("etcdserver: too many operations", "etcdserver: request is too large", "larger than max")
+MESSAGE_TOO_LARGE = "larger than max"  # a part of gRPC's error
+SIZE_MESSAGE_PARTS = ("etcdserver: too many operations", "etcdserver: request is too large", MESSAGE_TOO_LARGE)
 
 # The tables below give the exception for a failure. A match by reason or message takes precedence over a match by code.
 _REJECTIONS_BY_REASON: dict[str, type[KvError]] = {

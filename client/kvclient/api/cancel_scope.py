@@ -157,12 +157,14 @@ class CancelScope:
             is_cancelled = self._has_cancelled_task or task.cancelling() > self._cancelling
         else:
             is_cancelled = task in self._children or task.cancelling() > 0
-        if is_cancelled and has_entered_cleanup_code(task, since=self._start if task is self._task else {}):
-            return True
-        # At the end of an inner block that has lost its own lease, the cancellation turns into `LeaseLost`.
-        kinds = (asyncio.CancelledError, LeaseLost) if is_cancelled else LeaseLost
+        if has_entered_cleanup_code(task, since=self._start if task is self._task else {}):
+            # At the end of an inner block that has lost its own lease, the cancellation turns into `LeaseLost`.
+            return is_cancelled or self._is_handling(task, LeaseLost)
+        return is_cancelled and self._is_handling(task, asyncio.CancelledError)
+
+    def _is_handling(self, task: Task, kind: type[BaseException]) -> bool:
         return any(
-            isinstance(error, kinds) and not any(error is earlier for earlier in self._earlier_errors)
+            isinstance(error, kind) and not any(error is earlier for earlier in self._earlier_errors)
             for handled in handled_exceptions(task)
             for error in _with_contexts(handled)
         )

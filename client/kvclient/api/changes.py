@@ -1,6 +1,6 @@
 """The iterator that `Client.history` returns."""
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 
 from kvclient._connection.manager import Dispatcher
 from kvclient.api.history import Change, History, Moment
@@ -19,6 +19,10 @@ class AsyncChanges(AsyncIterator[Change[V]]):
     async def __anext__(self) -> Change[V]:
         return await anext(self._changes)
 
+    async def aclose(self) -> None:
+        """End the iteration early."""
+        await self._changes.aclose()
+
     @property
     def compact_revision(self) -> int:
         """The revision up to which a compaction may have discarded requested changes, or 0 if none is missing.
@@ -28,7 +32,9 @@ class AsyncChanges(AsyncIterator[Change[V]]):
         return self._history.compact_revision
 
 
-async def _read_pages(dispatcher: Dispatcher, history: History[V], since: Moment | None) -> AsyncIterator[Change[V]]:
+async def _read_pages(
+    dispatcher: Dispatcher, history: History[V], since: Moment | None
+) -> AsyncGenerator[Change[V], None]:
     while (page := await dispatcher.run_on_loop(history.next_page(since))) is not None:
         for change in page:
             yield change

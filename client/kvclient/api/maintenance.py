@@ -411,7 +411,8 @@ class AsyncMaintenance:
             return page
 
         context = self._connections.context
-        nodes = await self._connections.run_unary(members(), timeout)
+        # Like the read of the log, a serializable call also reaches a cluster that has lost data.
+        nodes = await self._connections.run_unary(members(serializable=True), timeout)
         advertised = context.allowed_addresses(url for node in nodes for url in node.client_urls)
         for endpoint in dict.fromkeys([*context.endpoints, *advertised]):
             other_page = await self._connections.call_endpoint(call, endpoint, context.timeout_or_default(timeout))

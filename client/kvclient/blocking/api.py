@@ -37,6 +37,10 @@ class Changes(Blocking[AsyncChanges[V]], Iterator[Change[V]]):
         except StopAsyncIteration:
             raise StopIteration from None
 
+    def close(self) -> None:
+        """End the iteration early."""
+        run_inline(self._inner.aclose)
+
     @property
     def compact_revision(self) -> int:
         """The revision up to which a compaction may have discarded requested changes, or 0 if none is missing.

@@ -20,7 +20,7 @@ from kvcommon.shell import join, quote
 
 from kvclient._connection.calls import Call
 from kvclient._connection.endpoints import absolute_urls
-from kvclient._connection.retry import PERMISSION_DENIED
+from kvclient._connection.retry import MESSAGE_TOO_LARGE, PERMISSION_DENIED
 from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking._base import run_inline
@@ -167,6 +167,8 @@ class Settings:
         """Return the error's text, with its cause and a remedy if they can be found. This may contact the server."""
         if isinstance(error, PermissionDenied) and f"{PERMISSION_DENIED}: " not in str(error):  # or the node says why
             return f"{error}; {denials.describe(self.credentials)}"
+        if MESSAGE_TOO_LARGE in error.message:
+            return f"{error}; by default, a node accepts 1.5 MiB in one request (see its --max-request-bytes)"
         if isinstance(error, Compacted):
             return (
                 f"{error}; `kv-client history KEY {self.connection_options()}` lists the values that are still retained"

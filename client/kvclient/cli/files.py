@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import IO, Final
 
 import click
+from kvcommon.paths import expand_path
 
 from kvclient._data_files import refuse_node_file
 from kvclient.cli.common import ExitCode, fail
@@ -23,6 +24,14 @@ _STANDARD_OUTPUT: Final = ("-", "/dev/stdout")
 # The extended attributes that decide who may use a file.
 _ACL_ATTRIBUTES: Final = ("system.posix_acl_access", "system.nfs4_acl")
 _ACCESS_ATTRIBUTES: Final = (*_ACL_ATTRIBUTES, "security.selinux")
+
+
+def expand(path: str) -> str:
+    """Return `path` with a leading `~` expanded, or raise a usage error if it may name another file than was meant."""
+    try:
+        return expand_path(path)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
 
 
 def open_input(path: str) -> IO[bytes]:

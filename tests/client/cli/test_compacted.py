@@ -3,7 +3,7 @@
 import re
 
 import pytest
-from kvclient import Compacted
+from kvclient import Client, Compacted
 from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import CliRunner, error_line
@@ -66,3 +66,12 @@ def test_iterator_says_where_its_list_begins(client):
     ):
         changes = client.history(key, since=since)
         assert ([change.revision for change in changes], changes.compact_revision) == (revisions, compact_revision)
+
+
+def test_history_can_be_closed_early(client):
+    client.put("k", "1")
+    client.put("k", "2")
+    changes = client.history("k")
+    assert next(iter(changes)).value == b"1"
+    (changes.close if isinstance(client, Client) else changes.aclose)()
+    assert list(changes) == []

@@ -82,6 +82,25 @@ def test_star_after_a_separator_deletes_nothing(client, delete):
     assert (delete(literal).code, keys(client)) == (0, {"certs/www"})
 
 
+def test_star_that_is_part_of_a_key_deletes_nothing(client, delete):
+    client.put_many({"rules/GET *": "v", "rules/GET /admin": "v"})
+    refused = delete("rules/GET *")
+    assert (refused.code, len(keys(client))) == (ExitCode.FAILED, 2)
+    (literal,) = suggested_prefixes(refused)
+    assert (delete(literal).code, keys(client)) == (0, {"rules/GET /admin"})
+    assert (delete("rules/GET *").code, keys(client)) == (0, set())
+
+
+def test_transaction_that_its_guards_make_too_large_says_how_to_avoid_them(cli, client):
+    client.put_many({f"t{number:02}/a": "v" for number in range(50)})
+    lines = [f"del --prefix t{number:02}" for number in range(50)]
+    assert "--prefix t00/" in cli("txn", stdin="\n".join(["", *lines]).encode()).err
+    assert (cli("txn", stdin="\n".join(["", *(f"{line}/" for line in lines)]).encode()).code, keys(client)) == (
+        0,
+        set(),
+    )
+
+
 def test_get_shows_what_a_delete_with_a_star_removes(cli, client):
     client.put_many({"shop/k": "v", "shop2": "v"})
     assert cli.ok("get", "--keys-only", "--prefix", "shop*") == b"shop/k\nshop2\n"

@@ -452,3 +452,21 @@ async def test_block_that_wait_for_has_entered_is_cancelled(virtual_cluster):
 
     with pytest.raises(LeaseLost):
         await work()
+
+
+async def test_fallback_for_a_lost_inner_lock_is_cancelled(virtual_cluster):
+    client = virtual_cluster.client()
+
+    async def work() -> None:
+        async with client.lock("outer", TTL_S) as outer:
+            try:
+                async with client.lock("inner", TTL_S) as inner:
+                    await client.revoke_lease(inner.lease_id)
+                    await forever()
+            except LeaseLost:
+                await client.revoke_lease(outer.lease_id)
+                await asyncio.sleep(TTL_S)
+                pytest.fail("the block went on without its lock")
+
+    with pytest.raises(LeaseLost):
+        await work()

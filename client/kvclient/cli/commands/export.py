@@ -126,7 +126,7 @@ def export(
             f"--prefix must be followed by the folder, but {preview(prefix)} looks like a file name; "
             "if it really is the folder, end it with /"
         )
-    *base_paths, file = paths or ["-"]
+    *base_paths, file = map(files.expand, paths or ["-"])
     if not all(paths):
         raise click.UsageError("FILE is empty; for standard output, leave it out")
     if file.endswith("/") or os.path.isdir(file):
@@ -351,7 +351,7 @@ def import_(
 
     folder = to_folder(prefix or b"")
     denials.note_keys([(folder, True)])
-    sources = [_open_source(path, file_format) for path in paths or ["-"]]
+    sources = [_open_source(path, file_format) for path in map(files.expand, paths or ["-"])]
     for source in sources:
         _check_document(document, source.name, source.file_format)
 

@@ -5,14 +5,15 @@ kind to be still absent, so a key that is written in between is not deleted by s
 """
 
 from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import replace
 
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection import calls
 from kvclient.blocking.client import Client
-from kvclient.cli.common import ExitCode, Settings, advise_on_prefix, fail, preview, run_call
-from kvclient.errors import PermissionDenied
+from kvclient.cli.common import ExitCode, Settings, advise_on_prefix, fail, key_argument, preview, run_call
+from kvclient.errors import InvalidArgument, PermissionDenied
 from kvclient.model.keys import KeyRange, prefix_range
 from kvclient.model.results import TxnResult
 from kvclient.model.transaction import TransactionBuilder
@@ -34,11 +35,32 @@ def commit_guarded(
     assert isinstance(call.request, rpc.TxnRequest)
     guards = [_is_empty(keys) for name in names for keys in _find_empty_side(settings, client, name)]
     request = rpc.TxnRequest(compare=guards, success=[rpc.RequestOp(request_txn=call.request)])
-    result = run_call(client, calls.Call(calls.TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False))
+    try:
+        result = run_call(client, calls.Call(calls.TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False))
+    except InvalidArgument as error:
+        fail(
+            ExitCode.FAILED,
+            f"{settings.explain(error)}; each prefix without a final / or * adds up to two comparisons to the "
+            f"transaction, so say which keys you mean: {advise_on_prefix(min(names))}",
+        )
     if result is None:
         advice = "; ".join(map(advise_on_prefix, names))
         fail(ExitCode.FAILED, f"nothing was deleted, because a key has just appeared in or beside the folder; {advice}")
     return result
+
+
+def refuse_literal_star(client: Client, spelling: bytes) -> None:
+    """Exit if a prefix such as `rules/GET *` ends in a star that keys have too, and so is ambiguous."""
+    if not spelling.endswith(b"*") or spelling.endswith(b"**"):
+        return
+    with suppress(PermissionDenied):  # a user may be allowed to delete keys without reading them
+        if literal := _first_key(client, prefix_range(spelling)):
+            fail(
+                ExitCode.FAILED,
+                f"nothing was deleted, because the * may be a part of a key such as '{preview(literal)}'; to delete "
+                f"the keys with that *, use `--prefix {key_argument(spelling + b'*')}`, and to delete all keys that "
+                f"begin with '{preview(spelling[:-1])}', repeat this command afterwards",
+            )
 
 
 def _find_empty_side(settings: Settings, client: Client, name: bytes) -> list[KeyRange]:

@@ -12,7 +12,7 @@ from kvclient.api.history import Moment
 from kvclient.blocking.api import Watch
 from kvclient.blocking.client import Client
 from kvclient.cli import denials
-from kvclient.cli.commands.guarded_delete import commit_guarded
+from kvclient.cli.commands.guarded_delete import commit_guarded, refuse_literal_star
 from kvclient.cli.commands.txn_text import TxnSyntaxError, parse_transaction
 from kvclient.cli.common import (
     ALL_OPTION,
@@ -187,10 +187,13 @@ def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) ->
       kv-client del --prefix '' --all
     """
     names = [key] if prefix and is_bare_name(key) else []
+    spelling = key
     if prefix:
         key = to_plain_prefix(key)
         check_prefix(key, allows_all=allows_all)
     client = settings.connect(writes=True)
+    if prefix:
+        refuse_literal_star(client, spelling)
     if names:
         committed = commit_guarded(settings, client, TransactionBuilder().then(Delete(key, prefix=True)), names)
         (deletion,) = committed.results
@@ -295,7 +298,7 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
     for part in parts:
         refuse_carriage_return(to_bytes(part.key))
 
-    names = set()  # the prefixes of the deletes that do not say whether they mean a folder
+    deleted_prefixes = set()  # as they were written
     for branch in (parsed.success, parsed.failure):
         for index, operation in enumerate(branch):
             if isinstance(operation, Get | Delete) and operation.prefix:
@@ -303,12 +306,14 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
                 branch[index] = replace(operation, key=to_plain_prefix(spelling))
                 if isinstance(operation, Delete):
                     check_prefix(spelling, allows_all=allows_all)
-                    if is_bare_name(spelling):
-                        names.add(spelling)
+                    deleted_prefixes.add(spelling)
 
     denials.note_keys((to_bytes(part.key), isinstance(part, Get | Delete) and part.prefix) for part in parts)
     client = settings.connect(writes=any(isinstance(part, Put | Delete) for part in parts))
-    render.print_txn(commit_guarded(settings, client, parsed, sorted(names)), settings.output)
+    for spelling in sorted(deleted_prefixes):
+        refuse_literal_star(client, spelling)
+    names = sorted(filter(is_bare_name, deleted_prefixes))
+    render.print_txn(commit_guarded(settings, client, parsed, names), settings.output)
 
 
 @click.command()

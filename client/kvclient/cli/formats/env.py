@@ -105,7 +105,7 @@ def _check_binding(binding: Binding, quoted: re.Match[str] | None, line: int) ->
     if escaped and _has_doubtful_backslash(escaped):
         raise FormatError(
             f"{describe(binding.key or '', line)} has a backslash in double quotes that may or may not be meant as an "
-            "escape; put the value in single quotes, which keep it as written, or write each backslash twice"
+            "escape; for a backslash, put the value in single quotes, and for a tab or a line break, type it as such"
         )
 
 

@@ -368,7 +368,8 @@ def _error(event: Any, problem: str) -> FormatError:
 
 def _invisible_error(line: int, character: str) -> FormatError:
     return FormatError(
-        f"line {line}: remove {describe_character(character)}, or if it is meant, put the text in quotes"
+        f"line {line}: retype the line without {describe_character(character)}, using ordinary spaces; "
+        "if the character is meant, put the text in quotes"
     )
 
 

@@ -61,6 +61,8 @@ class CredentialOptions:
             click.UsageError: If it is not certain which cluster is meant.
         """
         overridden = [_variable_of(name) for name in self.on_command_line]
+        if ":" in (self.user or ""):
+            overridden.append("KV_PASSWORD")
         try:
             refuse_misspelled_variables(variables_in_effect(self.context_option, overridden=overridden))
             context = choose_context(self.context_option, has_endpoints_option="endpoints" in self.on_command_line)

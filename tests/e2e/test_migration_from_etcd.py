@@ -64,9 +64,12 @@ def test_members_without_initial_flags_migrate_and_go_back(tmp_path: Path, count
             node.wait_exit(status=1)
 
         for name, node in nodes.items():
-            node.start_with_etcd_flags(ETCD_COMPATIBLE_COMMAND, ETCD_NAME=name).wait_exit(status=2)
-        for name, node in nodes.items():
-            node.restart(ETCD_NAME=name, ETCD_INITIAL_CLUSTER=members)
+            node.start_with_etcd_flags(ETCD_COMPATIBLE_COMMAND, ETCD_NAME=name)
+        if count > 1:  # each member would found a cluster of its own
+            for node in nodes.values():
+                node.wait_exit(status=2)
+            for name, node in nodes.items():
+                node.restart(ETCD_NAME=name, ETCD_INITIAL_CLUSTER=members)
         wait_for_value(nodes.values(), "from etcd")
         first.put_test_key("from kvstore")
         for node in nodes.values():

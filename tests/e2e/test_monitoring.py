@@ -17,7 +17,7 @@ from kvclient import Client
 from kvstore.net.ports import free_base_port
 from kvstore.system.processes import wait_until
 from tests.docs.pages import ROOT, Page
-from tests.e2e.clusters import SHORT_ELECTION_TIMEOUT, fill_disk, kv_admin, run_cluster
+from tests.e2e.clusters import SHORT_ELECTION_TIMEOUT, fill_disk, run_cluster
 from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs("prometheus", "promtool", "mount")]
@@ -141,14 +141,16 @@ def run_prometheus(directory, cluster):
     Yields:
         A function that returns the labels of a query's results, except those whose value is NaN.
     """
-    kv_admin("certs", "client", "prometheus", "--certs-dir", cluster.certs.path)
-    (directory / "certs").symlink_to(cluster.certs.path)
+    base_port = free_base_port(nodes=3)
+    targets = [f"127.0.0.1:{base_port + 10 * index}" for index in range(3)]
+    for node_id, target in enumerate(targets, start=1):
+        cluster.kill(node_id)
+        cluster.restart(node_id, environment={"KV_LISTEN_METRICS_URLS": f"http://{target}"})
+    cluster.wait_settled()
     config = yaml.safe_load((MONITORING / "prometheus.yml").read_text())
     config["global"] = {"scrape_interval": "1s", "evaluation_interval": "1s"}
     (job,) = config["scrape_configs"]
-    # Add the settings from the guide's YAML code block.
-    job |= yaml.safe_load(dict(Page(ROOT / "docs/guides/monitoring.md").blocks)["yaml"])
-    job["static_configs"] = [{"targets": cluster.endpoints}]
+    job["static_configs"] = [{"targets": targets}]
     (directory / "prometheus.yml").write_text(yaml.safe_dump(config))
     (directory / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 0s", (MONITORING / "alerts.yml").read_text()))
     port = free_base_port(nodes=1)
@@ -218,7 +220,8 @@ def test_prometheus_answers_every_query_and_fires_on_killed_node_and_full_disk(t
 
         fill_disk(small_disk / "filler")
         wait_for_alerts("NodeSteppedAside", "DiskSpaceLow")
-        assert [row["instance"] for row in query('ALERTS{alertname="KvstoreDiskSpaceLow"}')] == [cluster.endpoint(1)]
+        first_node = min(row["instance"] for row in query("kvstore_voting"))
+        assert [row["instance"] for row in query('ALERTS{alertname="KvstoreDiskSpaceLow"}')] == [first_node]
         (small_disk / "filler").unlink()
         wait_for_alerts()
 

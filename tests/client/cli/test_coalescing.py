@@ -157,7 +157,7 @@ def test_run_follows_an_outage_a_compaction_and_a_restore(tmp_path):
     [(["other", "other"], []), (["k"], ["k"]), (["k"], ["other", "other"])],
     ids=["earlier revision", "same revision", "later revision"],
 )
-def test_run_follows_a_restore_that_keeps_the_cluster_id(node, tmp_path, lost, new):
+def test_run_follows_a_restore_that_keeps_the_cluster_id_unless_the_revision_is_lower(node, tmp_path, lost, new):
     put(node, "k", "saved")
     node.kill(1)
     shutil.copytree(node.node_dir(1), tmp_path / "copy")
@@ -174,7 +174,11 @@ def test_run_follows_a_restore_that_keeps_the_cluster_id(node, tmp_path, lost, n
             for key in new:
                 put(node, key, "new")
         watcher.end_run()
-        assert watcher.next_run() == 2 + len(new)
+        if len(new) < len(lost):
+            block_until(lambda: "has lost data" in watcher.errors())
+            assert (tmp_path / "runs").read_text().split() == [str(2 + len(lost))]
+        else:
+            assert watcher.next_run() == 2 + len(new)
 
 
 def test_reconnection_alone_causes_no_run(node, tmp_path):

@@ -63,10 +63,10 @@ def _letters(name: str) -> str:
 
 def _is_within_typos(typed: str, right: str, *, typos: int) -> bool:
     """Return whether at most `typos` letters were added, left out, replaced, or swapped with their neighbor."""
-    same = len(os.path.commonprefix([typed, right]))  # noqa: RUF071  # these are not paths
-    typed, right = typed[same:], right[same:]
     if typed == right or not typos:
         return typed == right
+    if typed[:1] == right[:1]:
+        return _is_within_typos(typed[1:], right[1:], typos=typos)
     rests = [(typed[1:], right), (typed, right[1:]), (typed[1:], right[1:])]
     if typed[:2] == right[:2][::-1]:
         rests.append((typed[2:], right[2:]))

@@ -28,13 +28,17 @@ def _call_stack(task: Task) -> Iterator[tuple[object, FrameType]]:
         caller = awaited
         match caller:
             case CoroutineType():
-                frame, awaited = caller.cr_frame, caller.cr_await
+                frame = caller.cr_frame
+                awaited = caller.cr_await
             case AsyncGeneratorType():
-                frame, awaited = caller.ag_frame, caller.ag_await
+                frame = caller.ag_frame
+                awaited = caller.ag_await
             case GeneratorType():
-                frame, awaited = caller.gi_frame, caller.gi_yieldfrom
+                frame = caller.gi_frame
+                awaited = caller.gi_yieldfrom
             case _:  # a wrapper such as the result of `anext`, which has no attribute for the generator that it runs
-                frame, awaited = None, next(filter(_is_resumable, gc.get_referents(caller)), None)
+                frame = None
+                awaited = next(filter(_is_resumable, gc.get_referents(caller)), None)
         if frame is not None:
             yield caller, frame
 

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from kvclient import AsyncClient, Client, ClientClosed, KvError, UnknownOutcome
-from kvclient.types import AsyncMirror, AsyncNamespace
+from kvclient.types import AsyncChanges, AsyncMirror, AsyncNamespace
 
 from tests.api.frontend.helpers import serve
 from tests.client.clients import BlockingProxy
@@ -375,8 +375,9 @@ class FromTwoLoops(BlockingProxy):
     def __getattr__(self, name: str):
         on_own_loop = super().__getattr__(name)
         method = getattr(type(self._client), name, None)
-        if not inspect.iscoroutinefunction(method) or method in (AsyncNamespace.close, AsyncMirror.wait_for):
-            return on_own_loop  # those two use no connection, and work on any loop
+        works_on_any_loop = method in (AsyncChanges.aclose, AsyncNamespace.close, AsyncMirror.wait_for)
+        if works_on_any_loop or not inspect.iscoroutinefunction(method):
+            return on_own_loop
 
         def call(*arguments, **options):
             with pytest.raises(RuntimeError, match="nothing was sent"):

@@ -95,7 +95,7 @@ def test_printed_command_undoes_that_change_there_and_no_other(cli, client, past
         ("import", lines("shop*1", "shop*2")),
         ("import", lines("shop\n\0/1", "shop\n\0/2")),
         ("import", lines("å", "ä")),
-        ("del --prefix shop*", b""),
+        ("del --prefix sho*", b""),
         ("del --prefix shop**", b""),
         ("del --prefix shop2/k", b""),
         ("rollback shop/k --to 1 --yes", b""),

@@ -106,7 +106,7 @@ configuration file. Repeating a flag that takes a list extends the list.
 The node refuses a variable that looks like a misspelled setting, such as KV_DATADIR, and leaves other KV_ variables
 alone. It ignores an empty setting, and logs a warning. An empty value is an error, however, for the TLS settings,
 --data-dir, --config, --audit-log and --auto-compaction-retention, and for --peers if the node would found a cluster.
-Some other flags, such as --id and --join, also refuse an empty value on the command line. A path may begin with ~.
+On the command line, some other flags such as --id also refuse an empty value. A path may begin with ~.
 
 The exit status is 0 after SIGTERM, SIGINT or removal from the cluster, and 1 after a fatal error. It is 2 if the node
 cannot start because of its settings, its data directory or an earlier removal from the cluster."""

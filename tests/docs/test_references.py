@@ -91,7 +91,7 @@ def test_flags_and_environment_variables_exist():
     known = {"--help", failpoints.FAILPOINTS_ENV_VAR, "KV_CONTEXT", "KV_FENCING_TOKEN", "KV_PASSWORD"}
     known.update(f"KV_{parameter.name}".upper() for parameter in server.command.params)
     for parameter in all_parameters(PROGRAMS.values()):
-        known.update([*parameter.opts, parameter.envvar])
+        known.update([*parameter.opts, *parameter.secondary_opts, parameter.envvar])
     for path in ROOT.glob("benchmarks/*.py"):
         known.update(re.findall(r'"(--[a-z-]+)"', path.read_text(encoding="utf-8")))
     for page in PAGES:

@@ -70,6 +70,10 @@ def start_thread(function: Callable[[], None]) -> None:
         finally:
             _background_threads.discard(_get_thread_id())
 
+    # gevent imports the value of this setting when it creates its first hub, and deadlocks if two threads do that at
+    # once. So import the value before there is a second thread.
+    if "gevent.monkey" in sys.modules:
+        sys.modules["gevent"].config.settings["format_context"].get()
     start_new_thread = unpatched_by_gevent("_thread", "start_new_thread")
     with signals_blocked():
         start_new_thread(run, ())

@@ -6,6 +6,7 @@ COPY pyproject.toml requirements.lock README.md LICENSE /src/
 COPY client /src/client
 COPY kvstore /src/kvstore
 COPY protos /src/protos
+COPY simulator /src/simulator
 RUN python3 -m venv /opt/kvstore && \
     /opt/kvstore/bin/pip install --no-cache-dir --constraint /src/requirements.lock "/src[s3]"
 

@@ -14,7 +14,7 @@ from tests.environment import USER_ENVIRONMENT
 pytestmark = pytest.mark.slow
 
 PACKAGES = {
-    ".": ("kvstore", "client/kvclient", "client/kvcommon", "protos/kvproto"),
+    ".": ("kvstore", "client/kvclient", "client/kvcommon", "protos/kvproto", "simulator/kvsim"),
     "client": ("client/kvclient", "client/kvcommon", "protos/kvproto"),
 }
 LEFTOVERS = (
@@ -35,7 +35,7 @@ def checkout(tmp_path_factory) -> Path:
     directory = tmp_path_factory.mktemp("checkout")
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, directory)
-    for name in ("kvstore", "client", "protos"):
+    for name in ("kvstore", "client", "protos", "simulator"):
         shutil.copytree(ROOT / name, directory / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in LEFTOVERS:
         (directory / name).parent.mkdir(parents=True, exist_ok=True)

@@ -20,9 +20,7 @@ from typing import Any, Generic, Literal, Protocol, Self, TypeVar, Unpack, cast,
 
 from kvclient._connection import calls
 from kvclient._connection.calls import Call, RangeOptions, Scan, grant_call, revoke_call
-from kvclient._connection.clock import monotonic
 from kvclient._connection.context import ClientContext, remaining_s
-from kvclient._connection.credentials import Credentials
 from kvclient._connection.manager import ConnectionManager, Dispatcher
 from kvclient._connection.retry import validate_timeout
 from kvclient._connection.session.driver import StreamUnsupported
@@ -50,7 +48,7 @@ from kvclient.model.results import (
     TxnResult,
     V,
 )
-from kvclient.model.transaction import ClientTransaction, Put, TransactionBuilder
+from kvclient.model.transaction import TXN_OPERATIONS_MAX, ClientTransaction, Put, TransactionBuilder
 from kvclient.model.values import (
     BYTES,
     VALUE_BYTES_MAX,
@@ -73,6 +71,8 @@ from kvclient.recipes.group import AsyncGroup
 from kvclient.recipes.locks import AsyncElection, AsyncLock
 from kvclient.recipes.mirror import CHECK_INTERVAL_S, AsyncMirror, MirrorUpdater
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
+from kvclient.shared.clock import monotonic
+from kvclient.shared.credentials import Credentials
 
 __all__ = ["AsyncClient", "AsyncNamespace", "AsyncTransaction"]
 
@@ -430,8 +430,8 @@ class AsyncClient(Generic[V]):
         self, stored_keys: list[bytes], revision: int, deadline: float, *, serializable: bool
     ) -> list[KeyValue | None]:
         kvs: list[KeyValue | None] = []
-        for start in range(0, len(stored_keys), calls.TXN_OPERATIONS_MAX):
-            batch = stored_keys[start : start + calls.TXN_OPERATIONS_MAX]
+        for start in range(0, len(stored_keys), TXN_OPERATIONS_MAX):
+            batch = stored_keys[start : start + TXN_OPERATIONS_MAX]
             call = calls.get_many(batch, revision=revision, serializable=serializable)
             result = await self._run(call, remaining_s(deadline, monotonic()))
             revision = revision or result.revision

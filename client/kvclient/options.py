@@ -8,10 +8,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypedDict, cast
 from urllib.parse import parse_qsl, unquote
 
-from kvclient._connection.credentials import read_password
-from kvclient._connection.endpoints import DEFAULT_ENDPOINTS, EnvironmentEndpoints, split_urls, url_scheme
-from kvclient._connection.variables import refuse_misspelled_variables
-from kvclient._contexts import (
+from kvclient.model.arguments import Duration
+from kvclient.shared.contexts import (
     LOGIN_VARIABLES,
     TLS_VARIABLES,
     Context,
@@ -19,7 +17,9 @@ from kvclient._contexts import (
     variables_in_effect,
     variables_set,
 )
-from kvclient.model.arguments import Duration
+from kvclient.shared.credentials import read_password
+from kvclient.shared.endpoints import DEFAULT_ENDPOINTS, EnvironmentEndpoints, split_urls, url_scheme
+from kvclient.shared.variables import refuse_misspelled_variables
 
 __all__ = ["ClientOptions"]
 

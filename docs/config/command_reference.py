@@ -4,9 +4,9 @@ from pathlib import Path
 
 import click
 from kvclient.cli.program import main as kv_client
+from kvsim.cli.main import cli as kv_sim
 
 from kvstore.cli import admin, cluster, etcd, server
-from kvstore.sim.cli.main import cli as kv_sim
 
 PROGRAMS = {
     "kv-admin": admin.cli,

@@ -40,8 +40,8 @@ from threading import Event, Lock
 from typing import Any, Final, NamedTuple
 
 from kvclient import Client, KvError, PermissionDenied
-from kvclient._connection.outage import Outage
 from kvclient.errors import Unauthenticated
+from kvclient.shared.outage import Outage
 from kvproto.log_pb2 import LogReadResponse
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector

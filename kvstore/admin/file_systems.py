@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import fsspec
-from kvclient._partial_files import PartialFile
+from kvcommon.partial_files import PartialFile
 
 from kvstore.acceptor_log.directory import sync_directory
 from kvstore.system import platform

@@ -24,8 +24,8 @@ from urllib.parse import unquote
 import fsspec
 from fsspec.implementations.dirfs import DirFileSystem
 from fsspec.implementations.local import LocalFileSystem
-from kvclient._backup_files import Position, describe_kept, find_position, name_to_keep, read_position
-from kvclient._data_files import refuse_node_file
+from kvcommon.backup_files import Position, describe_kept, find_position, name_to_keep, read_position
+from kvcommon.data_files import refuse_node_file
 from kvcommon.limits import read_limited
 
 from kvstore.admin.errors import AdminError, UnusableBackup

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from kvclient._partial_files import remove_abandoned
+from kvcommon.partial_files import remove_abandoned
 
 from kvstore.acceptor_log.directory import holds_store, sync_directory
 from kvstore.admin.errors import AdminError, UnusableBackup

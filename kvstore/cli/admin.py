@@ -25,13 +25,13 @@ from typing import Any, BinaryIO, Final, TextIO
 import click
 import sqlite_utils
 from kvclient import Client, KvError, PermissionDenied
-from kvclient._connection.credentials import Credentials, read_password_line
-from kvclient._data_files import refuse_node_file
 from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import OUTPUT_FORMATS, ExitCode, raise_interrupted
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
 from kvclient.errors import Unauthenticated
+from kvclient.shared.credentials import Credentials, read_password_line
 from kvclient.types import EndpointStatus, Member
+from kvcommon.data_files import refuse_node_file
 from kvcommon.limits import InputTooLarge
 from prometheus_client import REGISTRY
 from rich.console import Console

@@ -112,7 +112,7 @@ def _open(path: str | os.PathLike[str], settings: dict[str, Any], *, is_async: b
     with ExitStack() as on_failure:
         node = on_failure.enter_context(EmbeddedNode(path, settings))
         # These modules are imported late, to overlap with the node's start.
-        from kvclient._connection.process import check_uwsgi_options  # noqa: PLC0415
+        from kvclient.shared.process import check_uwsgi_options  # noqa: PLC0415
 
         from kvstore.embedded import clients  # noqa: PLC0415
 

@@ -10,7 +10,7 @@ import weakref
 from typing import Any
 
 from kvclient import AsyncClient, Client
-from kvclient._connection.process import is_background_thread
+from kvclient.shared.process import is_background_thread
 
 from kvstore.embedded.local_reads import EmbeddedReads
 from kvstore.embedded.node import EmbeddedNode

@@ -69,9 +69,9 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Literal, NamedTuple
 
-from kvclient._connection import process
-from kvclient._connection.calls import TXN_OPERATIONS_MAX
 from kvclient.model.results import KeyValue
+from kvclient.model.transaction import TXN_OPERATIONS_MAX
+from kvclient.shared import process
 
 from kvstore.embedded.node import EmbeddedNode
 from kvstore.server.embedding.row_table import ROW_MASK, RowTableReader

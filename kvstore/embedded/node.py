@@ -585,7 +585,7 @@ class EmbeddedNode:
 
     def _start_supervising(self) -> None:
         """Start a thread that restarts the node whenever the node dies, until `release` is called."""
-        from kvclient._connection.process import signals_blocked  # noqa: PLC0415  # `open` should start its node first
+        from kvclient.shared.process import signals_blocked  # noqa: PLC0415  # `open` should start its node first
 
         # Use `_thread` directly. `Thread.start` would wait until the new thread is running, and it is safer not to wait
         # in a process that has just been forked.

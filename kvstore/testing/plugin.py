@@ -102,9 +102,9 @@ def kv_client_session(kv_cluster_session: "TestCluster") -> "Iterator[Client]":
 @contextmanager
 def _client_environment(cluster: "TestCluster") -> Iterator[None]:
     """Replace the developer's `KV_*` variables, which may point to a real cluster, with the variables of `cluster`."""
-    from kvclient._connection.endpoints import parse_endpoints  # noqa: PLC0415
-    from kvclient._connection.isolation import isolated  # noqa: PLC0415
-    from kvclient._connection.variables import find_meant_variable  # noqa: PLC0415
+    from kvclient.shared.endpoints import parse_endpoints  # noqa: PLC0415
+    from kvclient.shared.isolation import isolated  # noqa: PLC0415
+    from kvclient.shared.variables import find_meant_variable  # noqa: PLC0415
 
     with (
         isolated(test_endpoints=parse_endpoints(cluster.endpoints), real_endpoints=_find_real_endpoints()),
@@ -120,8 +120,8 @@ def _client_environment(cluster: "TestCluster") -> Iterator[None]:
 
 def _find_real_endpoints() -> list[str]:
     """Return the endpoints that the developer's `KV_ENDPOINTS` and context name."""
-    from kvclient._connection.endpoints import parse_endpoints  # noqa: PLC0415
-    from kvclient._contexts import choose_context  # noqa: PLC0415
+    from kvclient.shared.contexts import choose_context  # noqa: PLC0415
+    from kvclient.shared.endpoints import parse_endpoints  # noqa: PLC0415
 
     endpoints: list[str] = []
     # A mistake in the developer's settings must not fail a test that does not use them.

@@ -4,9 +4,9 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from kvsim.engine.disk import SimulatedVolume
 
 from kvstore.acceptor_log.space import DirectoryVolume, DiskSpace, Usage
-from kvstore.sim.engine.disk import SimulatedVolume
 
 MIB = 1 << 20
 

@@ -12,9 +12,9 @@ from argon2 import PasswordHasher
 from click.testing import CliRunner
 from kvclient import Client
 from kvclient.cli.program import main as kv_client
+from kvsim.cli import main as sim
 
 from kvstore.cli import admin, cluster, etcd, server
-from kvstore.sim.cli import main as sim
 from tests.cli.test_help import paths_of
 from tests.e2e.clusters import environment_without_kv_settings, script_path
 from tests.e2e.nodes import unstarted_nodes

@@ -8,10 +8,10 @@ import click
 import pytest
 from click.testing import CliRunner
 from kvclient.cli.program import main as kv_client
+from kvsim.cli.main import cli as kv_sim
 
 import kvstore
 from kvstore.cli import admin, cluster, etcd, server
-from kvstore.sim.cli.main import cli as kv_sim
 
 PROGRAMS = {
     "kv-server": server.command,

@@ -11,8 +11,8 @@ from itertools import count
 
 import pytest
 from kvclient import Client, ClientClosed, KvError
-from kvclient._connection import process
 from kvclient._connection.bridge import dispatcher, speed, waiter
+from kvclient.shared import process
 
 import kvstore
 from kvstore.embedded import local_reads

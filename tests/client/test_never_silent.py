@@ -20,8 +20,8 @@ from pathlib import Path
 import pytest
 from argon2 import PasswordHasher
 from kvclient import AsyncClient, KvError
-from kvclient._connection.background_log import background_log
 from kvclient.errors import AuthenticationFailed
+from kvclient.shared.background_log import background_log
 
 from kvstore.net.tls.authority import Authority
 from tests.client.cli.runner import COMMAND
@@ -309,7 +309,7 @@ async def test_blocking_handler_does_not_stall_the_client(virtual_cluster, monke
 
 SLOW_HANDLER = """
 import logging, os, time
-from kvclient._connection.background_log import background_log
+from kvclient.shared.background_log import background_log
 
 class Slow(logging.Handler):
     def emit(self, record):

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.kv_cluster(nodes=1)
 async def test_snapshot_is_closed_before_it_is_renamed_or_deleted(virtual_cluster, tmp_path, monkeypatch):
     parts, create = [], maintenance.PartialFile
     monkeypatch.setattr(maintenance, "PartialFile", lambda path: parts.append(create(path)) or parts[-1])
-    monkeypatch.setattr("kvclient._partial_files.sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr("kvcommon.partial_files.sys", SimpleNamespace(platform="win32"))
 
     def unless_open(operation):
         def call(path, *arguments, **options):

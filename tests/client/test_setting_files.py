@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 from kvclient import Client
-from kvclient._connection.credentials import read_password
-from kvclient._contexts import contexts_path, read_contexts
 from kvclient.cli.program import main as kv_client
+from kvclient.shared.contexts import contexts_path, read_contexts
+from kvclient.shared.credentials import read_password
 
 from tests.client.connection.test_credentials import tls_options
 

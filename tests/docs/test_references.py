@@ -18,7 +18,7 @@ from kvstore.system import failpoints
 from tests.docs.pages import PAGES, ROOT, Page, parse_console
 
 MAKE_TARGETS = set(re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE))
-SOURCE_PATH = r"(?:\.ci|benchmarks|client|deploy|docs|examples|kvstore|playground|protos|tests)/[\w./-]+"
+SOURCE_PATH = r"(?:\.ci|benchmarks|client|deploy|docs|examples|kvstore|playground|protos|simulator|tests)/[\w./-]+"
 
 each_page = pytest.mark.parametrize("page", PAGES, ids=str)
 

@@ -8,9 +8,9 @@ from dataclasses import is_dataclass
 
 import pytest
 from kvclient import types
+from kvsim.cli.scenarios import SCENARIOS
 from playwright.sync_api import expect
 
-from kvstore.sim.cli.scenarios import SCENARIOS
 from tests.browser import chromium, page_failing_on_errors, serving
 from tests.docs.pages import ROOT
 from tests.playground.site import needs_pyodide, wait_until_started

@@ -18,9 +18,9 @@ from typing import Any, Self
 
 from kvclient import AsyncClient, Compare, KvError, UnknownOutcome
 from kvclient import Put as PutKey
+from kvsim.linearizability.history import Failed, Operation, Outcome, Recorder, Unknown
+from kvsim.linearizability.model import Action, CompareAndSwap, Delete, KeyValue, Put, Range, Response
 
-from kvstore.sim.linearizability.history import Failed, Operation, Outcome, Recorder, Unknown
-from kvstore.sim.linearizability.model import Action, CompareAndSwap, Delete, KeyValue, Put, Range, Response
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import peers_of
 from tests.waiting import WAIT_S, block_until

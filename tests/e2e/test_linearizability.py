@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from kvclient import AsyncClient, KvError
 from kvclient.types import KeyValue
+from kvsim.linearizability.checker import check
 
-from kvstore.sim.linearizability.checker import check
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import connect, followers_of, peers_of, retry
 from tests.e2e.load import MixedLoad

@@ -11,8 +11,8 @@ from random import Random, shuffle
 
 import pytest
 from kvclient import AsyncClient, Client
+from kvsim.linearizability.model import Put, Response
 
-from kvstore.sim.linearizability.model import Put, Response
 from kvstore.system.processes import wait_until
 from kvstore.testing.devcluster.cluster import LocalCluster
 from tests.e2e.clusters import (

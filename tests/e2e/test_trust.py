@@ -5,8 +5,8 @@ import trustme
 import truststore
 from click.testing import CliRunner
 from kvclient import Client
-from kvclient._connection.credentials import Credentials
 from kvclient.errors import TlsError
+from kvclient.shared.credentials import Credentials
 
 from kvstore.cli import admin
 from kvstore.net.tls.config import TlsConfig

@@ -14,15 +14,15 @@ from pathlib import Path
 import grpc
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd import rpc_pb2 as rpc
+from kvsim.actions import expand_put_batches
+from kvsim.linearizability.decided_log import Command, LoggedSlot, NoKeyChange
+from kvsim.linearizability.history import Failed, Operation, Unknown
+from kvsim.linearizability.model import CompareAndSwap, Delete, Put, Response
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.records import encode_value
 from kvstore.paxos.types import NodeId, Payload, Slot, Value
 from kvstore.recovery.replica import missing_records
-from kvstore.sim.actions import expand_put_batches
-from kvstore.sim.linearizability.decided_log import Command, LoggedSlot, NoKeyChange
-from kvstore.sim.linearizability.history import Failed, Operation, Unknown
-from kvstore.sim.linearizability.model import CompareAndSwap, Delete, Put, Response
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.schema import read_progress
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED

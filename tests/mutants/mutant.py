@@ -126,7 +126,7 @@ def is_caused_by_outdated_mutant(error: BaseException | None) -> bool:
 
 @cache
 def _known_names() -> set[str]:
-    paths = [*(ROOT / "kvstore").rglob("*.py"), *(ROOT / "client/kvclient").rglob("*.py")]
+    paths = [path for folder in ("kvstore", "client", "simulator") for path in (ROOT / folder).rglob("*.py")]
     return {word for path in paths for word in re.findall(r"\w+", path.read_text())}
 
 

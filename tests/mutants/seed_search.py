@@ -8,7 +8,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cache
 
-from kvstore.sim import InvariantViolation, Simulation, SimulationConfig
+from kvsim import InvariantViolation, Simulation, SimulationConfig
+
 from tests.mutants import membership, step_timer
 from tests.mutants.mutant import Mutant, is_caused_by_outdated_mutant
 

@@ -5,9 +5,9 @@ A mutant consists of `Edit(function, old, new)` patches to source text. It is *s
 
 import pytest
 from click.testing import CliRunner
+from kvsim import InvariantViolation, World
+from kvsim.cli.main import cli as kv_sim
 
-from kvstore.sim import InvariantViolation, World
-from kvstore.sim.cli.main import cli as kv_sim
 from tests.mutants.catalogue import MUTANTS, load_seeds
 from tests.mutants.mutant import Edit, Mutant
 from tests.mutants.seed_search import SEEDS_MAX, find_seed

@@ -4,8 +4,8 @@ import gc
 import time
 
 import pytest
+from kvsim import World
 
-from kvstore.sim import World
 from tests.mutants import seed_search
 from tests.mutants.mutant import Edit, Mutant
 

@@ -11,6 +11,10 @@ from functools import partial
 from random import Random
 from typing import TypeVar
 
+from kvsim.checkers.consensus import ConsensusChecker
+from kvsim.checkers.invariants import InvariantTracker
+from kvsim.engine.instrumented import InstrumentedPaxos
+
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.core import Paxos
@@ -18,9 +22,6 @@ from kvstore.paxos.durability import AcceptRecord, EffectiveConfiguration, LogWr
 from kvstore.paxos.effects import Effects, LogRead, Role
 from kvstore.paxos.messages import Decided, Message, SnapshotOffer
 from kvstore.paxos.types import AcceptorId, PaxosConfig, ProposalId, ReadId, Slot, Value
-from kvstore.sim.checkers.consensus import ConsensusChecker
-from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.engine.instrumented import InstrumentedPaxos
 from tests.scripted import Packet, ScriptedCluster
 
 T = TypeVar("T")

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
+from kvsim.cli.scenarios import SCENARIOS as SIMULATOR_SCENARIOS
 
-from kvstore.sim.cli.scenarios import SCENARIOS as SIMULATOR_SCENARIOS
 from playground.explanations import Principle
 from playground.lessons import CHALLENGES, SCENARIOS, expand, solution, with_every_rule
 from playground.rules import Rule

@@ -14,7 +14,7 @@ from pathlib import Path, PurePosixPath
 
 from tests.release_check.runner import Job
 
-PRODUCT = ("kvstore", "client", "protos", "pyproject.toml", "requirements.lock")
+PRODUCT = ("kvstore", "client", "protos", "simulator", "pyproject.toml", "requirements.lock")
 
 
 class Sources:

@@ -16,6 +16,19 @@ from unittest.mock import Mock
 
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest, RangeRequest
+from kvsim.actions import expand_put_batches
+from kvsim.checkers.consensus import ConsensusChecker
+from kvsim.checkers.invariants import InvariantTracker
+from kvsim.checkers.leases import ClockReadings
+from kvsim.checkers.state import StateChecker
+from kvsim.engine.addresses import bootstrapped_cluster
+from kvsim.engine.disk import SimulatedDisk
+from kvsim.engine.machine import Machine
+from kvsim.engine.network import Network
+from kvsim.engine.process import NodeSettings
+from kvsim.engine.scheduler import Clock, Scheduler
+from kvsim.engine.state_file import StateFile
+from kvsim.events import Trace
 
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.paxos.effects import LeadershipChanged, Role
@@ -40,19 +53,6 @@ from kvstore.replica.steps import (
     Step,
     WriteApplied,
 )
-from kvstore.sim.actions import expand_put_batches
-from kvstore.sim.checkers.consensus import ConsensusChecker
-from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.checkers.leases import ClockReadings
-from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.engine.addresses import bootstrapped_cluster
-from kvstore.sim.engine.disk import SimulatedDisk
-from kvstore.sim.engine.machine import Machine
-from kvstore.sim.engine.network import Network
-from kvstore.sim.engine.process import NodeSettings
-from kvstore.sim.engine.scheduler import Clock, Scheduler
-from kvstore.sim.engine.state_file import StateFile
-from kvstore.sim.events import Trace
 from kvstore.state.limits.state_limits import StateLimits
 from kvstore.state.results import Rejection, Result
 from tests.faults import Fault

@@ -271,5 +271,5 @@ def run_upgrade(rng: Random) -> int:
 
 
 def test_version_rises_at_one_slot_and_only_when_all_support_it(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=OLD))
+    monkeypatch.setattr("kvsim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=OLD))
     assert sum(run_upgrade(Random(seed + offset)) for offset in range(RUNS)) > 0

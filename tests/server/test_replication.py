@@ -8,10 +8,10 @@ import grpc.aio
 import pytest
 from kvclient import AsyncClient, Compacted, KvError, Unavailable, UnknownOutcome
 from kvproto.etcd.rpc_pb2 import PutRequest
+from kvsim.linearizability.checker import check
+from kvsim.linearizability.history import Recorder
 
 from kvstore.paxos.types import Slot
-from kvstore.sim.linearizability.checker import check
-from kvstore.sim.linearizability.history import Recorder
 from tests.e2e.load import RandomOperations
 from tests.e2e.verify import check_disks_agree, merge_logs, read_disk, to_linearizability_log
 from tests.virtual.cluster import VirtualCluster

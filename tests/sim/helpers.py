@@ -4,11 +4,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from kvproto.etcd.rpc_pb2 import RangeResponse
-
-from kvstore.sim import World, WorldConfig
-from kvstore.sim.events import Attempt, Event, LeaseOrLockRequest, Reply
-from kvstore.sim.linearizability.model import Action, Put, Range
-from kvstore.sim.workloads.clients import Script
+from kvsim import World, WorldConfig
+from kvsim.events import Attempt, Event, LeaseOrLockRequest, Reply
+from kvsim.linearizability.model import Action, Put, Range
+from kvsim.workloads.clients import Script
 
 
 @dataclass

@@ -11,6 +11,12 @@ from typing import Any
 from kvproto import paxos_pb2 as pb
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
+from kvsim import World, WorldConfig
+from kvsim.engine.addresses import address_of
+from kvsim.engine.machine import Machine
+from kvsim.engine.network import Network
+from kvsim.engine.peer_calls import JoinOptions
+from kvsim.events import Call, Reply
 
 from kvstore.acceptor_log.memory_log import MemoryAcceptorLog
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
@@ -19,12 +25,6 @@ from kvstore.peers.bootstrap.join import Joiner
 from kvstore.peers.transport.codec import PeerMessage, decode_messages, encode
 from kvstore.peers.transport.wire import encode_frame, parse_frame
 from kvstore.replica.membership.changes import Change, ChangeOutcome
-from kvstore.sim import World, WorldConfig
-from kvstore.sim.engine.addresses import address_of
-from kvstore.sim.engine.machine import Machine
-from kvstore.sim.engine.network import Network
-from kvstore.sim.engine.peer_calls import JoinOptions
-from kvstore.sim.events import Call, Reply
 from tests.faults import Fault
 from tests.sim.helpers import wait
 

@@ -1,12 +1,12 @@
 """The help that a node gets from the administrator once the faults have ended, and the nodes that get none."""
 
 import pytest
+from kvsim import InvariantViolation, Simulation, SimulationConfig, World, WorldConfig
+from kvsim.engine.machine import Machine, ProcessState
+from kvsim.events import ProcessExited
 
 from kvstore.peers.bootstrap import join
 from kvstore.replica.membership.changes import RemoveMember
-from kvstore.sim import InvariantViolation, Simulation, SimulationConfig, World, WorldConfig
-from kvstore.sim.engine.machine import Machine, ProcessState
-from kvstore.sim.events import ProcessExited
 from tests.sim.helpers import collect_events, wait, wait_for_election, write
 from tests.sim.membership import admit, empty_node, request_change, voter_ids, wait_for_exit
 

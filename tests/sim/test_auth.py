@@ -9,8 +9,8 @@ import re
 import pytest
 from kvproto.command_pb2 import AuthCommand, Entry
 from kvproto.etcd.rpc_pb2 import PutResponse
+from kvsim import Simulation, SimulationConfig, World
 
-from kvstore.sim import Simulation, SimulationConfig, World
 from kvstore.state.auth.access_control import ANONYMOUS
 from tests.api.auth.random_requests import RandomRequests, Request, setup_requests
 from tests.seeds import seeds

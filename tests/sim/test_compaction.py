@@ -2,8 +2,8 @@
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse
+from kvsim.linearizability.model import Put
 
-from kvstore.sim.linearizability.model import Put
 from tests.sim.helpers import any_follower, send, start_world, wait, wait_for_election, write
 
 QUOTA_BYTES = 2_000_000

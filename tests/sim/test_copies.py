@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 import pytest
+from kvsim import World
 
 from kvstore.peers.bootstrap.join import Joiner
 from kvstore.peers.transport.handshake import Handshake
 from kvstore.replica.membership.changes import AddMember, Join, RefusalReason, UpdateMember, next_configuration
-from kvstore.sim import World
 from kvstore.state.slots.timeline import Run, TimelineTail
 from tests.sim.helpers import wait
 from tests.sim.membership import (

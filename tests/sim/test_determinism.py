@@ -7,14 +7,14 @@ import sys
 from math import inf
 
 import pytest
+from kvsim import InvariantViolation, Simulation, format_event
 
 from kvstore.paxos.types import Payload
-from kvstore.sim import InvariantViolation, Simulation, format_event
 from tests.seeds import seeds
 
 _PRINT_TRACE_DIGEST = """
 import hashlib, sys
-from kvstore.sim import Simulation, format_event
+from kvsim import Simulation, format_event
 simulation, digest = Simulation(int(sys.argv[1])), hashlib.sha256()
 simulation.trace.subscribe(lambda event: digest.update(format_event(event).encode() + b"\\n"))
 simulation.run()

@@ -8,10 +8,10 @@ from kvproto.etcd.rpc_pb2 import (
     PutResponse,
     RangeResponse,
 )
+from kvsim import World
+from kvsim.engine.network import LinkFault
+from kvsim.linearizability.model import Put, Range
 
-from kvstore.sim import World
-from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.linearizability.model import Put, Range
 from tests.sim.helpers import any_follower, call, read, send, start_world, wait_for_election, write
 
 LEASE = 7

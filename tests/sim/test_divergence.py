@@ -8,12 +8,12 @@ from unittest.mock import Mock
 
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeResponse
+from kvsim import World
+from kvsim.checkers.consensus import ConsensusChecker
+from kvsim.checkers.state import StateChecker
+from kvsim.events import ProcessExited
+from kvsim.linearizability.model import Range
 
-from kvstore.sim import World
-from kvstore.sim.checkers.consensus import ConsensusChecker
-from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.events import ProcessExited
-from kvstore.sim.linearizability.model import Range
 from tests.sim.helpers import collect_events, read, send, start_world, wait, wait_for_election, write
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest
+from kvsim import World
 
-from kvstore.sim import World
 from tests.sim.helpers import call, start_world, wait_for_election, write
 
 LEASE_ID = 7

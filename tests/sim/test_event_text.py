@@ -3,11 +3,11 @@
 from dataclasses import dataclass
 
 from kvproto.command_pb2 import CommandBatch, Entry
+from kvsim.event_text import describe, format_event, label
+from kvsim.events import MessageSent
 
 from kvstore.paxos.messages import Accept
 from kvstore.paxos.types import Ballot, Payload
-from kvstore.sim.event_text import describe, format_event, label
-from kvstore.sim.events import MessageSent
 
 
 def test_new_message_shows_the_fields_that_differ_from_their_defaults() -> None:

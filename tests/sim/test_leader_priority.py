@@ -2,11 +2,11 @@
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse
+from kvsim import World
+from kvsim.events import LeadershipChanged
 
 from kvstore.paxos.effects import Role
 from kvstore.replica.leadership.member_state import Impairment
-from kvstore.sim import World
-from kvstore.sim.events import LeadershipChanged
 from tests.sim.helpers import start_world, wait, wait_for_election, write
 
 

@@ -10,12 +10,12 @@ from kvproto.etcd.rpc_pb2 import (
     LeaseRevokeRequest,
     LeaseRevokeResponse,
 )
+from kvsim import World
+from kvsim.engine.network import LinkFault
+from kvsim.events import LOCK_NAME
+from kvsim.linearizability.history import Unknown
+from kvsim.linearizability.model import Put, Range
 
-from kvstore.sim import World
-from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.events import LOCK_NAME
-from kvstore.sim.linearizability.history import Unknown
-from kvstore.sim.linearizability.model import Put, Range
 from kvstore.state.leases import lifetime_ms
 from tests.sim.helpers import any_follower, call, read, send, start_world, wait, wait_for_election
 from tests.state.helpers import grant, put, txn

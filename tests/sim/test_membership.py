@@ -8,13 +8,13 @@ import statistics
 
 import pytest
 from kvproto.etcd.rpc_pb2 import RangeResponse
+from kvsim import Simulation, SimulationConfig, World
+from kvsim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
+from kvsim.events import ProcessExited
+from kvsim.linearizability.model import Range
 
 from kvstore.paxos.types import make_acceptor_id
 from kvstore.replica.membership.changes import RemoveMember
-from kvstore.sim import Simulation, SimulationConfig, World
-from kvstore.sim.checkers.membership import MEMBERSHIP_CHANGE_KINDS
-from kvstore.sim.events import ProcessExited
-from kvstore.sim.linearizability.model import Range
 from tests.sim.helpers import any_follower, collect_events, read, send, start_world, wait, wait_for_election, write
 
 

@@ -9,11 +9,11 @@ from itertools import combinations
 import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import AlarmMember, PutResponse, RangeResponse
+from kvsim import World
+from kvsim.events import Call
+from kvsim.linearizability.model import Put, Range
 
 from kvstore.paxos.types import Slot
-from kvstore.sim import World
-from kvstore.sim.events import Call
-from kvstore.sim.linearizability.model import Put, Range
 from tests.sim.helpers import (
     any_follower,
     read,

@@ -13,10 +13,10 @@ from itertools import cycle
 from random import Random
 
 import pytest
+from kvsim import FaultKind, Report, Simulation, SimulationConfig, WorldConfig
+from kvsim.engine.machine import Machine
 
 from kvstore.replica.storage import disk_scheduler
-from kvstore.sim import FaultKind, Report, Simulation, SimulationConfig, WorldConfig
-from kvstore.sim.engine.machine import Machine
 from kvstore.state.resumable import finish
 from kvstore.state.store import Store
 from tests.seeds import fresh, seeds

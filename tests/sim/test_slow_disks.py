@@ -2,13 +2,13 @@
 
 import pytest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, PutResponse
+from kvsim import World
+from kvsim.events import LogReset, MessageSent
+from kvsim.linearizability.model import Put
 
 from kvstore.paxos.messages import Accept, Accepted
 from kvstore.replica.leadership.member_state import Impairment
 from kvstore.replica.steps import CheckpointState
-from kvstore.sim import World
-from kvstore.sim.events import LogReset, MessageSent
-from kvstore.sim.linearizability.model import Put
 from tests.sim.helpers import (
     any_follower,
     call,

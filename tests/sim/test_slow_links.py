@@ -2,13 +2,13 @@
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse
+from kvsim import World
+from kvsim.engine.network import LinkFault
+from kvsim.events import LeadershipChanged, MessageDelivered, MessageSent
+from kvsim.linearizability.model import Put
 
 from kvstore.paxos import Heartbeat, Promise, Transfer
 from kvstore.replica.leadership.health import Serves
-from kvstore.sim import World
-from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.events import LeadershipChanged, MessageDelivered, MessageSent
-from kvstore.sim.linearizability.model import Put
 from tests.sim.helpers import (
     PendingRequest,
     collect_events,

@@ -4,17 +4,17 @@ from collections.abc import Iterable
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse
+from kvsim import World
+from kvsim.engine.disk import FREE_MIN_BYTES
+from kvsim.engine.machine import Machine, ProcessState
+from kvsim.engine.network import LinkFault
+from kvsim.events import SnapshotInstalled
+from kvsim.linearizability.model import Delete
 
 from kvstore.peers.snapshot.install import MARGIN_BYTES
 from kvstore.replica.membership.changes import RemoveMember
 from kvstore.replica.replica import Replica
 from kvstore.replica.storage.quota import Pressure
-from kvstore.sim import World
-from kvstore.sim.engine.disk import FREE_MIN_BYTES
-from kvstore.sim.engine.machine import Machine, ProcessState
-from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.events import SnapshotInstalled
-from kvstore.sim.linearizability.model import Delete
 from tests.sim.helpers import (
     any_follower,
     call,

@@ -7,13 +7,13 @@ from functools import partial
 import pytest
 from kvproto.etcd.lock_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, PutResponse
+from kvsim import World
+from kvsim.linearizability.history import Unknown
+from kvsim.linearizability.model import Put
 
 from kvstore.replica.leadership.health import Serves
 from kvstore.replica.membership.changes import RemoveMember
 from kvstore.replica.steps import CheckpointState, Step
-from kvstore.sim import World
-from kvstore.sim.linearizability.history import Unknown
-from kvstore.sim.linearizability.model import Put
 from tests.sim.helpers import any_follower, call, read, send, start_world, wait, wait_for_election, write
 
 FAULT_ID = 1

@@ -1,8 +1,8 @@
 """Stamps show the true time whichever node leads, although some have wrong clocks."""
 
 import pytest
+from kvsim.world import START_TIME_S
 
-from kvstore.sim.world import START_TIME_S
 from kvstore.state.auth.access_control import ANONYMOUS
 from kvstore.state.resumable import finish
 from tests.sim.helpers import start_world, wait_for_election, wait_until_caught_up, write

@@ -4,13 +4,13 @@ from functools import partial
 
 import pytest
 from kvproto.etcd.rpc_pb2 import NOSPACE, AlarmMember, DeleteRangeResponse, PutResponse
+from kvsim import World
+from kvsim.engine.network import LinkFault
+from kvsim.events import ProcessStarted
+from kvsim.linearizability.model import Delete, Put
 
 from kvstore.replica.leadership.health import HealthStatus, Serves
 from kvstore.replica.leadership.member_state import Impairment
-from kvstore.sim import World
-from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.events import ProcessStarted
-from kvstore.sim.linearizability.model import Delete, Put
 from kvstore.state.results import Rejection
 from tests.sim.helpers import (
     any_follower,

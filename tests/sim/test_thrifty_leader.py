@@ -4,12 +4,12 @@ For each read, the leader confirms its leadership with a round of heartbeats.
 """
 
 from kvproto.etcd.rpc_pb2 import RangeResponse
+from kvsim import World
+from kvsim.events import MessageSent
+from kvsim.linearizability.model import Range
 
 from kvstore.paxos.messages import Accept, Heartbeat
 from kvstore.peers.transport.thrifty import DELAY_MAX_S
-from kvstore.sim import World
-from kvstore.sim.events import MessageSent
-from kvstore.sim.linearizability.model import Range
 from tests.sim.helpers import collect_events, read, send, start_world, wait, wait_for_election, write
 
 

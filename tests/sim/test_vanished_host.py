@@ -2,12 +2,12 @@
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
+from kvsim import World
+from kvsim.engine.network import LinkFault
+from kvsim.events import LeadershipChanged, MessageSent
+from kvsim.linearizability.model import Put, Range
 
 from kvstore.paxos import PreVote
-from kvstore.sim import World
-from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.events import LeadershipChanged, MessageSent
-from kvstore.sim.linearizability.model import Put, Range
 from tests.sim.helpers import any_follower, collect_events, send, start_world, wait_for_election, write
 
 FAULT_ID = 1000

@@ -18,8 +18,8 @@ from random import Random
 
 from kvclient import AsyncClient, DeadlineExceeded, KvError, ResourceExhausted, Unavailable
 from kvclient.types import Event
+from kvsim.linearizability.model import Action, Delete, KeyValue, Put, Range, Response
 
-from kvstore.sim.linearizability.model import Action, Delete, KeyValue, Put, Range, Response
 from tests.e2e.load import MixedLoad, send_and_record
 from tests.soak.cluster import NODE_IDS, PASSWORD, SoakCluster
 from tests.waiting import WAIT_S

@@ -23,7 +23,7 @@ from typing import Any, NoReturn, Self
 from unittest.mock import patch
 
 from kvclient import AsyncClient
-from kvclient._connection.background_log import background_log
+from kvclient.shared.background_log import background_log
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.errors import DiskFull
@@ -305,7 +305,7 @@ class FaultyCluster(VirtualCluster):
             patch.object(HighWaterFile, "write", _and_sync(HighWaterFile.write)),
             patch.object(loop, "run_in_executor", _run_job),
             patch("kvstore.system.threads.start_in_own_thread", _call_now),
-            patch("kvclient._connection.process.start_thread", lambda function: function()),
+            patch("kvclient.shared.process.start_thread", lambda function: function()),
             patch.object(background_log, "uses_thread", new=False),  # its thread never ends, so it cannot run inline
             # Clocks and randomness
             patch.object(loop, "wall_time", lambda: wall_time() + current_host(network.outside).wall_offset_s),

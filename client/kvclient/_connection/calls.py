@@ -40,7 +40,6 @@ REQUIRE_LEADER: Final = (("hasleader", "true"), ("kvstore-fail-fast", "true"))
 TXN_METHOD: Final = PATHS["KV/Txn"]
 _KEY_METHODS: Final = frozenset({TXN_METHOD, PATHS["KV/Range"], PATHS["KV/Put"], PATHS["KV/DeleteRange"]})
 _LOG_READ_METHOD: Final = PATHS["Log/LogRead"]
-TXN_OPERATIONS_MAX: Final = 128  # the default of --max-txn-ops, in both kvstore and etcd
 
 # The page sizes of a `Scan`.
 PAGE_BYTES: Final = 1 << 20

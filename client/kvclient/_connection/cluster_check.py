@@ -19,10 +19,10 @@ from kvproto.etcd.rpc_pb2 import ResponseHeader, StatusResponse
 from kvclient._connection import calls
 from kvclient._connection.context import ClientContext
 from kvclient._connection.grpc import Connection, Metadata, Stream
-from kvclient._connection.process import start_task
 from kvclient._connection.retry import CONNECTION_FAILURES, Cause, Failure
 from kvclient.errors import Code
 from kvclient.model.keys import single_key
+from kvclient.shared.process import start_task
 
 _CHECK_TIMEOUT_S: Final = 30.0
 _NOT_ASKED: Final = 0  # in place of a cluster id: the connection was opened before the client knew its cluster

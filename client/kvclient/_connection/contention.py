@@ -3,7 +3,7 @@
 import asyncio
 from typing import Final
 
-from kvclient._connection.clock import monotonic
+from kvclient.shared.clock import monotonic
 
 WINDOW_MIN_S: Final = 0.002  # the initial value of `Contention.window_s`
 _CONTENTION_MEMORY_S: Final = 1.0  # how long an unused `Contention` is kept

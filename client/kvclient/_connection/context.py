@@ -10,9 +10,14 @@ import socket
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, TypeVar
 
-from kvclient._connection import isolation
-from kvclient._connection.credentials import Credentials
-from kvclient._connection.endpoints import (
+from kvclient._connection.failover import Failover
+from kvclient._connection.identity import ClusterIdentity
+from kvclient._connection.retry import validate_timeout
+from kvclient.model.arguments import Duration, to_seconds
+from kvclient.model.results import Member
+from kvclient.shared import isolation
+from kvclient.shared.credentials import Credentials
+from kvclient.shared.endpoints import (
     DEFAULT_ENDPOINTS,
     UNIX_SCHEME,
     EnvironmentEndpoints,
@@ -22,11 +27,6 @@ from kvclient._connection.endpoints import (
     try_parse_endpoint,
     url_scheme,
 )
-from kvclient._connection.failover import Failover
-from kvclient._connection.identity import ClusterIdentity
-from kvclient._connection.retry import validate_timeout
-from kvclient.model.arguments import Duration, to_seconds
-from kvclient.model.results import Member
 
 T = TypeVar("T")
 

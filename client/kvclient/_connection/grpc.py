@@ -42,12 +42,12 @@ from kvproto.error_details import ErrorDetails
 from kvproto.peer_port import PEER_PORT_SETTING, PROCESS_TOKEN_SETTING, decode_client_port
 
 from kvclient._connection import frames
-from kvclient._connection.credentials import Credentials, explain_tls_error
-from kvclient._connection.endpoints import DEFAULT_PORT, UNIX_SCHEME, split_endpoint
 from kvclient._connection.frames import FRAME_BYTES_MAX, STREAM_ID_MAX, FrameReader
-from kvclient._connection.process import closed_in_forked_children, start_task
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, to_error_code
 from kvclient.errors import Code
+from kvclient.shared.credentials import Credentials, explain_tls_error
+from kvclient.shared.endpoints import DEFAULT_PORT, UNIX_SCHEME, split_endpoint
+from kvclient.shared.process import closed_in_forked_children, start_task
 
 Metadata: TypeAlias = Sequence[tuple[str, str]]
 

@@ -20,11 +20,9 @@ from kvclient._connection.backoff import (
     BACKGROUND_PATIENCE_S,
 )
 from kvclient._connection.calls import Call
-from kvclient._connection.clock import monotonic
 from kvclient._connection.contention import Contention
 from kvclient._connection.context import ClientContext, remaining_s
 from kvclient._connection.pool import ConnectionPool
-from kvclient._connection.process import objects_to_reset_after_fork, start_task, unpatched_by_gevent
 from kvclient._connection.retry import Failure, to_error
 from kvclient._connection.session.driver import SessionDriver, StreamUnsupported
 from kvclient._connection.session.pending import OVERHEAD_BYTES, STREAM_REQUEST_BYTES_MAX, PendingCall
@@ -32,6 +30,8 @@ from kvclient._connection.unary import UnaryCall
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError, RequestRejected
 from kvclient.model.arguments import Duration
 from kvclient.model.results import EndpointStatus
+from kvclient.shared.clock import monotonic
+from kvclient.shared.process import objects_to_reset_after_fork, start_task, unpatched_by_gevent
 
 T = TypeVar("T")
 

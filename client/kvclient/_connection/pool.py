@@ -25,14 +25,10 @@ from kvclient._connection.backoff import (
     DialBackoff,
 )
 from kvclient._connection.calls import REQUIRE_LEADER
-from kvclient._connection.clock import monotonic
 from kvclient._connection.cluster_check import ClusterChecks
 from kvclient._connection.context import CONNECT_TIMEOUT_MIN_S, ClientContext
-from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint
 from kvclient._connection.failover import Failover
 from kvclient._connection.grpc import Connection, Metadata, Redirect, Stream
-from kvclient._connection.outage import Outage
-from kvclient._connection.process import Refresher, start_task, unpatched_by_gevent
 from kvclient._connection.retry import (
     AUTH_DISABLED,
     AUTH_FAILED,
@@ -44,6 +40,10 @@ from kvclient._connection.retry import (
     to_error,
 )
 from kvclient.errors import ClientClosed, Code
+from kvclient.shared.clock import monotonic
+from kvclient.shared.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint
+from kvclient.shared.outage import Outage
+from kvclient.shared.process import Refresher, start_task, unpatched_by_gevent
 
 NEXT_ADDRESS_AFTER_S: Final = 0.25  # RFC 8305's delay between connection attempts to the addresses of one host name
 REFRESH_WAIT_S: Final = 0.25  # how long a dial waits for fresh addresses or certificates before it uses the old ones

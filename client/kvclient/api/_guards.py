@@ -14,9 +14,10 @@ from typing import Final
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._connection.calls import TXN_OPERATIONS_MAX, parse_key_value
+from kvclient._connection.calls import parse_key_value
 from kvclient.model.keys import KeyRange
 from kvclient.model.results import KeyValue
+from kvclient.model.transaction import TXN_OPERATIONS_MAX
 
 PARTS_MAX: Final = 40_000
 """The most comparisons and operations that kvstore accepts in one transaction, however it is configured."""

@@ -27,7 +27,6 @@ from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampList
 from kvproto.methods import PATHS
 
 from kvclient._connection import calls
-from kvclient._connection.clock import monotonic
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.plan import (
     Difference,
@@ -55,6 +54,7 @@ from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text, key_or_prefix, single_key, to_bytes, to_printable
 from kvclient.model.results import Event, KeyValue, V
 from kvclient.model.values import BYTES, Codec, decode_entry
+from kvclient.shared.clock import monotonic
 
 __all__ = ["Change", "Diff", "Moment", "format_time", "parse_moment"]
 

@@ -26,14 +26,12 @@ from contextlib import closing, suppress
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-from kvclient._connection.background_log import background_log
 from kvclient._connection.backoff import (
     BACKGROUND_PATIENCE_S,
     BACKOFF_INITIAL_S,
     CALLER_PATIENCE_S,
 )
 from kvclient._connection.calls import Call, new_lease_id, range_, revoke_call
-from kvclient._connection.clock import since_boot
 from kvclient._connection.context import RevisionRead, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient._connection.retry import TIMEOUT_MAX_S, Failure
@@ -52,6 +50,8 @@ from kvclient.errors import (
     UnknownOutcome,
 )
 from kvclient.model.keys import single_key, to_printable
+from kvclient.shared.background_log import background_log
+from kvclient.shared.clock import since_boot
 
 logger = logging.getLogger(__name__)
 

@@ -14,27 +14,27 @@ from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError, Message
+from kvcommon.backup_files import Position, describe_kept, find_position, name_to_keep
+from kvcommon.data_files import refuse_node_file
+from kvcommon.partial_files import PartialFile, remove_abandoned
 from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.history_pb2 import UsageRequest, UsageResponse
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.methods import PATHS
 
-from kvclient._backup_files import Position, describe_kept, find_position, name_to_keep
 from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_, status
-from kvclient._connection.clock import monotonic
 from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
 from kvclient._connection.manager import ConnectionManager
-from kvclient._connection.process import run_in_thread
 from kvclient._connection.retry import Failure, leaves_write_in_doubt, to_error
-from kvclient._data_files import refuse_node_file
-from kvclient._partial_files import PartialFile, remove_abandoned
 from kvclient.api.history import Moment, to_revision
 from kvclient.errors import Code, Compacted, FutureRevision, NoLeader, UnknownOutcome
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
+from kvclient.shared.clock import monotonic
+from kvclient.shared.process import run_in_thread
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,6 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection import calls
-from kvclient._connection.clock import monotonic
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import SIZE_MESSAGE_PARTS
 from kvclient.api._guards import PARTS_MAX, Guards, NewKeyGuard, never_run, overwritten_keys
@@ -34,7 +33,9 @@ from kvclient.errors import (
 )
 from kvclient.model.keys import KeyRange, prefix_range, single_key, to_printable
 from kvclient.model.results import KeyValue, RangeResult, V
+from kvclient.model.transaction import TXN_OPERATIONS_MAX
 from kvclient.model.values import Codec, decode_entry
+from kvclient.shared.clock import monotonic
 
 __all__ = ["Difference", "Plan"]
 
@@ -180,7 +181,7 @@ class KeyReader:
             return
 
         start = 0
-        keys_per_request = calls.TXN_OPERATIONS_MAX
+        keys_per_request = TXN_OPERATIONS_MAX
         while start < len(keys):
             call = calls.get_many(keys[start : start + keys_per_request], revision=revision, serializable=False)
             try:
@@ -200,7 +201,7 @@ class KeyReader:
 
         A scan costs the server far less for each key, and the keys imported from a large file are usually adjacent.
         """
-        if wanted_count <= calls.TXN_OPERATIONS_MAX:
+        if wanted_count <= TXN_OPERATIONS_MAX:
             return False
         try:
             result = await self.connections.run_unary(calls.range_(span, count_only=True), self.timeout_s)

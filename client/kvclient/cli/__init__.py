@@ -14,8 +14,8 @@ def main() -> None:
     # The objects that the imports create live until the process exits, so keep the garbage collector from scanning
     # them.
     gc.disable()
-    from kvclient._connection.background_log import background_log  # noqa: PLC0415
     from kvclient.cli import common, program  # noqa: PLC0415
+    from kvclient.shared.background_log import background_log  # noqa: PLC0415
 
     gc.freeze()
     gc.enable()

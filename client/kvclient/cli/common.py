@@ -19,9 +19,7 @@ from kvcommon.key_text import cut_at_key_text
 from kvcommon.shell import join, quote
 
 from kvclient._connection.calls import Call
-from kvclient._connection.endpoints import absolute_urls
 from kvclient._connection.retry import MESSAGE_TOO_LARGE, PERMISSION_DENIED
-from kvclient._contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
 from kvclient.api.history import Moment, parse_moment
 from kvclient.blocking._base import run_inline
 from kvclient.blocking.client import Client
@@ -42,6 +40,8 @@ from kvclient.errors import (
     UnknownOutcome,
 )
 from kvclient.model.keys import to_printable
+from kvclient.shared.contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
+from kvclient.shared.endpoints import absolute_urls
 
 T = TypeVar("T")
 

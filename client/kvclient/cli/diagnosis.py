@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from kvclient._connection.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, split_endpoint
-from kvclient._connection.process import start_thread
 from kvclient.model.results import Member
+from kvclient.shared.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, split_endpoint
+from kvclient.shared.process import start_thread
 
 TIMEOUT_S: Final = 1.0  # short, because a diagnosis delays the error message
 

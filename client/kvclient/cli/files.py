@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import IO, Final
 
 import click
+from kvcommon.data_files import refuse_node_file
 from kvcommon.paths import expand_path
 
-from kvclient._data_files import refuse_node_file
 from kvclient.cli.common import ExitCode, fail
 from kvclient.cli.processes.runner import postpone_termination
 

@@ -5,7 +5,6 @@ from click.core import ParameterSource
 
 from kvclient import __version__
 from kvclient._connection.context import DEFAULT_TIMEOUT_S
-from kvclient._connection.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 from kvclient._connection.retry import validate_timeout
 from kvclient.cli.common import (
     OUTPUT_FORMATS,
@@ -15,6 +14,7 @@ from kvclient.cli.common import (
 )
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
 from kvclient.cli.parsing.dispatch import LazyCommands
+from kvclient.shared.endpoints import DEFAULT_ENDPOINT, parse_endpoints
 
 
 @click.group(

@@ -7,13 +7,15 @@
 """
 
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, Self, TypeVar, cast
+from typing import Any, Final, Generic, Literal, Self, TypeVar, cast
 
 from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_ttl_s
 from kvclient.model.keys import KeyRange, Text, key_or_prefix, to_bytes
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import V
 from kvclient.model.values import Codec, check_codec, is_ordered_as_bytes
+
+TXN_OPERATIONS_MAX: Final = 128  # the default of --max-txn-ops, in both kvstore and etcd
 
 Target = Literal["VALUE", "VERSION", "CREATE", "MOD", "LEASE"]
 Relation = Literal["EQUAL", "NOT_EQUAL", "GREATER", "LESS"]

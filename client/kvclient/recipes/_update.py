@@ -12,7 +12,6 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
-from kvclient._connection.clock import monotonic
 from kvclient._connection.contention import WINDOW_MIN_S, Contention
 from kvclient.errors import Code, DeadlineExceeded
 from kvclient.model.arguments import Duration, to_ttl_s
@@ -20,6 +19,7 @@ from kvclient.model.keys import Text, to_bytes, to_printable
 from kvclient.model.results import KeyValue, RangeResult, TxnResult, V
 from kvclient.model.transaction import Compare, Delete, Get, Put, TransactionBuilder
 from kvclient.model.values import Codec, decode_value, encode_value
+from kvclient.shared.clock import monotonic
 
 
 class Deletion(enum.Enum):

@@ -15,12 +15,10 @@ from functools import partial
 from typing import Any, Generic, Self
 
 from kvclient._connection import calls
-from kvclient._connection.background_log import background_log
 from kvclient._connection.backoff import (
     restart_delay_s,
 )
 from kvclient._connection.manager import ConnectionManager
-from kvclient._connection.outage import Outage
 from kvclient.api.keep_alive import KeepAlive, clock
 from kvclient.api.lease import AsyncLeaseHolder, Use
 from kvclient.api.watch import AsyncWatch, WatchCursor
@@ -45,6 +43,8 @@ from kvclient.recipes._put_once import put_once
 from kvclient.recipes._slash import explain_empty_group
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer, request_timeout_s
 from kvclient.recipes.locks import reserved_range
+from kvclient.shared.background_log import background_log
+from kvclient.shared.outage import Outage
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,6 @@ from kvclient._connection.backoff import (
 )
 from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
-from kvclient._connection.outage import Outage
 from kvclient.api.keep_alive import clock
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
@@ -32,6 +31,7 @@ from kvclient.errors import (
 )
 from kvclient.model.keys import Text, prefix_range, to_printable
 from kvclient.model.results import Event, KeyValue, V
+from kvclient.shared.outage import Outage
 
 T = TypeVar("T")
 

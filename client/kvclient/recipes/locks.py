@@ -37,7 +37,6 @@ from kvclient._connection.backoff import CALLER_PATIENCE_S
 from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace
 from kvclient._connection.context import DEFAULT_TIMEOUT_S, STALL_TIMEOUT_MAX_S, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
-from kvclient._connection.process import start_task
 from kvclient.api.keep_alive import CLOCK_CHECK_S, KeepAlive, clock
 from kvclient.api.lease import AsyncLeaseHolder, Mutex, Use, time_to_live_call
 from kvclient.api.watch import AsyncWatch, WatchCursor
@@ -60,6 +59,7 @@ from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_val
 from kvclient.recipes._description import describe, format_holder
 from kvclient.recipes._put_once import put_once
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer
+from kvclient.shared.process import start_task
 
 logger = logging.getLogger(__name__)
 

@@ -23,7 +23,6 @@ from kvclient._connection.backoff import (
 )
 from kvclient._connection.context import RevisionRead
 from kvclient._connection.manager import ConnectionManager
-from kvclient._connection.process import reset_clients_if_forked
 from kvclient.api.history import Moment, to_revision
 from kvclient.api.keep_alive import clock
 from kvclient.errors import ClientClosed, Code, DeadlineExceeded, KvError, Unavailable
@@ -33,6 +32,7 @@ from kvclient.model.results import KeyValue, V
 from kvclient.model.values import Codec, UndecodableValue, decode_value
 from kvclient.recipes._slash import explain_mirror_miss
 from kvclient.recipes.informer import Entries, Informer, request_timeout_s, to_name
+from kvclient.shared.process import reset_clients_if_forked
 
 CHECK_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.005  # how often `wait_for` looks at the snapshot

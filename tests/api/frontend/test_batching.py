@@ -11,11 +11,11 @@ from kvproto.command_pb2 import PublishMember
 from kvproto.etcd.lock_pb2 import LockRequest
 from kvproto.etcd.rpc_pb2 import AlarmRequest, PutResponse, RangeResponse
 from kvproto.status import Code
+from kvsim.actions import expand_put_batches
 
 from kvstore.api import ApiError, Context
 from kvstore.api.frontend.unary import GROUP_CALLS_MAX
 from kvstore.callers import Scheduler
-from kvstore.sim.actions import expand_put_batches
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.api.frontend import helpers
 from tests.api.frontend.helpers import Server, connect

@@ -15,9 +15,9 @@ import click.testing
 import pytest
 import trustme
 from kvclient import AsyncClient, Client
-from kvclient._connection.endpoints import DEFAULT_ENDPOINT, split_urls
-from kvclient._contexts import Context, contexts_path, editing_contexts, read_contexts
 from kvclient.cli.common import ExitCode
+from kvclient.shared.contexts import Context, contexts_path, editing_contexts, read_contexts
+from kvclient.shared.endpoints import DEFAULT_ENDPOINT, split_urls
 
 from kvstore.cli import admin
 from tests.client.cli.runner import COMMAND, TIMEOUTS, CliRunner
@@ -411,8 +411,8 @@ def test_child_reaches_the_same_cluster(cluster, command, source):
     }[source]
     select("prod" if source == "selection" else "other")
     program = (
-        "from kvclient import Client, _contexts\n"
-        "with _contexts.editing_contexts() as file: file.selected = 'other'\n"
+        "from kvclient import Client\nfrom kvclient.shared import contexts\n"
+        "with contexts.editing_contexts() as file: file.selected = 'other'\n"
         "with Client() as client: client.put('child', 'was here')"
     )
     environment = os.environ | variables | {"KV_TIMEOUT": str(WAIT_S)}
@@ -457,8 +457,8 @@ def test_child_gets_neither_endpoints_nor_credentials_from_options(cli, cluster,
 def test_child_follows_no_context_if_its_parent_used_none(cli, cluster, options, variables):
     program = (
         "import os\n"
-        "from kvclient import Client, _contexts\n"
-        "with _contexts.editing_contexts() as file: file.selected = 'other'\n"
+        "from kvclient import Client\nfrom kvclient.shared import contexts\n"
+        "with contexts.editing_contexts() as file: file.selected = 'other'\n"
         "del os.environ['KV_ENDPOINTS']\n"
         "print(*Client().endpoints)"
     )

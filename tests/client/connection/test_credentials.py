@@ -19,8 +19,8 @@ import pytest
 from argon2 import PasswordHasher
 from kvclient import AsyncClient, Client, PermissionDenied, Unavailable
 from kvclient._connection.context import ClientContext
-from kvclient._connection.credentials import Credentials
 from kvclient.errors import AuthenticationFailed, KvError, PasswordOutdated, TlsError, Unauthenticated
+from kvclient.shared.credentials import Credentials
 
 from benchmarks.tcp_proxy import TcpProxy
 from kvstore.api.auth.passwords import PasswordChecker
@@ -159,7 +159,7 @@ def test_hanging_file_leaves_the_loaded_certificates_in_use(tls_endpoint, certs,
         return b""
 
     with Client(tls_endpoint, timeout=WAIT_S, **tls_options(certs)) as client:
-        monkeypatch.setattr("kvclient._connection.credentials.read_limited", hang)
+        monkeypatch.setattr("kvclient.shared.credentials.read_limited", hang)
         try:
             client.put("a", "1")
             assert has_hung.wait(WAIT_S)

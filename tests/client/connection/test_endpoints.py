@@ -6,7 +6,7 @@ That time is shorter if the address is also one of the configured endpoints.
 
 import pytest
 from kvclient._connection.context import ClientContext
-from kvclient._connection.endpoints import (
+from kvclient.shared.endpoints import (
     BAD_CONFIGURED_HINT_TTL_S,
     BAD_HINT_TTL_S,
     BAD_HINTS_MAX,

@@ -267,7 +267,7 @@ def gevent_patched_after_first_use():
 @scenario
 def gevent_log_handler_that_uses_the_network_leaks_nothing():
     patch_for_gevent()
-    from kvclient._connection.background_log import background_log
+    from kvclient.shared.background_log import background_log
 
     class NetworkHandler(logging.Handler):
         def emit(self, record):

@@ -11,6 +11,9 @@ from dataclasses import replace
 
 import pytest
 from kvproto import paxos_pb2 as pb
+from kvsim import World
+from kvsim.engine.machine import Machine
+from kvsim.events import ProcessExited, SnapshotInstalled
 
 from kvstore.peers.bootstrap.join import (
     Joiner,
@@ -28,9 +31,6 @@ from kvstore.replica.membership.changes import (
     RemoveMember,
     UpdateMember,
 )
-from kvstore.sim import World
-from kvstore.sim.engine.machine import Machine
-from kvstore.sim.events import ProcessExited, SnapshotInstalled
 from tests.sim.helpers import collect_events, wait, wait_until_caught_up
 from tests.sim.membership import (
     add_node,

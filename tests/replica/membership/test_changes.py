@@ -11,6 +11,8 @@ from kvproto.command_pb2 import Entry, PublishMember
 from kvproto.etcd.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest, PutResponse, RequestOp
 from kvproto.paxos_pb2 import Configuration as WireConfiguration
 from kvproto.paxos_pb2 import PeerMessage
+from kvsim import World
+from kvsim.events import ProcessExited
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.messages import Accept, Decided
@@ -28,8 +30,6 @@ from kvstore.replica.membership.changes import (
     UpdateMember,
 )
 from kvstore.replica.messages import ChangeReply, ChangeRequest
-from kvstore.sim import World
-from kvstore.sim.events import ProcessExited
 from kvstore.state.database.schema import FORMAT_VERSION
 from kvstore.state.results import Rejection
 from kvstore.system.versions import LATEST_CLUSTER_VERSION

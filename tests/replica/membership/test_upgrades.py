@@ -6,13 +6,13 @@ from functools import partial
 import pytest
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
+from kvsim import World
+from kvsim.engine.machine import Machine
 
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.types import Payload
 from kvstore.peers.bootstrap.join import JoinFailed
 from kvstore.replica.membership.changes import AddMember, ListMembers, RaiseVersion, RefusalReason, RemoveMember
-from kvstore.sim import World
-from kvstore.sim.engine.machine import Machine
 from kvstore.state.apply import decode_batch
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.sim.helpers import wait
@@ -35,7 +35,7 @@ NODES = (1, 2, 3)
 def world(monkeypatch: pytest.MonkeyPatch) -> World:
     """Three nodes of the old release."""
     monkeypatch.setattr("kvstore.peers.bootstrap.join.FIRST_CLUSTER_VERSION", OLD)
-    monkeypatch.setattr("kvstore.sim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=OLD))
+    monkeypatch.setattr("kvsim.engine.addresses.ClusterInfo", partial(ClusterInfo, version=OLD))
     world = world_with_spares(start=False)
     for node in NODES:
         install(world.machines[node], OLD)

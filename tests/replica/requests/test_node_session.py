@@ -9,10 +9,10 @@ lowest one without a result. A *put batch* is one log entry with several puts.
 import pytest
 from kvproto.command_pb2 import Entry, ExpireRetrySessions, PutBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
+from kvsim.actions import expand_put_batches
 
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import Forward, ForwardRejected
-from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult
 from tests.replica.cluster import Cluster, Member, forwards_of, lose_forwards, proposed_batches, put
 

@@ -7,11 +7,11 @@ the writes of clients that have no session. A follower sends writes to the leade
 import pytest
 from kvproto.command_pb2 import CommandBatch
 from kvproto.etcd.rpc_pb2 import PutResponse
+from kvsim.actions import expand_put_batches
 
 from kvstore.replica.messages import Forward
 from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.steps import Respond, SessionResults
-from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import Rejection
 from tests.replica.cluster import Cluster, Member, put, replica_config, session_put, times_proposed
 from tests.replica.requests.test_writes import take_forwards

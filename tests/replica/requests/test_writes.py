@@ -8,6 +8,7 @@ A *batch* is the entries that are proposed in one slot. A *put batch* is a singl
 
 import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, PutBatch
+from kvsim.actions import expand_put_batches
 
 from kvstore.paxos.types import NodeId
 from kvstore.replica.config import Overloaded
@@ -15,7 +16,6 @@ from kvstore.replica.messages import Forward, ForwardRejected
 from kvstore.replica.requests.write_queue import ProposedBatch, ReceivedForward
 from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.steps import SessionReady
-from kvstore.sim.actions import expand_put_batches
 from kvstore.state.results import PutBatchResult, RetrySessionOpened
 from tests.replica.cluster import (
     REQUEST_TO_LEADER_RETRY_S,

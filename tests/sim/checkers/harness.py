@@ -1,14 +1,14 @@
 """The simulator's invariant checkers without a simulation, so that a test can report events to them by hand."""
 
 from kvproto.command_pb2 import CommandBatch
+from kvsim.checkers.consensus import ConsensusChecker
+from kvsim.checkers.invariants import InvariantTracker
+from kvsim.checkers.state import StateChecker
 
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.durability import AcceptRecord, LogWrite, PromiseRecord, Record
 from kvstore.paxos.messages import Accept, AcceptedEntry, Heartbeat, HeartbeatReply, Prepare, Promise
 from kvstore.paxos.types import AcceptorId, Ballot, Payload, Slot, Value, WriteId
-from kvstore.sim.checkers.consensus import ConsensusChecker
-from kvstore.sim.checkers.invariants import InvariantTracker
-from kvstore.sim.checkers.state import StateChecker
 
 NODE_1, NODE_2, NODE_3 = NODES = (AcceptorId(1), AcceptorId(2), AcceptorId(3))
 LOW_BALLOT, HIGH_BALLOT = Ballot(round=1, acceptor_id=NODE_1), Ballot(round=2, acceptor_id=NODE_2)

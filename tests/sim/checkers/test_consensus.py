@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 from kvproto.command_pb2 import CommandBatch
+from kvsim.checkers.invariants import CheckFailed
 
 from kvstore.paxos.durability import AcceptRecord, LearnRecord, PromiseRecord
 from kvstore.paxos.effects import DecidedValue, ReadReady
 from kvstore.paxos.messages import Accept, Accepted, AcceptedEntry, HeartbeatReply, Prepare
 from kvstore.paxos.types import Noop, ReadId, Slot
-from kvstore.sim.checkers.invariants import CheckFailed
 from tests.sim.checkers.harness import (
     HIGH_BALLOT,
     LOW_BALLOT,

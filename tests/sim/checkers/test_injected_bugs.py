@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 import pytest
 from kvproto.command_pb2 import CommandBatch
+from kvsim import InvariantViolation, Simulation
 
 from kvstore.paxos.proposer import Proposer
-from kvstore.sim import InvariantViolation, Simulation
 from kvstore.state import apply as commands
 from kvstore.state.slots.state_hash import StateHash
 from kvstore.state.store import Store

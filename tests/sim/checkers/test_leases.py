@@ -4,12 +4,12 @@ import pytest
 from kvproto.command_pb2 import Entry, Origin, UpdateLeases
 from kvproto.etcd.lock_pb2 import LockResponse
 from kvproto.etcd.rpc_pb2 import LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse
+from kvsim.checkers.invariants import CheckFailed, InvariantTracker
+from kvsim.checkers.leases import ClockReadings, LeaseChecker, LockChecker
+from kvsim.linearizability.model import Model, Put
 
 from kvstore.paxos.types import AcceptorId, Payload
 from kvstore.replica.messages import RenewLeases, RenewLeasesReply
-from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
-from kvstore.sim.checkers.leases import ClockReadings, LeaseChecker, LockChecker
-from kvstore.sim.linearizability.model import Model, Put
 from kvstore.state.results import LeasesExpired
 
 LEASE_ID, LEASE_TTL_S = 7, 2

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from kvproto.command_pb2 import CommandBatch, Entry, ExpireRetrySessions, OpenRetrySession
 from kvproto.etcd.rpc_pb2 import DeleteRangeResponse, PutRequest, PutResponse
+from kvsim import InvariantViolation
+from kvsim.checkers.invariants import CheckFailed, InvariantTracker
+from kvsim.checkers.sessions import SessionModel
+from kvsim.checkers.state import StateChecker
+from kvsim.engine.state_file import StateFile
+from kvsim.linearizability.model import Put, Range
 
 from kvstore.paxos.types import ReadId, Slot
-from kvstore.sim import InvariantViolation
-from kvstore.sim.checkers.invariants import CheckFailed, InvariantTracker
-from kvstore.sim.checkers.sessions import SessionModel
-from kvstore.sim.checkers.state import StateChecker
-from kvstore.sim.engine.state_file import StateFile
-from kvstore.sim.linearizability.model import Put, Range
 from kvstore.state.database.tables import RESPONSES, RETRY_SESSIONS
 from kvstore.state.errors import ResponseEvicted, RetrySessionExpired
 from kvstore.state.limits.state_limits import StateLimits

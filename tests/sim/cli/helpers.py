@@ -8,16 +8,16 @@ from typing import Any, NamedTuple
 
 import pytest
 from click.testing import CliRunner
+from kvsim import FaultKind, World
+from kvsim.cli.cluster import ScriptedCluster, config_for_readable_traces
+from kvsim.cli.main import cli
+from kvsim.cli.run import RunResult, run_script
+from kvsim.cli.scenarios import SCENARIOS, WriteRounds
+from kvsim.diagrams.recording import Recording
 
 from kvstore.paxos.messages import AcceptedEntry
 from kvstore.paxos.phase_one import PhaseOne
 from kvstore.paxos.types import Slot
-from kvstore.sim import FaultKind, World
-from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
-from kvstore.sim.cli.main import cli
-from kvstore.sim.cli.run import RunResult, run_script
-from kvstore.sim.cli.scenarios import SCENARIOS, WriteRounds
-from kvstore.sim.diagrams.recording import Recording
 
 
 def kv_sim(arguments: str, *, exit_code: int = 0) -> str:
@@ -28,7 +28,7 @@ def kv_sim(arguments: str, *, exit_code: int = 0) -> str:
 
 
 def kv_sim_subprocess(arguments: str, **environment: str) -> bytes:
-    command = [sys.executable, "-m", "kvstore.sim.cli.main", *arguments.split()]
+    command = [sys.executable, "-m", "kvsim.cli.main", *arguments.split()]
     return subprocess.check_output(command, env={**os.environ, **environment}, timeout=200)
 
 

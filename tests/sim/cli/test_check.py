@@ -6,10 +6,10 @@ import re
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from kvsim import INVARIANTS
+from kvsim.cli.check import minimize
+from kvsim.cli.common import FAULT_NAMES, parallel_map
 
-from kvstore.sim import INVARIANTS
-from kvstore.sim.cli.check import minimize
-from kvstore.sim.cli.common import FAULT_NAMES, parallel_map
 from tests.sim.cli.helpers import break_value_selection, kv_sim, kv_sim_subprocess
 
 

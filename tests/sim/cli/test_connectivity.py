@@ -9,9 +9,9 @@ the Omni-Paxos paper. In "quorum-loss", the leader reaches only one node, which 
 from collections import Counter
 
 import pytest
+from kvsim.cli.connectivity import NAMED_GRAPHS, Graph, check_graph, drop_isomorphic, generate_graphs, parse_graph
 
 from kvstore.paxos.follower import Follower
-from kvstore.sim.cli.connectivity import NAMED_GRAPHS, Graph, check_graph, drop_isomorphic, generate_graphs, parse_graph
 from tests.sim.cli.helpers import kv_sim
 
 DISTINCT_GRAPHS = drop_isomorphic(generate_graphs())

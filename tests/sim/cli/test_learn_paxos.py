@@ -8,9 +8,9 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 
 import pytest
+from kvsim.cli.scenarios import SCENARIOS
 
 from kvstore.paxos.phase_one import PhaseOne
-from kvstore.sim.cli.scenarios import SCENARIOS
 from tests.mutants.mutant import Edit, Mutant
 from tests.sim.cli.helpers import kv_sim
 

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 import pytest
+from kvsim.cli.main import cli
 
-from kvstore.sim.cli.main import cli
 from tests.sim.cli.helpers import break_value_selection, kv_sim, kv_sim_subprocess
 
 

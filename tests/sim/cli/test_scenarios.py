@@ -8,9 +8,9 @@ import re
 from collections import Counter
 
 import pytest
+from kvsim import FaultKind
+from kvsim.cli.run import RunResult
 
-from kvstore.sim import FaultKind
-from kvstore.sim.cli.run import RunResult
 from tests.seeds import seeds
 from tests.sim.cli.helpers import run_scenario, run_write_rounds
 

@@ -8,12 +8,12 @@ import re
 from xml.etree import ElementTree as ET
 
 import pytest
+from kvsim.cli.cluster import ScriptedCluster, config_for_readable_traces
+from kvsim.cli.scenarios import SCENARIOS
+from kvsim.diagrams.layout import Layout, find_state_spans
+from kvsim.diagrams.recording import Arrow, Mark, Recording
+from kvsim.diagrams.svg import render_svg
 
-from kvstore.sim.cli.cluster import ScriptedCluster, config_for_readable_traces
-from kvstore.sim.cli.scenarios import SCENARIOS
-from kvstore.sim.diagrams.layout import Layout, find_state_spans
-from kvstore.sim.diagrams.recording import Arrow, Mark, Recording
-from kvstore.sim.diagrams.svg import render_svg
 from tests.sim.cli.helpers import record, run_write_rounds
 
 SVG_NAMESPACE = "http://www.w3.org/2000/svg"

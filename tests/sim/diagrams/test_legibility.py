@@ -1,9 +1,9 @@
 """The diagrams of `kv-sim` in Chromium: labels are legible."""
 
 import pytest
+from kvsim.cli.scenarios import SCENARIOS
+from kvsim.diagrams.svg import render_svg
 
-from kvstore.sim.cli.scenarios import SCENARIOS
-from kvstore.sim.diagrams.svg import render_svg
 from tests.browser import chromium, page_failing_on_errors
 from tests.sim.cli.helpers import record
 

@@ -8,10 +8,10 @@ from functools import partial
 from random import Random
 
 import pytest
+from kvsim import World
+from kvsim.engine.log_files import LogFiles
+from kvsim.events import LogReset
 
-from kvstore.sim import World
-from kvstore.sim.engine.log_files import LogFiles
-from kvstore.sim.events import LogReset
 from tests.sim.helpers import (
     any_follower,
     collect_events,

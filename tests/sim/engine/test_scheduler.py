@@ -1,8 +1,7 @@
 """The simulated event loop."""
 
 import pytest
-
-from kvstore.sim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
+from kvsim.engine.scheduler import Clock, Scheduler, SimulatedEventLoop
 
 
 def test_loop_skips_cancelled_callbacks_and_propagates_exceptions() -> None:

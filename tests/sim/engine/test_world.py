@@ -5,11 +5,8 @@
 
 import pytest
 from kvproto.etcd.rpc_pb2 import PutResponse, RangeResponse
-
-from kvstore.paxos.effects import Role
-from kvstore.replica.messages import Forward
-from kvstore.sim.engine.network import LinkFault
-from kvstore.sim.events import (
+from kvsim.engine.network import LinkFault
+from kvsim.events import (
     DropCause,
     LogReset,
     LogWriteLost,
@@ -20,9 +17,12 @@ from kvstore.sim.events import (
     ProcessCrashed,
     ProcessStarted,
 )
-from kvstore.sim.faults import FAILPOINTS
-from kvstore.sim.linearizability.history import Failed, Unknown
-from kvstore.sim.linearizability.model import Put, Range
+from kvsim.faults import FAILPOINTS
+from kvsim.linearizability.history import Failed, Unknown
+from kvsim.linearizability.model import Put, Range
+
+from kvstore.paxos.effects import Role
+from kvstore.replica.messages import Forward
 from tests.sim.helpers import (
     any_follower,
     call,

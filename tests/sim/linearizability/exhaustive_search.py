@@ -8,8 +8,8 @@ The pair (session, sequence) identifies a write across its retries, which the st
 the write has no such id.
 """
 
-from kvstore.sim.linearizability.history import History, Operation, Unknown
-from kvstore.sim.linearizability.model import Action, Model, Range, Response
+from kvsim.linearizability.history import History, Operation, Unknown
+from kvsim.linearizability.model import Action, Model, Range, Response
 
 _OPERATIONS_MAX = 25
 

@@ -8,9 +8,9 @@ are the key-value pairs that a read returned or that a write replaced; None mean
 from dataclasses import dataclass, replace
 from random import Random
 
-from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
-from kvstore.sim.linearizability.history import Failed, History, Operation, Unknown
-from kvstore.sim.linearizability.model import CompareAndSwap, Delete, KeyValue, Model, Put, Range, Response
+from kvsim.linearizability.decided_log import Command, NoKeyChange
+from kvsim.linearizability.history import Failed, History, Operation, Unknown
+from kvsim.linearizability.model import CompareAndSwap, Delete, KeyValue, Model, Put, Range, Response
 
 KEY, VALUE, OTHER_VALUE = b"k", b"v", b"w"
 

@@ -10,10 +10,10 @@ read returned or a delete removed, each built by `stored`. A *phantom write* is 
 import math
 
 import pytest
+from kvsim.linearizability.decided_log import Command
+from kvsim.linearizability.history import Anomaly, Failed, History
+from kvsim.linearizability.model import Delete, Put, Range, Response
 
-from kvstore.sim.linearizability.decided_log import Command
-from kvstore.sim.linearizability.history import Anomaly, Failed, History
-from kvstore.sim.linearizability.model import Delete, Put, Range, Response
 from tests.sim.linearizability.exhaustive_search import find_linearization
 from tests.sim.linearizability.histories import (
     KEY,

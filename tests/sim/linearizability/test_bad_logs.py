@@ -6,10 +6,10 @@ header; an empty store is at revision 1. Writes with the same `session` and `seq
 """
 
 import pytest
+from kvsim.linearizability.decided_log import Command, NoKeyChange
+from kvsim.linearizability.history import Anomaly, History
+from kvsim.linearizability.model import CompareAndSwap, EndLease, Put
 
-from kvstore.sim.linearizability.decided_log import Command, NoKeyChange
-from kvstore.sim.linearizability.history import Anomaly, History
-from kvstore.sim.linearizability.model import CompareAndSwap, EndLease, Put
 from tests.sim.linearizability.histories import (
     KEY,
     OTHER_VALUE,

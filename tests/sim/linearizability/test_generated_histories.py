@@ -15,9 +15,9 @@ from random import Random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from kvsim.linearizability.history import Anomaly, History
+from kvsim.linearizability.model import Delete, KeyValue, Put, Range
 
-from kvstore.sim.linearizability.history import Anomaly, History
-from kvstore.sim.linearizability.model import Delete, KeyValue, Put, Range
 from tests.sim.linearizability.exhaustive_search import find_linearization
 from tests.sim.linearizability.histories import get, make_history, mutate_history, put, unknown_write
 from tests.sim.linearizability.without_logs import Inconclusive, check

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 import pytest
+from kvsim.linearizability.history import Operation, Recorder, Unknown
+from kvsim.linearizability.model import Delete, Put, Response
 
-from kvstore.sim.linearizability.history import Operation, Recorder, Unknown
-from kvstore.sim.linearizability.model import Delete, Put, Response
 from tests.sim.linearizability.histories import KEY, VALUE, put
 from tests.sim.linearizability.without_logs import check
 

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from kvproto.etcd.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
+from kvsim.actions import entry_of, range_request, response_of
+from kvsim.linearizability.model import EndLease, Model, Put, Range, Response, prefix_end
 
-from kvstore.sim.actions import entry_of, range_request, response_of
-from kvstore.sim.linearizability.model import EndLease, Model, Put, Range, Response, prefix_end
 from tests.sim.linearizability.histories import random_action
 from tests.state.helpers import apply_batches, batch, new_store, run
 

@@ -23,10 +23,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from operator import itemgetter
 
-from kvstore.sim.linearizability import checker
-from kvstore.sim.linearizability.checker import check_order
-from kvstore.sim.linearizability.decided_log import Logs
-from kvstore.sim.linearizability.history import (
+from kvsim.linearizability import checker
+from kvsim.linearizability.checker import check_order
+from kvsim.linearizability.decided_log import Logs
+from kvsim.linearizability.history import (
     Anomaly,
     History,
     Request,
@@ -36,7 +36,7 @@ from kvstore.sim.linearizability.history import (
     collect_operations,
     merge_retries,
 )
-from kvstore.sim.linearizability.model import (
+from kvsim.linearizability.model import (
     Action,
     ApplyResult,
     CompareAndSwap,

@@ -9,12 +9,12 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from kvclient._connection.bridge.waiter import Waiter
-from kvclient._connection.clock import monotonic
 from kvclient._connection.manager import ConnectionManager
-from kvclient._connection.process import unpatched_by_gevent
 from kvclient._connection.session.driver import StreamUnsupported
 from kvclient._connection.session.pending import PendingCall
 from kvclient.errors import Code, KvError
+from kvclient.shared.clock import monotonic
+from kvclient.shared.process import unpatched_by_gevent
 
 _sleep = unpatched_by_gevent("time", "sleep")
 

@@ -5,8 +5,8 @@ import os
 import sys
 from typing import Any, Final
 
-from kvclient._connection.process import unpatched_by_gevent, uses_gevent
 from kvclient.errors import Code, UnknownOutcome
+from kvclient.shared.process import unpatched_by_gevent, uses_gevent
 
 # How often the main thread wakes while it waits. If a signal arrives just as the thread blocks, the signal is not
 # handled until the thread next wakes.

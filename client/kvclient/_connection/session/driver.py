@@ -21,18 +21,18 @@ from google.protobuf.message import DecodeError
 from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
-from kvclient._connection import isolation
-from kvclient._connection.clock import since_boot
 from kvclient._connection.context import ClientContext
-from kvclient._connection.endpoints import LeaderHints
 from kvclient._connection.failover import Request
 from kvclient._connection.grpc import Stream
 from kvclient._connection.pool import ConnectionPool
-from kvclient._connection.process import start_task
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure
 from kvclient._connection.session.engine import DisconnectReason, SessionEngine
 from kvclient._connection.session.pending import PendingCall
 from kvclient.errors import ClientClosed, Code, KvError, RequestRejected
+from kvclient.shared import isolation
+from kvclient.shared.clock import since_boot
+from kvclient.shared.endpoints import LeaderHints
+from kvclient.shared.process import start_task
 
 logger = logging.getLogger(__name__)
 

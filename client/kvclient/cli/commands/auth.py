@@ -6,7 +6,6 @@ from functools import partial
 
 import click
 
-from kvclient._connection.credentials import read_password_line
 from kvclient.api.auth import ACCESS_TYPES, Access, permission_range
 from kvclient.blocking.client import Client
 from kvclient.cli.common import (
@@ -31,6 +30,7 @@ from kvclient.cli.common import (
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.model.keys import KeyRange, prefix_range, to_bytes
+from kvclient.shared.credentials import read_password_line
 
 
 def _read_new_password(name: str) -> str:

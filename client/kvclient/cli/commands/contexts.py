@@ -1,4 +1,4 @@
-"""The `kv-client context` commands, which edit the file of saved contexts (see `kvclient._contexts`).
+"""The `kv-client context` commands, which edit the file of saved contexts (see `kvclient.shared.contexts`).
 
 These commands do not contact a cluster.
 """
@@ -10,9 +10,11 @@ from contextlib import contextmanager
 import click
 from kvcommon.shell import quote
 
-from kvclient._connection.credentials import read_password
-from kvclient._connection.endpoints import absolute_urls
-from kvclient._contexts import (
+from kvclient.async_client import AsyncClient
+from kvclient.cli.common import ExitCode, Settings, fail, print_error
+from kvclient.cli.output import render
+from kvclient.cli.parsing.suggestions import SuggestingGroup
+from kvclient.shared.contexts import (
     DEFAULT_CONTEXT,
     PATH_SETTINGS,
     Context,
@@ -20,10 +22,8 @@ from kvclient._contexts import (
     editing_contexts,
     read_contexts,
 )
-from kvclient.async_client import AsyncClient
-from kvclient.cli.common import ExitCode, Settings, fail, print_error
-from kvclient.cli.output import render
-from kvclient.cli.parsing.suggestions import SuggestingGroup
+from kvclient.shared.credentials import read_password
+from kvclient.shared.endpoints import absolute_urls
 
 
 @click.group(cls=SuggestingGroup, no_args_is_help=False)

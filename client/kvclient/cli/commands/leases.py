@@ -15,7 +15,6 @@ import click
 
 from kvclient._connection.backoff import restart_delay_s
 from kvclient._connection.context import remaining_s
-from kvclient._connection.outage import Outage
 from kvclient._connection.retry import CONNECTION_FAILURES
 from kvclient.api.keep_alive import clock
 from kvclient.api.lease import DEFAULT_TTL_S
@@ -39,6 +38,7 @@ from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.cli.processes.runner import exit_like_command, interrupt_on_termination, load_helpers, run_while_held
 from kvclient.errors import ClusterChanged, DeadlineExceeded, LeaseLost, Unavailable, UnknownOutcome
 from kvclient.model.arguments import to_wait_s
+from kvclient.shared.outage import Outage
 
 # How long `lock` and `elect` wait before they print who holds the lock. `_QUIET_S` applies on a terminal, and
 # `_UNATTENDED_QUIET_S` otherwise. The unattended delay is longer because cron sends an email whenever a job prints

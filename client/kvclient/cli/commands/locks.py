@@ -19,6 +19,7 @@ from kvclient.cli.lease_ids import format_lease_id
 from kvclient.cli.output import render
 from kvclient.model.keys import NO_END, KeyRange, key_or_prefix, to_printable
 from kvclient.model.results import KeyValue, RangeResult
+from kvclient.model.transaction import TXN_OPERATIONS_MAX
 from kvclient.recipes.locks import Contender, find_queue, list_contenders
 
 
@@ -145,8 +146,8 @@ async def _get_each(connections: ConnectionManager, keys: list[bytes], revision:
     values.
     """
     kvs: list[KeyValue] = []
-    for start in range(0, len(keys), calls.TXN_OPERATIONS_MAX):
-        call = calls.get_many(keys[start : start + calls.TXN_OPERATIONS_MAX], revision=revision, serializable=False)
+    for start in range(0, len(keys), TXN_OPERATIONS_MAX):
+        call = calls.get_many(keys[start : start + TXN_OPERATIONS_MAX], revision=revision, serializable=False)
         result = await connections.run_unary(call, None)
         kvs += [kv for read in result.results if isinstance(read, RangeResult) for kv in read.kvs]
     return kvs

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 import click
 
-from kvclient._contexts import Context
 from kvclient.api.auth import AuthStatus, Permission
 from kvclient.api.cluster import describe_pending_upgrade
 from kvclient.cli.common import escape_unprintable, show_outer_spaces
@@ -35,6 +34,7 @@ from kvclient.model.results import (
     RangeResult,
     TxnResult,
 )
+from kvclient.shared.contexts import Context
 
 if TYPE_CHECKING:
     from rich.progress import Progress

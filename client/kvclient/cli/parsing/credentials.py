@@ -12,9 +12,6 @@ import click
 from click.core import ParameterSource
 from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
 
-from kvclient._connection.credentials import read_password
-from kvclient._connection.variables import refuse_misspelled_variables
-from kvclient._contexts import TLS_VARIABLES, choose_context, variables_in_effect, variables_set
 from kvclient.async_client import AsyncClient
 from kvclient.blocking.client import Client
 from kvclient.options import (
@@ -24,6 +21,9 @@ from kvclient.options import (
     refuse_http_with,
     refuse_password_without_tls,
 )
+from kvclient.shared.contexts import TLS_VARIABLES, choose_context, variables_in_effect, variables_set
+from kvclient.shared.credentials import read_password
+from kvclient.shared.variables import refuse_misspelled_variables
 
 _AnyClient = TypeVar("_AnyClient", Client, AsyncClient)
 

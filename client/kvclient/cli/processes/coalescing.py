@@ -16,12 +16,12 @@ from random import SystemRandom
 from typing import NoReturn
 
 from kvclient._connection.backoff import BACKGROUND_PATIENCE_S, backoff_delay_s
-from kvclient._connection.outage import Outage
 from kvclient.blocking.api import Watch
 from kvclient.blocking.client import Client
 from kvclient.cli.common import preview, print_error
 from kvclient.cli.processes.runner import run_command
 from kvclient.errors import KvError, PermissionDenied, Unauthenticated
+from kvclient.shared.outage import Outage
 
 
 def run_after_changes(client: Client, key: bytes, command: Sequence[bytes], *, prefix: bool) -> NoReturn:

@@ -12,8 +12,7 @@ from kvclient.errors import Code
 from kvclient.model.keys import single_key
 from kvclient.model.transaction import Compare, Put, TransactionBuilder
 from kvproto.session_pb2 import ClientBatch, Error, Opened, ServerBatch
-
-from kvstore.sim.actions import expand_put_batches
+from kvsim.actions import expand_put_batches
 
 ENDPOINT = "a:1"
 STALL_TIMEOUT_S = 1.0  # how long the engine waits for a response before it considers the stream stalled

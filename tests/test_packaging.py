@@ -70,5 +70,5 @@ def test_client_distribution_requires_exactly_what_the_client_imports() -> None:
     packages -= {"kvclient", "kvcommon", "kvproto", "typing_extensions"}  # only type checkers import the last
     packages.add("hpack")  # h2 imports it, but accepts versions that are slow on hostile headers
     required = {Requirement(text).name for text in CLIENT["project"]["dependencies"]}
-    distributions = {"dotenv": "python-dotenv", "google": "protobuf", "yaml": "pyyaml"}
+    distributions = {"dotenv": "python-dotenv", "google": "protobuf", "tomli_w": "tomli-w", "yaml": "pyyaml"}
     assert {distributions.get(package, package) for package in packages} == required

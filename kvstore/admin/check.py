@@ -33,7 +33,7 @@ from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, UnusableBackup, describe_kept_states, require_file
 from kvstore.admin.restore import read_cluster_id, restore
 from kvstore.api.auth.root_reset import RESET_FILE_NAME, read_root_password_reset
-from kvstore.recovery.replica import (
+from kvstore.recovery.diagnosis import (
     advise_on_read_error,
     advise_without_peers,
     describe_missing_data,

@@ -29,7 +29,8 @@ from kvstore.admin.log_records import LogRecords, collect_records
 from kvstore.admin.restore import RestoreSummary, restore, write_backup
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import DEFAULT_RECONFIG_DELAY_SLOTS, NodeId, Payload, Slot
-from kvstore.recovery.replica import is_state_marked_corrupt, load_configurations
+from kvstore.recovery.markers import is_state_marked_corrupt
+from kvstore.recovery.replica import load_configurations
 from kvstore.replica.requests.applier import member_set
 from kvstore.state.apply import decode_batch
 from kvstore.state.database.connection import open_state

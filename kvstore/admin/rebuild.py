@@ -7,7 +7,8 @@ from kvstore.acceptor_log.opening import reset_log, try_read_meta
 from kvstore.admin.check import can_log_rebuild_state
 from kvstore.admin.errors import AdminError, require_file
 from kvstore.paxos.types import node_id_of
-from kvstore.recovery.replica import advise_without_peers, knows_peers, set_state_aside
+from kvstore.recovery.databases import set_state_aside
+from kvstore.recovery.diagnosis import advise_without_peers, knows_peers
 
 
 def prepare_rebuild(data_dir: Path, *, resets_log: bool) -> Path | None:

@@ -60,12 +60,8 @@ from kvstore.server.config.server_config import (
 from kvstore.server.config.settings import StartError, options
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
-from kvstore.server.startup.bootstrap_or_join import (
-    ClusterMismatch,
-    ReplacementNeeded,
-    find_own_node_id,
-    refusal_to_join_restored,
-)
+from kvstore.server.startup.discovery import find_own_node_id
+from kvstore.server.startup.refusals import ClusterMismatch, ReplacementNeeded, refusal_to_join_restored
 from kvstore.state.limits.state_limits import TXN_TOTAL_OPERATIONS_MAX
 from kvstore.system.options import ListOption, SingleOption
 

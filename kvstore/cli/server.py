@@ -35,8 +35,8 @@ from kvstore.server.config.settings import Remedy, StartError, options
 from kvstore.server.embedding.owners import EMBEDDED_CONFIG
 from kvstore.server.monitoring.logs import configure_logging
 from kvstore.server.process import serve
-from kvstore.server.startup.bootstrap_or_join import ClusterMismatch, ReplacementNeeded
 from kvstore.server.startup.empty_directory import describe_empty_directory
+from kvstore.server.startup.refusals import ClusterMismatch, ReplacementNeeded
 from kvstore.server.tls import NodeTls
 from kvstore.system import failpoints
 from kvstore.system.options import ListOption, SingleOption

@@ -5,7 +5,6 @@ in the directory's `settings.toml`. `EmbeddedNode` merges the two. For example, 
 kept as `peers = "1=a:2380,2=b:2380"`, and still applies when a later call omits it.
 """
 
-import json
 import os
 import tomllib
 from collections.abc import Callable, Mapping
@@ -13,6 +12,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
+import tomli_w
 from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
 from kvcommon.paths import refuse_carriage_return
 
@@ -46,8 +46,8 @@ def merge(kept: Settings, given: Mapping[str, str | int | None]) -> Settings:
 
 
 def to_toml(settings: Settings) -> str:
-    """Format settings as TOML. Values use `json.dumps`, whose strings, numbers and booleans are also valid TOML."""
-    return "".join(f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in sorted(settings.items()))
+    """Format settings as TOML, sorted so that equal settings give equal text."""
+    return tomli_w.dumps(dict(sorted(settings.items())))
 
 
 def from_toml(text: str) -> Settings:

@@ -28,6 +28,8 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, cast
 from weakref import WeakValueDictionary
 
+from kvcommon.addresses import socket_address
+
 from kvstore.callers import Account, Group, Scheduler
 from kvstore.net import unix
 from kvstore.net.scheduled import ScheduledTransport
@@ -113,10 +115,10 @@ def bind_socket(address: str) -> socket.socket:
     """
     if address.startswith(unix.SCHEME):
         return unix.bind(address.removeprefix(unix.SCHEME))
-    host, _, port = address.rpartition(":")
+    host, port = socket_address(address)
     if is_wildcard(host):
         host = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"  # noqa: S104 - the operator asked for it
-    candidates = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+    candidates = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     family, kind, protocol, _, local_address = min(candidates, key=lambda candidate: candidate[0] != socket.AF_INET)
     sock = socket.socket(family, kind, protocol)
     try:

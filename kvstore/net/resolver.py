@@ -6,6 +6,8 @@ import socket
 from contextlib import suppress
 from typing import Final
 
+from kvcommon.addresses import split_address
+
 from kvstore.net import unix
 from kvstore.net.listener import is_wildcard
 from kvstore.system.threads import run_in_own_thread
@@ -41,7 +43,7 @@ def is_ip_address(host: str) -> bool:
 
 async def resolve_listener(address: str) -> str:
     """If `HOST:PORT` has a host name, replace it with the IP address to bind. Raises the errors of `look_up`."""
-    host, _, port = address.rpartition(":")
+    host, port = split_address(address)
     if address.startswith(unix.SCHEME) or is_wildcard(host) or is_ip_address(host):
         return address
     ip_addresses = await run_in_own_thread(look_up, host)

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 import psutil
+from kvcommon.addresses import split_address
 
 from kvstore.system.platform import monotonic_clock
 
@@ -158,7 +159,7 @@ def http_exchange(endpoint: str, path: str, *, timeout_s: float, tls: ssl.SSLCon
     Both strings are empty if there is no response. An error status does not raise. `endpoint` is `HOST:PORT` or
     `unix://PATH`. Tests often intercept HTTP libraries, so this uses a bare socket.
     """
-    host, _, port = endpoint.rpartition(":")
+    host, port = split_address(endpoint)
     is_unix = endpoint.startswith("unix://")
     with suppress(OSError), ExitStack() as stack:
         sock = stack.enter_context(socket.socket(socket.AF_UNIX if is_unix else socket.AF_INET))

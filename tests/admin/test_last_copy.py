@@ -21,7 +21,8 @@ import kvstore
 from kvstore.acceptor_log.directory import _OWN_PREFIXES, RESTORE_MARKER
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin.check import check_backup
-from kvstore.recovery.replica import mark_state_corrupt, open_log, open_store
+from kvstore.recovery.databases import open_log, open_store
+from kvstore.recovery.markers import mark_state_corrupt
 from kvstore.state.errors import StateUnusable
 from tests.acceptor_log.helpers import flip_bit
 from tests.cli.test_admin import admin

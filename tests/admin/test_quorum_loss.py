@@ -21,7 +21,8 @@ from kvstore.acceptor_log.errors import DirectoryUnusable, UnrecoverableLog
 from kvstore.acceptor_log.meta import read_meta, write_identity
 from kvstore.acceptor_log.opening import reset_log
 from kvstore.cli.admin import cli
-from kvstore.recovery.replica import mark_diverged, open_log, open_store
+from kvstore.recovery.databases import open_log, open_store
+from kvstore.recovery.markers import mark_diverged
 from kvstore.system.sqlite import vacuum_into
 from tests.waiting import WAIT_S, block_until
 

@@ -14,7 +14,7 @@ import kvstore
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin.check import check_backup
-from kvstore.recovery.replica import open_log, open_store
+from kvstore.recovery.databases import open_log, open_store
 from kvstore.state.database.connection import open_state
 from kvstore.state.errors import StateUnusable
 from kvstore.state.store import Store

@@ -17,7 +17,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvstore.admin.restore import write_backup
 from kvstore.cli.admin import cli
 from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind
-from kvstore.recovery.replica import open_log
+from kvstore.recovery.databases import open_log
 from kvstore.state.database.connection import open_state
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store

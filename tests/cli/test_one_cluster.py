@@ -17,7 +17,8 @@ from kvstore.cli import etcd, server
 from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIdentity
 from kvstore.server.config import addresses, peer_list
 from kvstore.server.config.server_config import ServerConfig
-from kvstore.server.startup.bootstrap_or_join import check_may_found, refusal_to_start_empty
+from kvstore.server.startup.founding import check_may_found
+from kvstore.server.startup.refusals import refusal_to_start_empty
 from tests.seeds import fresh
 
 _REMEDIES_IN_A_ROW = 3

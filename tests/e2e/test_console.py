@@ -450,7 +450,7 @@ def test_page_shows_the_reason_for_any_error_response(page, client, tmp_path):
 
 def test_pending_upgrade_is_shown_until_it_is_finalized(page, monkeypatch):
     old = LATEST_CLUSTER_VERSION - 1
-    monkeypatch.setattr("kvstore.server.startup.bootstrap_or_join.ClusterInfo", partial(ClusterInfo, version=old))
+    monkeypatch.setattr("kvstore.server.startup.founding.ClusterInfo", partial(ClusterInfo, version=old))
     with InProcessCluster(nodes=1, **TIMING) as cluster, Client(cluster.endpoints, timeout=60) as client:
         visit(page, client)
         banner = page.get_by_text(f"from cluster version {old} to {LATEST_CLUSTER_VERSION} is pending")

@@ -5,17 +5,17 @@ from typing import Final
 from kvstore.cli import etcd
 from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap
 from kvstore.server.config import peer_list
-from kvstore.server.startup import bootstrap_or_join
+from kvstore.server.startup import founding, refusals
 from tests.mutants.mutant import Edit, Mutant
 
 _EDITS: Final = {
     "takes a name of all nodes for a list of this one": (
         Edit(peer_list.resolve_peers, "if len(listed) == 1:", "if False:"),
-        Edit(bootstrap_or_join.check_may_found, "len(config.peers) > 1", "True"),
+        Edit(founding.check_may_found, "len(config.peers) > 1", "True"),
         Edit(peer_list._number_addresses, "if not others:", "if False:"),
     ),
     "founds a cluster alone under a name of all nodes": (
-        Edit(bootstrap_or_join.check_may_found, "len(config.peers) > 1", "True"),
+        Edit(founding.check_may_found, "len(config.peers) > 1", "True"),
     ),
     "takes its own address without an id for the whole cluster": (
         Edit(peer_list._number_addresses, "== own and len(listed) > 1", "== own"),
@@ -25,7 +25,7 @@ _EDITS: Final = {
     ),
     "tells every node without --peers to found a cluster": (
         Edit(
-            bootstrap_or_join.refusal_to_start_empty,
+            refusals.refusal_to_start_empty,
             '"a client endpoint of that cluster. To create a new cluster, give each node its own --id,',
             'f"a client endpoint of that cluster. To create a new cluster, give --id 1 --peers 1={config.listen_peer} ',
         ),
@@ -45,7 +45,7 @@ MUTANTS: Final = (
     *_GUESSES,
     Mutant(
         "founds a cluster alone before the members can call",
-        Edit(bootstrap_or_join._must_await_member_calls, "len(config.peers) == 1", "False"),
+        Edit(founding._must_await_member_calls, "len(config.peers) == 1", "False"),
         test=f"{_GROWN_CLUSTER}::test_first_node_founds_nothing_and_its_remedy_rejoins[False]",
     ),
     Mutant(

@@ -10,7 +10,7 @@ from kvclient import KvError
 
 from kvstore.net.partitions import NODES_MAX
 from kvstore.paxos.types import node_id_of
-from kvstore.server.startup.bootstrap_or_join import ClusterMismatch
+from kvstore.server.startup.refusals import ClusterMismatch
 from tests.outages.checks import BACKUP_S, CALL_TIMEOUT_S, JOIN_S, Violation
 from tests.outages.world import World
 

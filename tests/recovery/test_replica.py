@@ -18,22 +18,17 @@ from kvstore.acceptor_log.errors import DirectoryUnusable, UnrecoverableLog, Wro
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import NodeId, PaxosConfig, Slot
-from kvstore.recovery.replica import (
+from kvstore.recovery.databases import open_log, open_store, reset_log_if_removed
+from kvstore.recovery.diagnosis import advise_without_peers, describe_missing_data, knows_peers
+from kvstore.recovery.markers import (
     HistoryDiverged,
-    SnapshotNeeded,
-    advise_without_peers,
     check_not_diverged,
-    describe_missing_data,
     is_state_marked_corrupt,
-    knows_peers,
     mark_diverged,
     mark_log_rolled_back,
     mark_state_corrupt,
-    open_log,
-    open_store,
-    recover_replica,
-    reset_log_if_removed,
 )
+from kvstore.recovery.replica import SnapshotNeeded, recover_replica
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.membership.changes import Join, PromoteMember, next_configuration
 from kvstore.replica.replica import Replica
@@ -113,7 +108,7 @@ def test_corrupt_page_header_is_found_after_a_crash(log: SqliteAcceptorLog) -> N
 def test_pages_are_not_checked_after_a_clean_shutdown(log: SqliteAcceptorLog, monkeypatch: pytest.MonkeyPatch) -> None:
     """The check reads the whole file, which would delay every restart of a large store."""
     checked = []
-    monkeypatch.setattr("kvstore.recovery.replica.check_pages", checked.append)
+    monkeypatch.setattr("kvstore.recovery.databases.check_pages", checked.append)
     with opened_store(log):
         assert checked == []
     with opened_store(log, after_crash=True):
@@ -126,7 +121,7 @@ def test_a_long_load_logs_its_progress(
     with opened_store(log) as store:
         run_in_one_slot(store, *(put(b"%d" % number) for number in range(500)))
         store.commit_to_sqlite(NOTHING_UNLOGGED)
-    monkeypatch.setattr("kvstore.recovery.replica._PROGRESS_INTERVAL_S", 0)
+    monkeypatch.setattr("kvstore.recovery.databases._PROGRESS_INTERVAL_S", 0)
     with caplog.at_level("INFO", "kvstore"), opened_store(log):
         percents = [record.__dict__["percent"] for record in caplog.records]
     assert percents == sorted(percents)

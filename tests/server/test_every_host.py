@@ -9,7 +9,6 @@ from kvclient.errors import AuthenticationFailed
 
 from kvstore.admin.quorum_loss import force_new_cluster
 from kvstore.api.auth.root_reset import schedule_root_password_reset
-from kvstore.server.startup.bootstrap_or_join import Startup
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S, until
 
@@ -23,7 +22,7 @@ async def test_nodes_keep_reporting_a_peer_of_another_cluster(virtual_cluster: V
     for node_id in cluster.node_ids:
         force_new_cluster(cluster.config(node_id).data_dir, confirm=lambda *_: None)
     # Nodes that start at the same time do not answer each other's check yet.
-    monkeypatch.setattr(Startup, "check_cluster", lambda *_: asyncio.sleep(0))
+    monkeypatch.setattr("kvstore.server.startup.membership.check_cluster", lambda *_: asyncio.sleep(0))
     await cluster.restart(*cluster.node_ids)
     cluster_ids = {f"{status.cluster_id:016x}" for status in await cluster.client().status()}
     assert len(cluster_ids) == 3

@@ -10,7 +10,7 @@ from kvstore.peers.transport.connector import Connector
 from kvstore.server.background.advertise import warn_while_unreachable
 from kvstore.server.config import addresses
 from kvstore.server.config.server_config import ServerConfig
-from kvstore.server.startup.bootstrap_or_join import describe_peer_listener
+from kvstore.server.startup.founding import describe_peer_listener
 from tests.waiting import until
 
 

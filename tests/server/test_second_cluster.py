@@ -8,7 +8,7 @@ import pytest
 from kvclient import KvError
 
 from kvstore.admin.restore import hold_for_restore, restore
-from kvstore.server.startup.bootstrap_or_join import ClusterMismatch
+from kvstore.server.startup.refusals import ClusterMismatch
 from tests.virtual.cluster import VirtualCluster
 
 pytestmark = pytest.mark.long

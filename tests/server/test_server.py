@@ -88,7 +88,7 @@ async def test_stop_releases_nothing_that_a_later_step_needs(
 @pytest.mark.parametrize(
     "step",
     [
-        "startup.bootstrap_or_join.Startup.check_cluster",
+        "startup.membership.check_cluster",
         "startup.membership.PeerTransport.listen",
         "startup.storage.verify_state",
         "server.prepare_to_serve",

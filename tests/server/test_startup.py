@@ -19,8 +19,9 @@ from kvstore.net.resolver import Resolver
 from kvstore.server.config import addresses
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.config.settings import StartError
-from kvstore.server.startup import bootstrap_or_join
-from kvstore.server.startup.bootstrap_or_join import ClusterExists, ClusterMismatch, check_may_found
+from kvstore.server.startup import founding
+from kvstore.server.startup.founding import check_may_found
+from kvstore.server.startup.refusals import ClusterExists, ClusterMismatch
 from tests.server.helpers import node_config, running_server
 from tests.virtual.cluster import VirtualCluster
 from tests.waiting import WAIT_S
@@ -214,7 +215,7 @@ async def test_sole_member_outlasts_a_silent_name_server_and_restarts_under_a_sh
     listeners = {"listen_client": f"127.0.0.1:{port}", "listen_peer": f"127.0.0.1:{port + 1}"}
     config = ServerConfig.build(id=1, peers=f"1=kv.test:{port + 1}", data_dir=str(tmp_path / "1"), **listeners)
     with monkeypatch.context() as impatient:
-        impatient.setattr(bootstrap_or_join, "_FOUNDING_LOOKUP_TIMEOUT_S", 0.01)
+        impatient.setattr(founding, "_FOUNDING_LOOKUP_TIMEOUT_S", 0.01)
         assert await start_and_count_members(config) == 1
     may_answer.set()
     assert await start_and_count_members(config) == 1

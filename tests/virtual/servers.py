@@ -14,7 +14,7 @@ from kvstore.paxos.types import node_id_of
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.node.node import Node
 from kvstore.server.server import Server
-from kvstore.server.startup.bootstrap_or_join import NodeRemoved
+from kvstore.server.startup.refusals import NodeRemoved
 from kvstore.server.startup.running import RunningNode
 from kvstore.testing.cluster import NodeFailed
 from tests.net.tls.certificates import node_tls_config

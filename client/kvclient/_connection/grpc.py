@@ -38,6 +38,7 @@ from h2.connection import H2Connection
 from h2.errors import ErrorCodes
 from h2.exceptions import H2Error, ProtocolError
 from h2.settings import SettingCodes
+from kvcommon.addresses import socket_address
 from kvproto.error_details import ErrorDetails
 from kvproto.peer_port import PEER_PORT_SETTING, PROCESS_TOKEN_SETTING, decode_client_port
 
@@ -46,7 +47,7 @@ from kvclient._connection.frames import FRAME_BYTES_MAX, STREAM_ID_MAX, FrameRea
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure, to_error_code
 from kvclient.errors import Code
 from kvclient.shared.credentials import Credentials, explain_tls_error
-from kvclient.shared.endpoints import DEFAULT_PORT, UNIX_SCHEME, split_endpoint
+from kvclient.shared.endpoints import DEFAULT_PORT, UNIX_SCHEME
 from kvclient.shared.process import closed_in_forked_children, start_task
 
 Metadata: TypeAlias = Sequence[tuple[str, str]]
@@ -498,7 +499,7 @@ class Connection(asyncio.BufferedProtocol):
             sock.close()
             raise
         context = self._tls.tls_context() if self._tls else None
-        host = split_endpoint(self.endpoint)[0].rstrip(".") if self._tls else None
+        host = socket_address(self.endpoint)[0].rstrip(".") if self._tls else None
         try:
             await self.loop.create_connection(lambda: self, sock=sock, ssl=context, server_hostname=host)
         except OSError as error:

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
 from google.protobuf.message import DecodeError
+from kvcommon.addresses import socket_address
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 
@@ -41,7 +42,7 @@ from kvclient._connection.retry import (
 )
 from kvclient.errors import ClientClosed, Code
 from kvclient.shared.clock import monotonic
-from kvclient.shared.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint
+from kvclient.shared.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name
 from kvclient.shared.outage import Outage
 from kvclient.shared.process import Refresher, start_task, unpatched_by_gevent
 
@@ -271,7 +272,7 @@ class Channel:
         """Return the endpoint's (family, address) pairs, starting after the one that was used last."""
         if self._endpoint.startswith(UNIX_SCHEME):
             return [(socket.AF_UNIX, self._endpoint.removeprefix(UNIX_SCHEME))]
-        host, port = split_endpoint(self._endpoint)
+        host, port = socket_address(self._endpoint)
         if not is_host_name(self._endpoint):
             return [(socket.AF_INET6 if ":" in host else socket.AF_INET, (host, port))]
 
@@ -618,7 +619,7 @@ async def wait_in_ticks(
 def _look_up(endpoint: str) -> list[tuple[int, Any]]:
     """Resolve the endpoint's host name to unique (family, address) pairs. This call blocks."""
     getaddrinfo = unpatched_by_gevent("socket", "getaddrinfo")
-    records = getaddrinfo(*split_endpoint(endpoint), socket.AF_UNSPEC, socket.SOCK_STREAM)
+    records = getaddrinfo(*socket_address(endpoint), socket.AF_UNSPEC, socket.SOCK_STREAM)
     addresses = [(family, address) for family, *_, address in records]
     return list(dict.fromkeys(addresses))
 

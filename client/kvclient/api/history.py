@@ -14,7 +14,6 @@ compaction have left no trace.
 """
 
 import logging
-import re
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -23,6 +22,7 @@ from functools import partial
 from itertools import groupby
 from typing import Final, Generic, NamedTuple, TypeAlias
 
+from kvcommon.durations import SECONDS_PER_UNIT, parse_seconds
 from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
 from kvproto.methods import PATHS
 
@@ -77,8 +77,6 @@ _STAMPS_PER_REQUEST: Final = 1000
 _STAMP_KEY_BYTES: Final = 256 << 10
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _MILLISECOND: Final = timedelta(milliseconds=1)
-_UNITS_S: Final = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400, "w": 604_800}
-_DURATION_PART: Final = re.compile(rf"([0-9]+(?:\.[0-9]+)?)({'|'.join(_UNITS_S)})")
 
 
 def parse_moment(text: str) -> int | datetime | timedelta:
@@ -102,10 +100,7 @@ def parse_moment(text: str) -> int | datetime | timedelta:
 
 
 def _parse_duration_or_time(text: str) -> timedelta | datetime:
-    parts = _DURATION_PART.findall(text)
-    matched_text = "".join(number + unit for number, unit in parts)
-    if parts and matched_text == text:
-        seconds = sum(float(number) * _UNITS_S[unit] for number, unit in parts)
+    if (seconds := parse_seconds(text)) is not None:
         return timedelta(seconds=seconds)
     time = datetime.fromisoformat(text)
     time.astimezone(UTC)  # raises if the time is too early or too late to be converted
@@ -704,7 +699,7 @@ def _describe(moment: Moment) -> str:
     text = ""
     rest = abs(time)
     for unit in ("d", "h", "m", "s", "ms"):
-        count, rest = divmod(rest, timedelta(seconds=_UNITS_S[unit]))
+        count, rest = divmod(rest, timedelta(seconds=SECONDS_PER_UNIT[unit]))
         if count:
             text += f"{count}{unit}"
     direction = "from now" if time < timedelta() else "ago"

@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from queue import Empty, SimpleQueue
 from typing import Final
 
+from kvcommon.addresses import socket_address
+
 from kvclient.model.results import Member
-from kvclient.shared.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, split_endpoint
+from kvclient.shared.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME
 from kvclient.shared.process import start_thread
 
 TIMEOUT_S: Final = 1.0  # short, because a diagnosis delays the error message
@@ -20,7 +22,7 @@ _PORTS_PER_LOCAL_NODE: Final = 10
 
 def advise_on_default_endpoint() -> str | None:
     """Return advice for when nothing listens at the default endpoint. It lists any other local nodes that answer."""
-    host, first_port = split_endpoint(DEFAULT_ENDPOINT)
+    host, first_port = socket_address(DEFAULT_ENDPOINT)
     advice = "this is the default address: start kv-server, or name your nodes with --endpoints or KV_ENDPOINTS"
     ports = (first_port + _PORTS_PER_LOCAL_NODE * index for index in range(1, _LOCAL_NODES))
     live_endpoints = [f"{host}:{port}" for port in ports if is_listening(f"{host}:{port}")]
@@ -58,7 +60,7 @@ def is_listening(endpoint: str) -> bool:
 
     def connect() -> None:
         try:
-            socket.create_connection(split_endpoint(endpoint), timeout=TIMEOUT_S).close()
+            socket.create_connection(socket_address(endpoint), timeout=TIMEOUT_S).close()
         except (OSError, ValueError):
             has_connected.put(False)
         else:

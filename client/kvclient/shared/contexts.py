@@ -13,7 +13,6 @@ because the user clearly wants the option to override them. If the context comes
 `kv-client context use`, it is an error for any of those variables to be set.
 """
 
-import json
 import os
 import re
 import sys
@@ -268,8 +267,8 @@ def _parse_context(name: str, table: Any) -> Context:
     known = [each.name for each in fields(Context) if each.name != "name"]
     for setting, value in table.items():
         if isinstance(value, dict):
-            full_name = _quote(f"{name}.{setting}")
-            raise ValueError(f"{setting!r} is a table; a name with a dot needs quotes, as in [contexts.{full_name}]")
+            header = _to_toml({"contexts": {f"{name}.{setting}": {}}}).strip()
+            raise ValueError(f"{setting!r} is a table; a name with a dot needs quotes, as in {header}")
         if setting not in known:
             raise ValueError(f"{setting!r} is not a known setting; the settings are {', '.join(known)}")
         if not isinstance(value, str) or not value:
@@ -330,17 +329,11 @@ def _locked(directory: Path) -> Iterator[None]:
 
 
 def _format(file: ContextsFile) -> str:
-    lines = [_HEADER, f"selected = {_quote(file.selected)}"]
-    for name, context in file.contexts.items():
-        lines += ["", f"[contexts.{_quote(name)}]"]
-        lines += [f"{setting} = {_quote(value)}" for setting, value in context.settings().items()]
-    return "\n".join(lines) + "\n"
+    contexts = {name: context.settings() for name, context in file.contexts.items()}
+    return f"{_HEADER}\n" + _to_toml({"selected": file.selected, "contexts": contexts})
 
 
-def _quote(text: str) -> str:
-    """Quote `text` as a TOML string.
+def _to_toml(document: dict[str, Any]) -> str:
+    import tomli_w  # noqa: PLC0415  # most commands write no context, and start faster without it
 
-    TOML's string syntax is the same as JSON's, except that it forbids a raw DEL character and escaped surrogates. So
-    DEL is escaped here, and `ensure_ascii=False` avoids the escaped surrogates.
-    """
-    return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
+    return tomli_w.dumps(document)

@@ -10,6 +10,8 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from kvcommon.addresses import socket_address, split_address
+
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
 # The endpoints to use if the user specifies none. `ClientContext` detects that case by comparing its endpoints with
 # this tuple by identity (`is`).
@@ -72,8 +74,8 @@ def _parse_endpoint(endpoint: str) -> str:
 
 def _parse_host_and_port(endpoint: str) -> str:
     """Validate `host[:port]`, and add the default port if there is none."""
-    host, colon, port = endpoint.rpartition(":")
-    if not colon or endpoint.endswith("]"):  # there is no port, as in "host" or "[::1]"
+    host, port = split_address(endpoint)
+    if ":" not in endpoint or endpoint.endswith("]"):  # there is no port, as in "host" or "[::1]"
         host, port = endpoint, str(DEFAULT_PORT)
 
     is_ipv6_without_brackets = ":" in host and not host.startswith("[")
@@ -104,18 +106,12 @@ def url_scheme(url: str) -> str:
     return scheme.lower()
 
 
-def split_endpoint(endpoint: str) -> tuple[str, int]:
-    """Split `host:port`, removing the brackets from an IPv6 address."""
-    host, _, port = endpoint.rpartition(":")
-    return host.strip("[]"), int(port)
-
-
 def is_host_name(endpoint: str) -> bool:
     """Return whether the host in `host:port` needs resolving."""
     if endpoint.startswith(UNIX_SCHEME):
         return False
     try:
-        host, _ = split_endpoint(endpoint)
+        host, _ = socket_address(endpoint)
         ipaddress.ip_address(host)
     except ValueError:
         return True
@@ -126,7 +122,7 @@ def is_local(endpoint: str) -> bool:
     """Return whether `endpoint` is a Unix socket or a loopback address."""
     if endpoint.startswith(UNIX_SCHEME):
         return True
-    host, _ = split_endpoint(endpoint)
+    host, _ = socket_address(endpoint)
     return host.lower() == "localhost" if is_host_name(endpoint) else ipaddress.ip_address(host).is_loopback
 
 

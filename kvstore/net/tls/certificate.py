@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final, TypeAlias
 
+from kvcommon.addresses import split_address
+
 from kvstore.net.tls.config import NODE_URI_PREFIX
 
 EXPIRY_WARNING: Final = timedelta(days=30)
@@ -122,7 +124,7 @@ class Certificate:
             return f"{self} belongs to node {', '.join(self.node_ids)}, not to node {node_id}"
         if not addresses:
             return None
-        hosts = [address.rpartition(":")[0] for address in addresses]
+        hosts = [split_address(address)[0] for address in addresses]
         return self.host_mismatch_reason(hosts)
 
     def _covers(self, host: str) -> bool:

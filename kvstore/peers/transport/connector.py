@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar, cast
 
 import grpc.aio
 from google.protobuf.message import Message
+from kvcommon.addresses import socket_address
 from kvproto import paxos_pb2 as pb
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
@@ -90,8 +91,7 @@ class Connector:
             TlsError: If a certificate is rejected.
             ConnectionError: If the connection fails for another reason.
         """
-        host, _, port = address.rpartition(":")
-        host = host.strip("[]")
+        host, port = socket_address(address)
         tls = self._dialing_tls
         tls_transport = None if tls is None else TlsTransport(tls)
 
@@ -100,7 +100,7 @@ class Connector:
             with contextlib.ExitStack() as cleanup:
                 async with asyncio.timeout(IDLE_TIMEOUT_S):
                     ip_addresses = await self.resolver.resolve(host)
-                    transport = await _dial(ip_addresses, int(port), tls_transport or protocol)
+                    transport = await _dial(ip_addresses, port, tls_transport or protocol)
                     cleanup.callback(transport.abort)
                     if tls_transport is not None:
                         await tls_transport.handshake(

@@ -14,6 +14,7 @@ from math import inf
 from typing import Final, Protocol, assert_never
 
 from google.protobuf.message import Message
+from kvcommon.addresses import split_address
 from kvproto.peer_port import PEER_PORT_SETTING, encode_client_port
 from kvproto.status import Code
 
@@ -124,7 +125,7 @@ class InboundConnection(Http2Socket[ReplyStream]):
     @property
     def host(self) -> str:
         """The caller's IP address."""
-        return str(self).rpartition(":")[0].removeprefix("::ffff:")
+        return split_address(str(self))[0].removeprefix("::ffff:")
 
     def idle_since(self) -> float | None:
         """Return None while a call is open, and otherwise the time 0.

@@ -6,6 +6,8 @@ That is easily overlooked, because Debian maps a host's own name to 127.0.1.1, a
 
 from collections.abc import Iterable, Sequence
 
+from kvcommon.addresses import split_address
+
 from kvstore.server.config.addresses import Address, are_loopback, resolve_promptly
 from kvstore.server.config.server_config import ServerConfig
 
@@ -40,7 +42,7 @@ def advise_on_listed_loopback(config: ServerConfig, listed: Sequence[str]) -> st
     """
     if not listed or not _are_local(listed) or _are_local(map(str, config.join)):
         return ""
-    port = listed[0].rpartition(":")[2]
+    _, port = split_address(listed[0])
     return (
         f"a member of the cluster has the peer address {listed[0]}, a loopback address that other hosts cannot reach: "
         f"on the host given in --join, restart that member with --listen-peer 0.0.0.0:{port}"
@@ -48,5 +50,5 @@ def advise_on_listed_loopback(config: ServerConfig, listed: Sequence[str]) -> st
 
 
 def _are_local(addresses: Iterable[str]) -> bool:
-    hosts = [Address(address.rpartition(":")[0], 0) for address in addresses]
+    hosts = [Address(split_address(address)[0], 0) for address in addresses]
     return all(map(are_loopback, resolve_promptly(hosts).values()))

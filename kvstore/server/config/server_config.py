@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import click
+from kvcommon.durations import parse_seconds
 
 from kvstore.acceptor_log.opening import read_node_id, try_read_meta
 from kvstore.acceptor_log.space import VOLUME_ADVICE
@@ -46,18 +47,15 @@ _DEFAULT_RETENTION_BY_MODE = {"periodic": "1h", "revision": "1000000"}
 # Without --auto-compaction-retention, a node keeps up to this much history, even if it is older than the default
 # retention above. This size amounts to at most 275,000 rows, which add less than a second to the start-up time.
 _QUIET_HISTORY_MIB = 32
-_SECONDS_PER_UNIT = {"h": 3600.0, "m": 60.0, "s": 1.0, "ms": 1e-3, "us": 1e-6, "ns": 1e-9}
 
 
 def parse_duration(text: str, *, flag: str) -> float:
-    """Convert a Go-style duration such as `1h30m` to seconds, or raise a `ConfigError` that mentions `flag`."""
+    """Convert a duration such as `1h30m` to seconds, or raise a `ConfigError` that mentions `flag`."""
     if text == "0":
         return 0.0
-    parts = re.findall(r"(\d+(?:\.\d+)?)(h|ms|m|s|us|ns)", text)
-    matched = "".join(number + unit for number, unit in parts)
-    if not parts or matched != text:
+    seconds = parse_seconds(text)
+    if seconds is None:
         raise ConfigError(f"{flag}: {text!r} is not a duration such as 90m, 1h30m or 24h")
-    seconds = sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in parts)
     if seconds >= 2**64:
         raise ConfigError(f"{flag}: {text!r} is too long a duration")
     return seconds

@@ -27,13 +27,13 @@ from kvstore.peers.transport.codec import PeerMessage
 from kvstore.peers.transport.handshake import Channel
 from kvstore.peers.transport.host_monitor import HostMonitor
 from kvstore.peers.transport.transport import PeerHandler, PeerTransport
-from kvstore.recovery.replica import mark_diverged, mark_log_rolled_back
+from kvstore.recovery.markers import mark_diverged, mark_log_rolled_back
 from kvstore.replica.membership.changes import ChangeOutcome, Refusal, RefusalReason
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.node.loop import NodeLoop
 from kvstore.server.node.node import Node
 from kvstore.server.node.serving import Serving
-from kvstore.server.startup.bootstrap_or_join import ClusterMismatch
+from kvstore.server.startup.refusals import ClusterMismatch
 from kvstore.server.supervisor import Supervisor
 
 logger = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from typing import Final
 from kvproto.etcd.rpc_pb2 import CORRUPT, AlarmMember
 
 from kvstore.acceptor_log.errors import DirectoryUnusable
-from kvstore.recovery.replica import mark_state_corrupt
+from kvstore.recovery.markers import mark_state_corrupt
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.node.node import Node
 from kvstore.server.node.serving import Serving

@@ -18,11 +18,13 @@ from kvstore.acceptor_log.directory import DATA_FILES, INIT_MARKER, RESTORE_MARK
 from kvstore.acceptor_log.errors import DirectoryUnusable
 from kvstore.acceptor_log.opening import is_log_unused
 from kvstore.peers.transport.connector import Connector
-from kvstore.recovery.replica import describe_missing_data
+from kvstore.recovery.diagnosis import describe_missing_data
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.monitoring.metrics import NodeState, NoNodeMetrics
-from kvstore.server.startup.bootstrap_or_join import REPORT_INTERVAL_S, RETRY_S, ClusterExists, has_running_cluster
+from kvstore.server.startup.discovery import has_running_cluster
 from kvstore.server.startup.ports import serving_probes_only
+from kvstore.server.startup.refusals import ClusterExists
+from kvstore.server.startup.reporter import REPORT_INTERVAL_S, RETRY_S
 from kvstore.server.tls import NodeTls
 from kvstore.system.volumes import describe_missing_volume, describe_unshared_locks
 

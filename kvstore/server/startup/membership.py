@@ -1,7 +1,10 @@
 """Step 2 of `Server.start`: makes a starting node a member of its cluster, and opens its peer port.
 
 A restarted node finds its cluster in its acceptor log. A new node either joins a running cluster, or *bootstraps*
-(founds) a cluster together with its initial peers. `bootstrap_or_join.py` makes the network calls for all three cases.
+(founds) a cluster together with its initial peers. The three cases are in `restart.py`, `joining.py` and `founding.py`.
+
+The decisions are made in `kvstore.peers.bootstrap`. These modules make the network calls, and retry them for as long as
+it takes. Every step can be interrupted, and the next start with the same settings continues it.
 """
 
 import asyncio
@@ -19,6 +22,7 @@ from kvproto.status import Code
 from kvstore.acceptor_log.directory import INIT_MARKER, RESTORE_MARKER, RESTORED_MARKER, translate_os_errors
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.net.http2 import CallRejected
+from kvstore.paxos.types import AcceptorId
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.bootstrap.initial_cluster import ClusterBootstrap, ClusterIdentity
 from kvstore.peers.transport.connector import Connector
@@ -26,9 +30,14 @@ from kvstore.peers.transport.identity import PeerCertificateChecker
 from kvstore.peers.transport.transport import MessageFilter, PeerTransport
 from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.server.config.server_config import ServerConfig
-from kvstore.server.startup.bootstrap_or_join import STRAGGLER_WAIT_S, Startup, refusal_to_start_empty
 from kvstore.server.startup.client_port import ClientPort
+from kvstore.server.startup.discovery import STRAGGLER_WAIT_S, Discovery
+from kvstore.server.startup.founding import found_cluster, must_join
+from kvstore.server.startup.joining import Joining
 from kvstore.server.startup.ports import reporting_bind_errors
+from kvstore.server.startup.refusals import refusal_to_start_empty
+from kvstore.server.startup.reporter import StartReporter
+from kvstore.server.startup.restart import check_cluster
 from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Supervisor, cancel_and_wait
 from kvstore.server.tls import NodeTls
@@ -52,7 +61,7 @@ class JoinedCluster(NamedTuple):
         is_new: Whether the node has founded or joined the cluster in this start.
         transport: The peer transport. It already listens, but until `connect` is called, it only tells callers who this
             node is.
-        startup: Fetches the state from the other members, if the node needs that.
+        joining: Fetches the state from the other members, if the node needs that.
         start_id: A random number by which peers distinguish this process from other processes of the same node.
         clock: The cluster's time, computed from this node's clock and the clock readings in the peers' handshakes.
     """
@@ -60,7 +69,7 @@ class JoinedCluster(NamedTuple):
     cluster: ClusterInfo
     is_new: bool
     transport: PeerTransport
-    startup: Startup
+    joining: Joining
     start_id: int
     clock: ClusterClock
 
@@ -88,7 +97,9 @@ async def join_cluster(
     log = storage.log
     store = storage.store
     local_client_port = await run_in_own_thread(config.find_local_client_port)  # resolving names may block
-    startup = Startup(config, log, store, tls, on_step=port.show_start_step)
+    discovery = Discovery(config, tls)
+    reporter = StartReporter(discovery, port.show_start_step)
+    joining = Joining(config, log, store, discovery, reporter)
     is_new = log.cluster_info is None
     start_id = secrets.randbits(64)
     clock = _create_clock(config)
@@ -127,12 +138,13 @@ async def join_cluster(
 
     async with AsyncExitStack() as resources:
         if log.cluster_info is not None:
-            await resources.enter_async_context(_checking_cluster(startup, log.cluster_info, supervisor))
-        elif startup.must_join():
+            checking = _checking_cluster(config, log.cluster_info, log.acceptor_id, discovery, supervisor)
+            await resources.enter_async_context(checking)
+        elif must_join(config, log, store):
             # Open the peer port while joining, because the cluster may call back to verify this node. The port is
             # closed and opened again afterwards, because joining changes the node's acceptor id.
             async with listening(_create_bootstrap(config, storage), partial(_answer_call_back, config, start_id)):
-                await startup.join(start_id)
+                await joining.join(start_id)
         cluster = log.cluster_info
         # `open_storage` has already refused a directory with no data files. Also refuse a directory that holds only the
         # files of an unfinished join, because it has no data either.
@@ -143,11 +155,13 @@ async def join_cluster(
         transport = await resources.enter_async_context(listening(bootstrap, bootstrap.handle_hello))
         if cluster is None:
             # This needs the peer port to be open, because the founding nodes call each other.
-            cluster = await startup.bootstrap(bootstrap, rng)
+            cluster = await found_cluster(
+                config, log, store, bootstrap, connector=discovery.peer_connector, reporter=reporter, rng=rng
+            )
         with translate_os_errors(config.data_dir), suppress(FileNotFoundError):
             (config.data_dir / INIT_MARKER).unlink(missing_ok=True)
             (config.data_dir / RESTORE_MARKER).rename(config.data_dir / RESTORED_MARKER)
-        yield JoinedCluster(cluster, is_new, transport, startup, start_id, clock)
+        yield JoinedCluster(cluster, is_new, transport, joining, start_id, clock)
 
 
 def _answer_call_back(config: ServerConfig, start_id: int, request: pb.HelloRequest) -> pb.HelloReply:
@@ -161,7 +175,9 @@ def _answer_call_back(config: ServerConfig, start_id: int, request: pb.HelloRequ
 
 
 @asynccontextmanager
-async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: Supervisor) -> AsyncIterator[None]:
+async def _checking_cluster(
+    config: ServerConfig, cluster: ClusterInfo, acceptor_id: AcceptorId, discovery: Discovery, supervisor: Supervisor
+) -> AsyncIterator[None]:
     """Check that this node's flags match the cluster that is stored in its log.
 
     The check calls the nodes that the flags list. If they are slow to answer, the start continues, and the check
@@ -169,7 +185,7 @@ async def _checking_cluster(startup: Startup, cluster: ClusterInfo, supervisor: 
     result. Its data directory may be an old copy from before the cluster grew, and running on that copy would create a
     second cluster.
     """
-    check = asyncio.create_task(startup.check_cluster(cluster), name="cluster check")
+    check = asyncio.create_task(check_cluster(config, cluster, acceptor_id, discovery), name="cluster check")
     try:
         has_peers = len(cluster.configuration.members) > 1
         await asyncio.wait([check], timeout=STRAGGLER_WAIT_S if has_peers else None)

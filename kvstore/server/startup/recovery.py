@@ -78,7 +78,7 @@ async def recover(
         replica = build_replica(now=monotonic_clock())
     except SnapshotNeeded as needed:
         logger.info("waiting for a snapshot from a peer", extra={"reason": needed})
-        await membership.startup.fetch_state(
+        await membership.joining.fetch_state(
             membership.transport, storage.snapshot_files, min_applied_end=needed.min_applied_end
         )
         storage.is_verified = True  # the sender verified the snapshot, and its checksums matched

@@ -30,9 +30,9 @@ from kvstore.server.node.node import Node
 from kvstore.server.node.peer_events import PeerEvents, monitor_leader_host
 from kvstore.server.node.quarantine import restart_when_quarantined
 from kvstore.server.node.serving import Serving, StartStep
-from kvstore.server.startup.bootstrap_or_join import membership_error
 from kvstore.server.startup.client_port import ClientPort
 from kvstore.server.startup.membership import JoinedCluster
+from kvstore.server.startup.refusals import membership_error
 from kvstore.server.startup.storage import Storage
 from kvstore.server.supervisor import Supervisor
 from kvstore.state.errors import StateCorrupt

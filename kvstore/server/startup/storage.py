@@ -25,18 +25,14 @@ from kvstore.acceptor_log.opening import reassign_unused_log
 from kvstore.acceptor_log.space import DiskSpace
 from kvstore.peers.bootstrap.join import must_rejoin
 from kvstore.peers.snapshot.files import DiskSnapshotFiles
+from kvstore.recovery.databases import open_log, open_store, reset_log_if_removed
+from kvstore.recovery.diagnosis import describe_missing_data
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
-from kvstore.recovery.replica import (
-    check_not_diverged,
-    describe_missing_data,
-    open_log,
-    open_store,
-    reset_log_if_removed,
-)
+from kvstore.recovery.markers import check_not_diverged
 from kvstore.server.background.disk_space import wait_for_space
 from kvstore.server.config.server_config import ServerConfig
-from kvstore.server.startup.bootstrap_or_join import refusal_to_start_empty
 from kvstore.server.startup.empty_directory import wait_for_data_or_init
+from kvstore.server.startup.refusals import refusal_to_start_empty
 from kvstore.server.supervisor import Supervisor
 from kvstore.server.tls import NodeTls
 from kvstore.state.store import Store
@@ -130,7 +126,7 @@ async def open_storage(
 def _check_is_new_store(config: ServerConfig) -> None:
     """Raise `DirectoryUnusable` if the node would found an empty cluster in a directory with traces of old data."""
     # A node with --auto-join and other peers need not be refused, because it can get the data back by joining their
-    # cluster. `Startup.must_join` keeps such a node from founding a cluster.
+    # cluster. `must_join` keeps such a node from founding a cluster.
     may_join = config.auto_join and len(config.peers) > 1 and not (config.data_dir / RESTORE_MARKER).exists()
     if config.may_bootstrap and not may_join and (reason := describe_missing_data(config.data_dir)) is not None:
         raise DirectoryUnusable(config.data_dir, reason=reason)

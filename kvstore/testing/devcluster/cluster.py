@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from kvcommon import shell
+from kvcommon.addresses import split_address
 
 from kvstore.acceptor_log.opening import try_read_meta
 from kvstore.net.partitions import Partitions
@@ -190,7 +191,7 @@ class LocalCluster(Cluster):
             stored_by_node = {node_id_of(member): address for member, address in addresses.items()}
             wanted = self._address(node_id, offset=1)
             stored = stored_by_node.get(NodeId(node_id), wanted)
-            if len(addresses) > 1 and stored.rpartition(":")[2] != wanted.rpartition(":")[2]:
+            if len(addresses) > 1 and split_address(stored)[1] != split_address(wanted)[1]:
                 raise ClusterError(
                     f"{self.data_dir} holds a cluster whose node {node_id} has the peer address {stored}, not "
                     f"{wanted}: use another --data-dir or, to move that cluster, stop its nodes and add "

@@ -29,7 +29,8 @@ from kvstore.api.errors import Quarantined
 from kvstore.net.ports import free_base_port
 from kvstore.peers.transport.snapshots import SnapshotTransferError
 from kvstore.recovery import integrity
-from kvstore.recovery.replica import describe_missing_data, is_state_marked_corrupt, mark_state_corrupt
+from kvstore.recovery.diagnosis import describe_missing_data
+from kvstore.recovery.markers import is_state_marked_corrupt, mark_state_corrupt
 from kvstore.server.background import tasks
 from kvstore.server.config.server_config import Address, ServerConfig
 from kvstore.server.server import Server

@@ -27,6 +27,7 @@ from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.node.loop import NodeLoop
 from kvstore.server.node.node import Node
 from kvstore.testing.devcluster.base import ClusterLayout, next_node_id
+from tests.virtual.checkers import Checkers
 from tests.virtual.servers import Servers, server_config
 from tests.waiting import WAIT_S, until
 
@@ -41,15 +42,26 @@ class VirtualCluster(ClusterLayout):
         nodes: Number of nodes.
         secure: Use mutual TLS, and enable authentication. `client` then connects as root.
         seed: Decides the nodes' random delays. Runs can still differ, because ids and the order of I/O are not seeded.
+        checked: Whether the simulator's checkers watch the nodes. They assume that no file is changed behind a node.
         **settings: Settings of `kv-server`.
 
     Attributes:
         settings: Changes apply to the nodes that start afterwards.
     """
 
-    def __init__(self, data_dir: Path, *, nodes: int = 3, secure: bool = False, seed: int = 0, **settings: Any) -> None:
+    def __init__(
+        self,
+        data_dir: Path,
+        *,
+        nodes: int = 3,
+        secure: bool = False,
+        seed: int = 0,
+        checked: bool = True,
+        **settings: Any,
+    ) -> None:
         super().__init__(data_dir, nodes=nodes, base_port=free_base_port(nodes=NODES_MAX), secure=secure)
         self.settings = settings
+        self.checkers = Checkers(self.data_dir, self._has_effects) if checked else None
         self._seed = seed
         self._cleanup = AsyncExitStack()
 
@@ -58,6 +70,8 @@ class VirtualCluster(ClusterLayout):
         self._prepare_nodes()
         self._servers = self._create_servers()
         async with AsyncExitStack() as cleanup:
+            if self.checkers is not None:
+                cleanup.enter_context(self.checkers.attached())
             cleanup.callback(self._servers.check)
             cleanup.push_async_callback(lambda: self.kill(*self.node_ids))
             for node_id in self.node_ids:
@@ -162,6 +176,10 @@ class VirtualCluster(ClusterLayout):
 
     def _create_servers(self) -> Servers:
         return Servers(self._running_partitions(), seed=self._seed)
+
+    def _has_effects(self, _node_id: int) -> bool:
+        """Return whether what a node's objects do still reaches its disk and its peers."""
+        return True
 
     def _find_leader(self) -> int | None:
         return next(filter(self._servers.leads_majority, self._servers.running), None)

@@ -272,6 +272,9 @@ class FaultyCluster(VirtualCluster):
     def _settings(self, node_id: int) -> dict[str, Any]:
         return super()._settings(node_id) | self.node_settings.get(node_id, {})
 
+    def _has_effects(self, node_id: int) -> bool:
+        return self.machine(node_id).is_alive
+
     def _create_server(self, config: ServerConfig, **options: Any) -> Server:
         return self._servers.create_server(config, **options)
 

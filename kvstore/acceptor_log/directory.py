@@ -25,10 +25,9 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull, OutdatedData
+from kvstore.acceptor_log.errors import DirectoryLocked, DirectoryUnusable, DiskFull
 from kvstore.system import platform
 from kvstore.system.open_files import is_lost
-from kvstore.system.outdated import is_outdated_directory
 from kvstore.system.safe_paths import check_leftovers, resolve_directory
 
 logger = logging.getLogger(__name__)
@@ -110,7 +109,6 @@ class DataDirectory:
         DirectoryUnusable: If `path` cannot be created, is not a directory, or could be tampered with by other users
             (see `safe_paths`). Also if the data of `kvstore-etcd` or etcd is in a subdirectory instead of in `path`
             itself.
-        OutdatedData: If the data was written with a cluster version that is older than the first supported version.
     """
 
     def __init__(self, path: Path) -> None:
@@ -135,7 +133,6 @@ class DataDirectory:
                 sync_directory(directory.parent)
             own_files = [name for name in os.listdir(path) if name.startswith(_OWN_PREFIXES)]
             check_leftovers(path, own_files)
-        refuse_outdated_data(path)
 
     def lock(self, *, must_write: bool = True) -> None:
         """Take the exclusive lock, or raise `DirectoryLocked` if it is held, even by this process.
@@ -301,12 +298,6 @@ def _refuse_data_in_subdirectory(path: Path) -> None:
             "`kv-admin import-etcd`, and restore that into an empty directory"
         )
         raise DirectoryUnusable(path, reason=reason)
-
-
-def refuse_outdated_data(directory: Path) -> None:
-    """Raise `OutdatedData`, without changing any file, if the cluster version of `directory` is too low."""
-    if is_outdated_directory(directory):
-        raise OutdatedData(directory)
 
 
 def sync_directory(path: Path) -> None:

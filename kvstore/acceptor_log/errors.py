@@ -6,8 +6,8 @@ with an empty one, after which the node joins the cluster again.
 
 from pathlib import Path
 
-from kvstore.system import outdated
 from kvstore.system.read_errors import DamageReport
+from kvstore.system.versions import describe_outdated
 
 _CANNOT_VOTE = "this node must not vote with this log"
 
@@ -81,7 +81,7 @@ class OutdatedData(StorageError):
     """A data directory, a backup or an archive has a cluster version that is too old to be supported."""
 
     def __init__(self, path: Path | str) -> None:
-        super().__init__(outdated.describe_refusal(path))
+        super().__init__(describe_outdated(path))
 
 
 class PragmaRejected(StorageError):

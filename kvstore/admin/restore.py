@@ -47,6 +47,7 @@ from kvstore.peers.snapshot.stream import (
 from kvstore.recovery.backup_origin import note_members_of_backup
 from kvstore.recovery.integrity import verify_rows
 from kvstore.recovery.replica import load_configurations
+from kvstore.recovery.versions import refuse_outdated_state
 from kvstore.state.auth.access_control import read_auth_rows
 from kvstore.state.database.connection import create_scratch_state, open_state
 from kvstore.state.database.schema import Progress, check_untrusted_schema, read_progress, refuse_additions
@@ -59,7 +60,6 @@ from kvstore.state.slots.timeline import Run, last_run_below
 from kvstore.state.store import Store
 from kvstore.state.transactions.intervals import Interval
 from kvstore.system import platform
-from kvstore.system.outdated import describe_refusal, is_outdated_state, lacks_application_id
 from kvstore.system.sqlite import SNAPSHOT_MAGIC, find_page_error, is_database
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from kvstore.system.volumes import describe_missing_volume
@@ -118,11 +118,7 @@ def verify_backup(backup: Path, *, only_identity: bool = False) -> BackupIdentit
             for frame in _read_frames(source, hashlib.sha256(), lambda _bytes: None):
                 if frame.kind is FrameKind.TABLES:
                     with closing(open_frame(frame.payload)) as tables:
-                        # Treat a backup whose cluster version is too old for this release like a damaged backup. An
-                        # archiver reacts by taking a new full backup. `kv-admin backup --keep` leaves the file alone,
-                        # and does not count it among the backups to keep.
-                        if is_outdated_state(tables):
-                            raise UnusableBackup(describe_refusal(backup))
+                        refuse_outdated_state(tables, backup)
                         runs = tuple(Run(slot, digest) for slot, _, digest in RUNS.read(tables, "ORDER BY first_slot"))
                         restored_from = describe_restored_backup(tables)
                         auth = read_auth_rows(tables)["status"].get("", {})
@@ -130,6 +126,10 @@ def verify_backup(backup: Path, *, only_identity: bool = False) -> BackupIdentit
                         identity = BackupIdentity(read_progress(tables), runs, restored_from, cluster_id, auth_version)
                     if only_identity:
                         break
+    except OutdatedData as error:
+        # Treat it like a damaged backup. An archiver then takes a new full backup, and `kv-admin backup --keep` leaves
+        # the file alone, without counting it among the backups to keep.
+        raise UnusableBackup(str(error)) from error
     except _DAMAGE as error:
         raise UnusableBackup(f"{backup} is not a valid backup: {error}") from error
     if identity is None:
@@ -244,8 +244,6 @@ def restore(
         AdminError: If the backup is corrupt or too new, the directory is unusable or the bump is too large.
         OutdatedData: If the backup is from before the first supported cluster version.
     """
-    if lacks_application_id(backup):
-        raise OutdatedData(backup)
     directory = DataDirectory(data_dir)
     scratch = data_dir / f"{RESTORE_SCRATCH_PREFIX}{secrets.token_hex(8)}"
     new_state_db = scratch / "state.db"
@@ -341,11 +339,6 @@ def _refuse_acceptor_log(connection: sqlite3.Connection, backup: Path) -> None:
         )
 
 
-def _refuse_outdated_state(connection: sqlite3.Connection, backup: Path) -> None:
-    if is_outdated_state(connection):
-        raise OutdatedData(backup)
-
-
 def _check_cluster_version(store: Store) -> None:
     """Refuse a backup whose cluster version is newer than this release supports.
 
@@ -428,7 +421,7 @@ def _extract_database(
                     if writer.next_row:
                         raise InvalidSnapshot("its tables follow its history")
                     with closing(open_frame(frame.payload)) as tables:
-                        _refuse_outdated_state(tables, backup)
+                        refuse_outdated_state(tables, backup)
                 writer.write(frame)
         index = writer.index
     else:
@@ -438,7 +431,7 @@ def _extract_database(
             _refuse_acceptor_log(connection, backup)
             refuse_additions(connection)
             _check_database(connection)
-            _refuse_outdated_state(connection, backup)
+            refuse_outdated_state(connection, backup)
         index = None
     return digest.hexdigest()[:16], index
 

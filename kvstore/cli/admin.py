@@ -39,7 +39,6 @@ from rich.markup import escape
 from rich.progress import Progress
 from rich.table import Table
 
-from kvstore.acceptor_log.directory import refuse_outdated_data
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin import object_store
@@ -91,6 +90,7 @@ from kvstore.cli.exit_status import NegativeResult, ReportingGroup
 from kvstore.cli.metrics_server import serving_metrics
 from kvstore.cli.paths import PathOrUrl, UserFile, UserPath, quote_path
 from kvstore.net.tls import TlsConfigError
+from kvstore.recovery.versions import refuse_outdated_data
 from kvstore.replica.membership.changes import format_nodes
 from kvstore.state.errors import StateCorrupt
 from kvstore.system.output import DroppedLines, print_any_text, stderr_in_background

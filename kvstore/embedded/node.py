@@ -54,7 +54,7 @@ from kvstore.server.embedding.owners import (
     remove_unused_lock,
 )
 from kvstore.server.embedding.row_table import RowTableReader, open_table, table_name
-from kvstore.system import outdated, processes
+from kvstore.system import processes
 from kvstore.system.node_output import JSON_START_ERROR_VARIABLE, find_start_error
 from kvstore.system.platform import fsync, monotonic_clock, peer_process_id, peer_user_id
 from kvstore.system.processes import KV_SERVER, Process, wait_until
@@ -149,7 +149,6 @@ class EmbeddedNode:
         with ExitStack() as on_failure, self._reporting_os_errors():
             on_failure.push(self)
             self._check_directory()
-            self._refuse_outdated_data()
             self._had_lock_file = (self._directory / OWNERS_LOCK).exists()
             if not wait_until(self._try_to_create_and_own, timeout_s=_TIMEOUT_S):
                 raise OpenError(f"{self._directory} is locked by a node that has been stopping for {_TIMEOUT_S:g} s")
@@ -323,15 +322,6 @@ class EmbeddedNode:
                     f"cannot open {self._directory}: it is not a kvstore data directory, and holds other files such "
                     f"as {name!r}; choose a new or empty directory"
                 )
-
-    def _refuse_outdated_data(self) -> None:
-        """Raise `OpenError` if the directory's data has an outdated format.
-
-        This is checked early, so that a running node is not stopped in favor of a new node that cannot start.
-        """
-        with _fork_lock:  # a forked child must not inherit an open SQLite connection
-            if outdated.is_outdated_directory(self._directory):
-                raise OpenError(outdated.describe_refusal(self._directory))
 
     def _may_precede_store(self, path: Path) -> bool:
         """Return whether a new store may be created in a directory that has this file but no acceptor log."""

@@ -11,4 +11,12 @@ old and the new rule by `CommandBatch.version`.
 """
 
 FIRST_CLUSTER_VERSION: Final = 14
-"""The oldest version that this release supports. Data of a lower version is refused (`kvstore.system.outdated`)."""
+"""The oldest version that this release supports. Data of a lower version is refused (`kvstore.recovery.versions`)."""
+
+
+def describe_outdated(subject: object) -> str:
+    """Return the error message for a cluster, data directory, backup or archive whose version is too low."""
+    return (
+        f"{subject} is older than cluster version {FIRST_CLUSTER_VERSION}, the first that this release supports; "
+        "copy the keys from its running cluster with `kv-admin import-etcd`"
+    )

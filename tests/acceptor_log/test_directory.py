@@ -27,7 +27,6 @@ from kvstore.acceptor_log.errors import (
     DirectoryLocked,
     DirectoryUnusable,
     LogWriteFailed,
-    OutdatedData,
 )
 from kvstore.acceptor_log.opening import read_node_id
 from kvstore.paxos.types import Slot
@@ -178,12 +177,6 @@ def test_no_second_store_is_created_beside_data_in_a_subdirectory(tmp_path: Path
         DataDirectory(tmp_path)
     (tmp_path / "acceptor.db").touch()
     DataDirectory(tmp_path)
-
-
-def test_outdated_directory_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.acceptor_log.directory.is_outdated_directory", lambda _path: True)
-    with pytest.raises(OutdatedData):
-        DataDirectory(tmp_path)
 
 
 def test_only_own_files_are_checked_for_what_other_users_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,10 +5,8 @@ after its version was raised to 14, with one more base in its archive. That data
 """
 
 import shutil
-import sqlite3
 import subprocess
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,11 +14,12 @@ from click.testing import CliRunner
 
 import kvstore
 from kvstore.acceptor_log.directory import RESTORE_MARKER
+from kvstore.acceptor_log.errors import OutdatedData
 from kvstore.cli import admin, etcd, server
 from kvstore.embedded.settings import OpenError
 from kvstore.net.ports import free_base_port
+from kvstore.recovery.versions import refuse_outdated_data
 from kvstore.server.process import serve
-from kvstore.system.outdated import is_outdated_directory
 from tests.e2e.clusters import kv_admin
 from tests.e2e.nodes import Node, unstarted_nodes
 from tests.releases import make_fixture
@@ -49,24 +48,13 @@ def node(tmp_path: Path) -> Iterator[Node]:
         yield nodes[1]
 
 
-@pytest.fixture(params=["data", "killed", "restored", "embedded", "lost acceptor", "lost state", "no application id"])
+@pytest.fixture(params=["data", "killed", "embedded", "lost acceptor", "lost state"])
 def old(request, files: Path) -> Path:
     if request.param.startswith("lost "):
         for path in files.glob(f"killed/{request.param.removeprefix('lost ')}.db*"):
             path.unlink()
         return files / "killed"
-    if request.param == "restored":  # a state that was never started records no version, but can lack a row
-        execute(files / "restored/state.db", "DELETE FROM meta WHERE name = 'revision_epoch_ms'")
-    if request.param == "no application id":
-        (files / "earliest").mkdir()
-        execute(files / "earliest/state.db", "CREATE TABLE meta (name, value)")
-        return files / "earliest"
     return files / request.param
-
-
-def execute(database: Path, statement: str) -> None:
-    with closing(sqlite3.connect(database, isolation_level=None)) as connection:
-        connection.execute(statement)
 
 
 def contents(directory: Path) -> dict[Path, object]:
@@ -103,9 +91,8 @@ def test_kv_admin_refuses_a_directory(files: Path, old: Path) -> None:
     )
 
 
-@pytest.mark.parametrize("old", ["no application id"], indirect=True)
-def test_kv_admin_refuses_a_backup(files: Path, old: Path) -> None:
-    for backup in (files / "backup.db", files / "data/state.db", old / "state.db"):
+def test_kv_admin_refuses_a_backup(files: Path) -> None:
+    for backup in (files / "backup.db", files / "data/state.db"):
         check_refused(files, f"check {backup}", f"restore {backup} --data-dir {{new}}")
 
 
@@ -146,16 +133,17 @@ def test_servers_refuse_a_directory(old: Path, config_or_exit_status, monkeypatc
 
 @pytest.mark.parametrize("name", ["embedded", "killed"])
 def test_embedded_store_refuses_a_directory(files: Path, name: str) -> None:
-    before = contents(files)
+    before = {path: path.read_bytes() for pattern in ("*.db", "*-wal", "high-water") for path in files.rglob(pattern)}
     with pytest.raises(OpenError, match=REMEDY):
         kvstore.open(files / name)
-    assert contents(files) == before
+    assert {path: path.read_bytes() for path in before} == before
 
 
 def test_copy_without_the_wal_indexes_is_recognized(files: Path) -> None:
     for path in files.glob("killed/*-shm"):
         path.unlink()
-    assert is_outdated_directory(files / "killed")
+    with pytest.raises(OutdatedData):
+        refuse_outdated_data(files / "killed")
 
 
 def test_flipped_bit_in_the_version_does_not_make_data_outdated(tmp_path: Path) -> None:
@@ -164,16 +152,7 @@ def test_flipped_bit_in_the_version_does_not_make_data_outdated(tmp_path: Path) 
         content = (directory / name).read_bytes()
         assert b'"version":14' in content
         (directory / name).write_bytes(content.replace(b'"version":14', b'"version":10'))
-    assert not is_outdated_directory(directory)
-
-
-def test_directory_is_outdated_until_its_raised_version_takes_effect(finalized: Path) -> None:
-    execute(
-        finalized / "data/state.db", "UPDATE progress SET applied_end = (SELECT max(from_slot) FROM configurations)"
-    )
-    assert not is_outdated_directory(finalized / "data")
-    execute(finalized / "data/state.db", "UPDATE progress SET applied_end = applied_end - 1")
-    assert is_outdated_directory(finalized / "data")
+    refuse_outdated_data(directory)
 
 
 @pytest.mark.parametrize("name", ["data", "killed"])

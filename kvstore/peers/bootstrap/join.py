@@ -37,9 +37,8 @@ from kvstore.peers.transport.codec import join_from_wire, join_to_wire, refusal_
 from kvstore.peers.transport.fields import configuration_from_wire, configuration_to_wire
 from kvstore.peers.transport.wire import MalformedMessage
 from kvstore.replica.membership.changes import ChangeOutcome, Join, Refusal, RefusalReason
-from kvstore.system import outdated
 from kvstore.system.failpoints import failpoint
-from kvstore.system.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION
+from kvstore.system.versions import FIRST_CLUSTER_VERSION, LATEST_CLUSTER_VERSION, describe_outdated
 
 logger = logging.getLogger(__name__)
 
@@ -191,7 +190,7 @@ class Joiner:
             self._on_refusal(refusal_from_wire(reply.refusal), configuration)
             return False
         if configuration.version < FIRST_CLUSTER_VERSION:
-            refusal = outdated.describe_refusal(f"the cluster at {self._current_seed}")
+            refusal = describe_outdated(f"the cluster at {self._current_seed}")
             raise JoinFailed(RefusalReason.VERSION, f"{refusal}, and remove this node from it")
         self._store_membership(reply, configuration=configuration, initial=initial)
         return True

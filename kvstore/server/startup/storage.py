@@ -29,6 +29,7 @@ from kvstore.recovery.databases import open_log, open_store, reset_log_if_remove
 from kvstore.recovery.diagnosis import describe_missing_data
 from kvstore.recovery.integrity import consume_shutdown_marker, mark_clean_shutdown, verify_state
 from kvstore.recovery.markers import check_not_diverged
+from kvstore.recovery.versions import refuse_outdated_data
 from kvstore.server.background.disk_space import wait_for_space
 from kvstore.server.config.server_config import ServerConfig
 from kvstore.server.startup.empty_directory import wait_for_data_or_init
@@ -91,6 +92,7 @@ async def open_storage(
         StateUnusable: If the state database cannot be opened.
     """
     await wait_for_data_or_init(config, tls)
+    refuse_outdated_data(config.data_dir)
     # If the directory has no databases but shows traces of earlier data, refuse it before creating any file in it. The
     # traces may come from an interrupted `kv-admin restore`, and new files would keep the operator from running the
     # restore again.

@@ -1,4 +1,4 @@
-"""Building blocks of `kvstore.api.watch.hub`, which matches changes to watches: limits, filters, encoding and a cache.
+"""Building blocks of `kvstore.api.watch.hub`, which matches changes to watches: limits, filters and encoding.
 
 Each event is encoded as a `WatchResponse` that contains nothing else. Protobuf parsers merge concatenated messages, so
 a response is built by joining an encoded header and any number of encoded events.
@@ -9,17 +9,16 @@ A `Change` is one row of the MVCC history. Its `version` is 0 for a deletion. It
 encoded as the field `Event.kv`.
 """
 
-from bisect import bisect_left
-from collections import deque
-from dataclasses import dataclass, field
-from operator import attrgetter
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvstore.api.backend import StateBackend
 from kvstore.state.mvcc.encoding import as_prev_kv
 from kvstore.state.mvcc.history_table import Change
 from kvstore.state.transactions.intervals import Interval
 from kvstore.system.varint import varint
+
+EVENT_OVERHEAD_BYTES: Final = 500
+"""The approximate memory of an event without its key and value."""
 
 _EVENTS_TAG: Final = b"\x5a"  # WatchResponse.events
 _TYPE_DELETE: Final = b"\x08\x01"  # Event.type; PUT is the default and is omitted
@@ -60,7 +59,7 @@ class WatchLimits:
     page_bytes_max: int = 1 << 20
     """Soft limit on the size of a page."""
     cached_pages_max: int = 8
-    """The number of pages that `HistoryCache` keeps."""
+    """The number of pages that `History` keeps."""
 
     step_matches_max: int = 1000
     """Soft limit on the work in one step of the hub.
@@ -101,64 +100,3 @@ def encode_event(change: Change, encoded_prev_kv: bytes) -> bytes:
     if encoded_prev_kv:
         event += as_prev_kv(encoded_prev_kv)  # Event.prev_kv
     return _EVENTS_TAG + varint(len(event)) + event
-
-
-@dataclass(slots=True)
-class PartialRevision:
-    """The encoded events that one watch has collected from a revision that takes several steps to read."""
-
-    next_row: int = 0  # the row id at which reading continues, or 0 between revisions
-    encoded: list[bytes] = field(default_factory=list)
-    size_bytes: int = 0
-
-    def take(self, count: int) -> list[bytes]:
-        """Remove and return the first `count` events."""
-        events = self.encoded[:count]
-        del self.encoded[:count]
-        self.size_bytes -= sum(map(len, events))
-        return events
-
-
-class Page(NamedTuple):
-    """The changes from position `start` up to, but not including, position `end`.
-
-    A position is (revision, row id). The row id 0 stands for the start of the revision.
-    """
-
-    start: tuple[int, int]
-    end: tuple[int, int]
-    changes: list[Change]
-
-
-class HistoryCache:
-    """Recently read pages of MVCC history, shared by the watches that are catching up."""
-
-    def __init__(self, backend: StateBackend, limits: WatchLimits) -> None:
-        self._backend = backend
-        self._limits = limits
-        self._pages: deque[Page] = deque(maxlen=limits.cached_pages_max)
-
-    def page(self, revision: int, row: int) -> Page:
-        """Return a page that starts at the given revision and row. The node must have applied that revision.
-
-        Raises:
-            Compacted: If the position is compacted and not cached.
-        """
-        start = (revision, row)
-        for page in self._pages:
-            if page.start <= start < page.end:
-                first = bisect_left(page.changes, start, key=attrgetter("revision", "row"))
-                return Page(start, page.end, page.changes[first:])
-
-        changes = self._backend.store.changes.read(
-            from_revision=revision,
-            from_row=row,
-            rows_max=self._limits.page_rows_max,
-            bytes_max=self._limits.page_bytes_max,
-        )
-        if not changes:  # the store's initial revision has no changes
-            return Page(start, (revision + 1, 0), [])
-        end = self._backend.store.changes.position_after(changes[-1])
-        page = Page(start, end, changes)
-        self._pages.append(page)
-        return page

@@ -97,6 +97,11 @@ class WatchService(Service):
             await call.close()
             await asyncio.gather(reader, return_exceptions=True)
 
+    @property
+    def has_watches(self) -> bool:
+        """Whether anyone watches on this node. A waiting Lock or Campaign call watches too."""
+        return self._hub.has_watches
+
     def count_watches(self) -> int:
         """Return the number of watches on all streams."""
         return sum(call.stream.watch_count for call in self._calls)
@@ -148,7 +153,7 @@ class WatchService(Service):
             self._enforce_revocations()
             self._hub.queue_new_changes()
             self.wake()
-            self._is_idle = not self._calls and not self._hub.watch_count
+            self._is_idle = not self._calls and not self._hub.has_watches
 
     def _step(self) -> None:
         try:

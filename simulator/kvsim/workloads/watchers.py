@@ -15,7 +15,7 @@ from kvsim.engine.machine import Machine
 from kvsim.engine.scheduler import Scheduler
 from kvsim.engine.watch_server import WatchServer
 from kvsim.events import MachineId
-from kvstore.api.watch.hub import WatchStream
+from kvstore.api.watch.stream import WatchStream
 
 
 class Watcher:

@@ -13,8 +13,9 @@ from unittest.mock import Mock
 import pytest
 from kvproto.etcd.rpc_pb2 import Event, KeyValue, WatchCreateRequest, WatchResponse
 
-from kvstore.api.watch import hub
-from kvstore.api.watch.events import HistoryCache, encode_event
+from kvstore.api.watch import feeds
+from kvstore.api.watch.events import encode_event
+from kvstore.api.watch.history import History
 from tests.api.fake_replica import header
 from tests.api.watch.harness import HubHarness, format_event
 from tests.state.helpers import collect_garbage, compact, delete, put, txn
@@ -490,7 +491,7 @@ def test_quiet_watch_resumes_without_reading_the_history(range_end: bytes, monke
     harness.write(*(put(b"other", b"") for _ in range(50)))
     client = harness.client()
     with monkeypatch.context() as patches:
-        patches.delattr(HistoryCache, "page")
+        patches.delattr(History, "_page")
         client.watch(b"a", range_end, start_revision=start)
         harness.run_until_idle()
     harness.write_and_deliver(put(b"a", b"2"))
@@ -527,7 +528,17 @@ def test_rest_of_an_oversized_revision_is_not_encoded(monkeypatch) -> None:
     client = harness.client()
     client.watch(b"a", b"b")
     harness.run_until_idle()
-    monkeypatch.setattr(hub, "encode_event", encode := Mock(wraps=encode_event))
+    monkeypatch.setattr(feeds, "encode_event", encode := Mock(wraps=encode_event))
     harness.write_and_deliver(txn(success=[put(b"a%d" % number, b"v" * 1000) for number in range(20)]))
     assert client.take_responses()[-1].canceled
     assert encode.call_count == 3
+
+
+def test_hub_says_whether_anyone_watches() -> None:
+    harness = HubHarness()
+    client = harness.client()
+    assert not harness.hub.has_watches
+    client.watch(b"a")
+    assert harness.hub.has_watches
+    client.stream.close()
+    assert not harness.hub.has_watches

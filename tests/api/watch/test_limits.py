@@ -34,7 +34,7 @@ def test_slow_client_uses_bounded_memory_and_misses_nothing():
         harness.write_and_deliver(put(b"a", value))
         assert [len(r.events) for r in fast.take_responses() if r.events] == [1]
         feed_bytes = sum(
-            len(event) for feeds in harness.hub._feeds for feed in feeds.values() for event in feed._encoded
+            len(event) for feeds in harness.hub.feeds._feeds for feed in feeds.values() for event in feed._encoded
         )
         assert feed_bytes < 110_000
 

@@ -6,7 +6,7 @@ import itertools
 import pytest
 from kvclient import DeadlineExceeded, Unavailable
 
-from kvstore.api.watch.hub import WatchStream
+from kvstore.api.watch.stream import WatchStream
 
 pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
 

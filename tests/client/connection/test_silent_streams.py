@@ -7,7 +7,7 @@ import pytest
 from kvclient import AsyncClient, KvError
 from kvclient._connection.grpc import Connection, Stream
 
-from kvstore.api.watch.hub import WatchStream
+from kvstore.api.watch.stream import WatchStream
 from tests.client.etcd import etcd
 from tests.client.recipes import holders
 from tests.virtual.faulty import FaultyCluster

@@ -15,8 +15,9 @@ from kvstore.paxos.messages import SnapshotOffer
 from kvstore.paxos.types import AcceptorId, Payload
 from kvstore.replica.membership.reconfiguration import Membership
 from kvstore.replica.messages import StateDigest
+from kvstore.replica.requests.proposals import Proposals
 from kvstore.replica.requests.router import Router
-from kvstore.replica.requests.writes import Proposals, WriteTracker
+from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.steps import ClientResponse, StateQuarantined, Step
 from kvstore.state.apply import decode_batch
 from kvstore.state.errors import StateCorrupt

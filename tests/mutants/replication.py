@@ -14,9 +14,10 @@ from kvstore.replica.replica import Replica
 from kvstore.replica.requests.applier import Applier
 from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.linearizable_reads import LinearizableReads
+from kvstore.replica.requests.proposals import Proposals
 from kvstore.replica.requests.router import Router
 from kvstore.replica.requests.write_queue import WriteQueue
-from kvstore.replica.requests.writes import Proposals, WriteTracker
+from kvstore.replica.requests.writes import WriteTracker
 from kvstore.state.apply import Executor
 from kvstore.state.database.connection import Database
 from kvstore.state.limits.cost_budget import CostBudget

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvstore.peers.bootstrap.join import Joiner
 from kvstore.replica.membership.reconfiguration import Coordinator, _check_health, _check_support
-from kvstore.replica.requests.writes import Proposals
+from kvstore.replica.requests.proposals import Proposals
 from kvstore.state.apply import Executor
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.mutants.mutant import Edit, Mutant

@@ -1,8 +1,9 @@
 """How a request reaches the log and gets its answer.
 
 - `router.py` sends each request to the leader or, if this node leads, to Paxos. Start here.
-- `writes.py` tracks a write until it is applied, and proposes batches.
-- `write_queue.py` forms those batches.
+- `writes.py` tracks a write until it is applied.
+- `write_queue.py` forms batches of writes.
+- `proposals.py` proposes those batches on the leader.
 - `abandoned.py` tracks the writes that were cancelled after they had been sent.
 - `applier.py` applies decided slots, which yields the writes' results.
 - `linearizable_reads.py` holds a read until the state is recent enough.

@@ -19,7 +19,8 @@ from kvstore.paxos.effects import DecidedValue
 from kvstore.paxos.types import Configuration, Noop, Payload, Slot, generation_of, node_id_of
 from kvstore.replica.config import ReplicaConfig
 from kvstore.replica.membership.reconfiguration import Membership
-from kvstore.replica.requests.writes import Proposals, WriteTracker
+from kvstore.replica.requests.proposals import Proposals
+from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.storage.corruption import CorruptionCheck
 from kvstore.replica.storage.maintainer import Maintainer
 from kvstore.state.apply import decode_batch

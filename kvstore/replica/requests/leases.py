@@ -34,8 +34,8 @@ from kvstore.replica.leader_requests import LeaderRequests
 from kvstore.replica.messages import LeaseAge, LeaseAgeReply, RenewLeases, RenewLeasesReply
 from kvstore.replica.requests.applier import Applier, leases_ended_by
 from kvstore.replica.requests.delegation import AgeQueries, Delegation
+from kvstore.replica.requests.proposals import Proposals
 from kvstore.replica.requests.write_queue import ProposedBatch
-from kvstore.replica.requests.writes import Proposals
 from kvstore.replica.steps import ClientResponse, LeasesRenewed
 from kvstore.state.leases import TICK_MS, ballot_of
 from kvstore.state.reader import StoreReader

@@ -19,8 +19,9 @@ from kvstore.replica.messages import Forward, ForwardRejected, ReadIndex, ReadIn
 from kvstore.replica.requests.applier import Applier
 from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.linearizable_reads import LinearizableReads, RemoteReader
+from kvstore.replica.requests.proposals import Proposals
 from kvstore.replica.requests.write_queue import ReceivedForward
-from kvstore.replica.requests.writes import Proposals, WriteTracker
+from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.steps import ClientResponse, ReadAllowed
 from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue

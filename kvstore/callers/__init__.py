@@ -27,30 +27,35 @@ declared, the limit is lowered by the difference.
 **Writes.** A write takes most of its time after it has entered the log, where it can no longer be reordered.
 `WriteWindow` therefore makes writes wait before they enter the log. It counts *write units*, which estimate the size of
 a write that has not run yet.
+
+`accounts.py` is what connections use. It builds on `tree.py` (fair queueing), `turns.py` (turns and pauses), `tasks.py`
+(the steps of a task as slices) and `memory_limit.py`.
 """
 
 from kvstore.callers.accounts import (
-    MEMORY_BYTES_MAX,
     TASK_BYTES,
     UNMETERED,
     Account,
     CallerUsage,
-    Group,
     Reservation,
     Scheduler,
-    drop_tracebacks,
 )
 from kvstore.callers.memory import ProcessMemory
-from kvstore.callers.write_window import WINDOW_UNITS, Ticket, write_units
+from kvstore.callers.memory_limit import MEMORY_BYTES_MAX
+from kvstore.callers.tasks import drop_tracebacks
+from kvstore.callers.tree import Leaf, ParentAccount
+from kvstore.callers.write_window import BYTES_PER_WRITE_UNIT, WINDOW_UNITS, Ticket, write_units
 
 __all__ = [
+    "BYTES_PER_WRITE_UNIT",
     "MEMORY_BYTES_MAX",
     "TASK_BYTES",
     "UNMETERED",
     "WINDOW_UNITS",
     "Account",
     "CallerUsage",
-    "Group",
+    "Leaf",
+    "ParentAccount",
     "ProcessMemory",
     "Reservation",
     "Scheduler",

@@ -1,4 +1,4 @@
-"""The thresholds at which work starts to wait as callers fill the node's memory. `kvstore.callers.accounts` uses them.
+"""The thresholds at which work starts to wait as callers fill the node's memory.
 
 A threshold is a multiple of the memory limit for callers. For example, with a limit of 512 MiB, `INPUT` (17/16) makes
 the node stop reading from connections once callers hold 544 MiB. Work that leads to memory being freed has the highest

@@ -6,7 +6,7 @@ wait here, outside the log.
 
 The window counts *write units*. A write takes one write unit for each request or operation, and one for every 2 KiB
 that it writes or reads. For example, a put of 10 KiB takes 1 + 5 write units. A write that scans a range also takes
-roughly one write unit for every 9 keys that it scans (see `_dry_run_in_steps` in `kvstore.api.pipeline.write_path`).
+roughly one write unit for every 9 keys that it scans (see `kvstore.api.pipeline.write_admission`).
 
 Of the four measures of a request's cost, only write units estimate the size of a write before it is proposed, so that
 the write can wait outside the log. Points reject a command that reads too much, work units decide when a long operation
@@ -25,13 +25,13 @@ from typing import Final, Protocol, TypeAlias
 
 # The size of the window in write units, for all callers together. `WriteWindow` enlarges it if the latency is high.
 WINDOW_UNITS: Final = 1024
-_BYTES_PER_UNIT: Final = 2048
+BYTES_PER_WRITE_UNIT: Final = 2048
 _RESERVE_UNITS: Final = 16  # the write units that each caller may have in flight beyond its share
 
 
 def write_units(requests: int, size_bytes: int) -> int:
     """Return the write units of this many requests with this total size."""
-    return requests + size_bytes // _BYTES_PER_UNIT
+    return requests + size_bytes // BYTES_PER_WRITE_UNIT
 
 
 class _Caller(Protocol):
@@ -52,7 +52,7 @@ class _Account(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Ticket:
-    """The place that a group of writes, admitted together, takes in the window.
+    """The place that writes that are admitted together take in the window.
 
     Pass the ticket to `WriteWindow.leave` once the writes are applied or lost.
     """

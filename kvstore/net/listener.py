@@ -28,7 +28,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple, Protocol, cast
 from weakref import WeakValueDictionary
 
-from kvstore.callers import Account, Group, Scheduler
+from kvstore.callers import Account, Leaf, ParentAccount, Scheduler
 from kvstore.net import unix
 from kvstore.net.scheduled import ScheduledTransport
 from kvstore.net.start_queue import StartQueue
@@ -230,7 +230,7 @@ class Listener:
         self._establishing: dict[_Connection, asyncio.Task[None]] = {}
         # An ordered set of all connections, which `_sample_idle` rotates.
         self._connections: OrderedDict[_Connection, None] = OrderedDict()
-        self._by_account: dict[Account, _Connection] = {}
+        self._by_account: dict[Leaf, _Connection] = {}
         # For each host, the semaphore that enforces `_STARTING_MAX`.
         self._starting: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
@@ -287,8 +287,8 @@ class Listener:
 
         The loop's time is charged to the anonymous pool, the budget for connections that have not logged in.
         """
-        group = self._scheduler.group(self._pool, "node", "accept")
-        account = self._scheduler.shared_account(group)
+        parent = self._scheduler.parent_account(self._pool, "node", "accept")
+        account = self._scheduler.shared_account(parent)
         await account.spawn(self._accept_loop(listening))
 
     async def _accept_loop(self, listening: socket.socket) -> None:
@@ -383,8 +383,8 @@ class Listener:
         The result maps that connection to the time at which it was accepted. The result is empty if there is no such
         caller. It is also empty if that caller is the host from which the new connection comes (`for_host`).
         """
-        callers = [child for child in self._scheduler.root.children.values() if isinstance(child, Group)]
-        caller = max(callers, key=lambda group: group.connections)
+        callers = [child for child in self._scheduler.root.children.values() if isinstance(child, ParentAccount)]
+        caller = max(callers, key=lambda each: each.connections)
         is_hoarding = 2 * caller.connections > self._limit
         is_same_host = caller.kind != "user" and caller.name == for_host
         if not is_hoarding or is_same_host:

@@ -21,8 +21,9 @@ from kvproto.etcd.election_pb2 import CampaignRequest
 from kvproto.etcd.rpc_pb2 import Compare
 
 from benchmarks.isolation.inputs import GZIP
-from kvstore.callers.accounts import TURN_S, Account
+from kvstore.callers import Account
 from kvstore.callers.thresholds import OVERCOMMIT
+from kvstore.callers.tree import TURN_S
 from kvstore.net.listener import CONNECTION_BYTES
 from kvstore.server.memory import process_memory
 from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES

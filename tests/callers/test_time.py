@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kvstore.callers import Account
-from kvstore.callers.accounts import SLICE_S, TURN_S
+from kvstore.callers.tree import SLICE_S, TURN_S
 from tests.callers.helpers import Node
 
 

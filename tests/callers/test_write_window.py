@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvstore.callers import WINDOW_UNITS, Account, Ticket
-from kvstore.callers.accounts import TURN_S
+from kvstore.callers.tree import TURN_S
 from tests.callers.helpers import Node
 
 BATCH = 32  # too large for a caller's reserve

@@ -69,8 +69,8 @@ class WatchService(Service):
             self._schedule_progress()
         if self._account.is_exempt and not context.account.is_exempt:
             scheduler = context.account.scheduler
-            group = scheduler.group(scheduler.root, "node", "watches")
-            self._account = scheduler.shared_account(group)
+            parent = scheduler.parent_account(scheduler.root, "node", "watches")
+            self._account = scheduler.shared_account(parent)
 
         call = _WatchCall(self, self._hub, context)
         self._calls[call] = None

@@ -162,16 +162,19 @@ class Deadlines:
         with self.limit(context):
             return await awaitable
 
-    def limit(self, context: Context) -> AbstractContextManager[None]:
+    def limit(self, context: Context, *, waited_s: float = 0.0) -> AbstractContextManager[None]:
         """Return a context manager that cancels its block at the call's deadline.
 
         The deadline is the server's timeout, or a point just before the client's timeout, whichever comes first. The
         `with` statement then raises `TimedOut`, unless the block converts its cancellation to another error.
+
+        Args:
+            waited_s: The part of the timeout that an earlier wait of the same call has used.
         """
         task = asyncio.current_task()
         assert task is not None, "must be called from a task"
         deadline = _Deadline(self._running, task, context)
-        self._start(deadline, task, context)
+        self._start(deadline, task, context, waited_s)
         return deadline
 
     def limit_future(self, future: asyncio.Future[Any], context: Context) -> None:
@@ -179,12 +182,13 @@ class Deadlines:
         self._start(future, future, context)
         future.add_done_callback(self._forget)
 
-    def _start(self, key: object, future: asyncio.Future[Any], context: Context) -> None:
+    def _start(self, key: object, future: asyncio.Future[Any], context: Context, waited_s: float = 0.0) -> None:
         loop = future.get_loop()
         now = loop.time()
         client_timeout_s = context.timeout_s * _CLIENT_TIMEOUT_FRACTION
-        self._running[key] = (future, now, client_timeout_s)
-        self._schedule_check(loop, now, now + min(client_timeout_s, self._unchecked_s))
+        started_at = now - waited_s
+        self._running[key] = (future, started_at, client_timeout_s)
+        self._schedule_check(loop, now, started_at + min(client_timeout_s, self._unchecked_s))
 
     def _schedule_check(self, loop: asyncio.AbstractEventLoop, now: float, due_at: float) -> None:
         """Make the timer fire by `due_at`, but no sooner than `DEADLINE_CHECK_S` from now."""

@@ -1,10 +1,10 @@
 """The steps that every write and every read takes, whichever transport it came from.
 
-    write: bound and validate -> authorize -> measure -> wait for capacity -> execute
+    write: bound and validate -> authorize -> admit (measure, and wait for capacity) -> propose
     read:  bound and validate -> wait for a read index -> authorize -> wait for capacity -> execute
 
-The modules `write_path` and `read_path` implement these steps. They share the first step, which is in `validation`. The
-section "One way in" of docs/internals/architecture.md describes each step.
+The modules `write_path` and `read_path` implement these steps. They share the first step, which is in `validation`, and
+`write_admission` admits writes. The section "One way in" of docs/internals/architecture.md describes each step.
 
 Every transport decodes its requests and passes them here as a list. Each step answers the requests that it refuses and
 passes on the rest, as one of the types in `kvstore.api.request`. If a step raises `ApiError`, the node itself has a

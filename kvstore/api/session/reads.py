@@ -20,7 +20,7 @@ from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.metrics import Measurement, RequestMetrics, SessionMeasurements
 from kvstore.api.pipeline.read_path import ReadPath
-from kvstore.api.pipeline.write_path import PART_UNITS
+from kvstore.api.pipeline.write_admission import PART_UNITS
 from kvstore.api.request import Gets, MessageT_co, Outcome, Request
 from kvstore.api.session.responses import ResponseBuffer
 from kvstore.callers import write_units

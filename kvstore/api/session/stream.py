@@ -29,7 +29,8 @@ from kvstore.api.errors import ApiError, CannotApply, NoLeader
 from kvstore.api.method import Context
 from kvstore.api.metrics import Measurement, RequestMetrics, SessionMeasurements
 from kvstore.api.pipeline.read_path import ReadPath
-from kvstore.api.pipeline.write_path import PART_UNITS, ClientSession, WritePath
+from kvstore.api.pipeline.write_admission import PART_UNITS
+from kvstore.api.pipeline.write_path import ClientSession, WritePath
 from kvstore.api.request import Outcome, SessionWrite
 from kvstore.api.session.reads import SessionReads
 from kvstore.api.session.responses import ResponseBuffer

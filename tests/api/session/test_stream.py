@@ -16,7 +16,7 @@ from kvproto.status import Code
 
 from kvstore.api import ApiError, Context
 from kvstore.api.errors import TooManyRequests
-from kvstore.api.pipeline.write_path import WritePath
+from kvstore.api.pipeline.write_admission import WriteAdmission
 from kvstore.api.session import SessionService
 from kvstore.api.session.responses import UNSENT_READ_BYTES_MAX
 from kvstore.api.session.stream import IN_FLIGHT_REQUESTS_MAX, PUT_BATCH_MAX
@@ -251,7 +251,7 @@ async def test_leaderless_node_rejects_a_write_without_waiting_for_room(replica,
     await client.open()
     replica.change_leadership(has_leader=False)
     await until(lambda: sessions.leader_monitor.is_leaderless)
-    monkeypatch.setattr(WritePath, "enter_window", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(WriteAdmission, "enter_window", lambda *_: asyncio.Event().wait())
     client.send(client.entry(1, put=put(b"a")))
     assert (await client.receive_write()).error.message == "etcdserver: no leader"
     await client.close()
@@ -270,7 +270,7 @@ async def test_leaderless_node_that_has_stepped_aside_gives_that_as_its_reason(r
 
 
 async def test_write_is_rejected_if_the_leader_is_lost_while_it_waits_for_room(replica, monkeypatch):
-    sessions, enter_window = SessionService.create(replica), WritePath.enter_window
+    sessions, enter_window = SessionService.create(replica), WriteAdmission.enter_window
 
     async def lose_leader_and_enter(*arguments):
         replica.change_leadership(has_leader=False)
@@ -279,7 +279,7 @@ async def test_write_is_rejected_if_the_leader_is_lost_while_it_waits_for_room(r
 
     client = SessionClient(sessions.stream)
     await client.open()
-    monkeypatch.setattr(WritePath, "enter_window", lose_leader_and_enter)
+    monkeypatch.setattr(WriteAdmission, "enter_window", lose_leader_and_enter)
     monkeypatch.setattr(replica, "withdraw_write", lambda *_: False)  # the replica does not have the write yet
     client.send(client.entry(1, put=put(b"a")))
     assert (await client.receive_write()).error.message == "etcdserver: no leader"
@@ -502,7 +502,7 @@ async def test_unread_errors_hold_back_further_reads(monkeypatch, replica, read_
 
 async def test_late_result_of_an_earlier_stream_does_not_leak_the_retrys_place_in_the_window(replica, monkeypatch):
     """A result can wait behind a long slot while its client resumes the session and repeats the write."""
-    enter_window, tickets = WritePath.enter_window, []
+    enter_window, tickets = WriteAdmission.enter_window, []
 
     async def enter_after_late_result(*arguments):
         (deliver,) = replica.session_callbacks.values()
@@ -510,7 +510,7 @@ async def test_late_result_of_an_earlier_stream_does_not_leak_the_retrys_place_i
         tickets.append(await enter_window(*arguments))
         return tickets[-1]
 
-    monkeypatch.setattr(WritePath, "enter_window", enter_after_late_result)
+    monkeypatch.setattr(WriteAdmission, "enter_window", enter_after_late_result)
     monkeypatch.setattr(WriteWindow, "leave", lambda _window, ticket, **_: tickets.remove(ticket))
     async with open_session(replica) as client:
         (result,) = replica.apply_all([write := client.entry(1, put=put(b"k"))])
@@ -568,7 +568,7 @@ async def test_stream_without_any_message_ends_quietly(replica):
 
 
 async def test_write_is_not_proposed_if_the_leader_is_lost_while_it_waits_for_room(replica, monkeypatch):
-    enter_window = WritePath.enter_window
+    enter_window = WriteAdmission.enter_window
 
     async def enter_without_leader(*arguments):
         replica.change_leadership(has_leader=False)
@@ -576,7 +576,7 @@ async def test_write_is_not_proposed_if_the_leader_is_lost_while_it_waits_for_ro
         return await enter_window(*arguments)
 
     async with open_session(replica) as client:
-        monkeypatch.setattr(WritePath, "enter_window", enter_without_leader)
+        monkeypatch.setattr(WriteAdmission, "enter_window", enter_without_leader)
         client.send(client.entry(1, put=put(b"a")))
         assert (await client.receive_write()).error.code == Code.UNAVAILABLE
         await asyncio.sleep(10)

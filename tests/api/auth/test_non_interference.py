@@ -26,7 +26,7 @@ from benchmarks.isolation import inputs
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.frontend.admission import identify_caller
 from kvstore.callers import Account, Scheduler
-from kvstore.callers.accounts import MemoryLimit
+from kvstore.callers.memory_limit import MemoryLimit
 from kvstore.state.auth.access_control import AccessDenied
 from tests.api.auth.denied_calls import DENIED_CASES, KEYS, REWRITE_ALL, STRANGERS, RawClient, is_denial, write_as_node
 from tests.api.auth.helpers import secured_node
@@ -153,8 +153,7 @@ async def test_answer_and_cost_of_a_denied_call_do_not_depend_on_forbidden_data(
         measure(memory)
         memory.is_under_pressure = True
 
-    # All work takes no time, so that no slice ends early and parsing is charged the same.
-    monkeypatch.setattr("time.thread_time", float)
+    # All work takes no time, so that no slice ends early.
     monkeypatch.setattr("kvstore.api.frontend.listener.Scheduler", partial(Scheduler, clock=float))
     if is_memory_short:
         monkeypatch.setattr(MemoryLimit, "measure", measure_and_find_pressure)

@@ -5,7 +5,10 @@ import time
 
 import pytest
 from google.protobuf.empty_pb2 import Empty
-from kvproto.etcd.rpc_pb2 import Compare, RequestOp, TxnRequest
+from google.protobuf.message import Message
+from kvproto.command_pb2 import Entry, PutBatch
+from kvproto.etcd.rpc_pb2 import Compare, PutRequest, RequestOp, TxnRequest
+from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api import ApiError, Method, Policy
 from kvstore.api.frontend.admission import Dispatcher
@@ -25,20 +28,40 @@ async def test_connection_that_was_cut_off_has_no_more_requests_parsed():
         dispatcher.parse(method, b"", "", account)
 
 
-async def test_memory_of_a_parsed_request_is_not_underestimated():
-    """The estimate is based on the parser's time, which is shortest if the parser can reuse memory that was freed."""
-    dispatcher = Dispatcher(metrics=RequestMetrics(), request_bytes_max=1 << 20, on_corruption=lambda _: None)
-    method = Method("/test.Test/Call", TxnRequest, Empty, policy=Policy.PUBLIC, handler=print)
-    inner = RequestOp(request_txn=TxnRequest(compare=[Compare(key=b"key")] * 64))
-    data = TxnRequest(success=[inner] * 60).SerializeToString()
-    estimates = [dispatcher.parse(method, data, "", UNMETERED)[2] for _ in range(100)]
-    assert min(estimates) >= 60 * 64 * 88  # a parsed compare takes 88 bytes, as measured by the growth of a process
-
-
-async def test_slow_processor_does_not_make_a_request_fill_the_memory(monkeypatch):
-    """A request that is charged for all the memory would wait forever for the memory of its own response."""
-    monkeypatch.setattr(time, "thread_time", itertools.count().__next__)
+def estimate(request: Message) -> int:
     dispatcher = Dispatcher(metrics=RequestMetrics(), request_bytes_max=2 << 20, on_corruption=lambda _: None)
-    method = Method("/test.Test/Call", TxnRequest, Empty, policy=Policy.PUBLIC, handler=print)
-    data = TxnRequest(compare=[Compare(key=b"k" * 30)] * 40_000).SerializeToString()
-    assert dispatcher.parse(method, data, "", UNMETERED)[2] < 16 << 20
+    method = Method("/test.Test/Call", type(request), Empty, policy=Policy.PUBLIC, handler=print)
+    return dispatcher.parse(method, request.SerializeToString(), "", UNMETERED)[2]
+
+
+# The sizes were measured by the growth of a process.
+@pytest.mark.parametrize(
+    ("request_", "measured_bytes"),
+    [
+        (TxnRequest(success=[RequestOp(request_txn=TxnRequest(compare=[Compare(key=b"k")] * 64))] * 60), 60 * 64 * 88),
+        (TxnRequest(compare=[Compare(key=b"k")] * 30), 30 * 88),
+        (ClientBatch(entries=[Entry(put_batch=PutBatch(keys=[b"k"] * 5000, values=[b""] * 5000))]), 10_000 * 16),
+        (ClientBatch(gets={"read_ids": [1] * 5000}), 5000 * 8),
+    ],
+    ids=["nested", "small", "strings", "numbers"],
+)
+@pytest.mark.parametrize("parse_s", [0, 1], ids=["fast processor", "slow processor"])
+async def test_memory_of_a_parsed_request_is_estimated_from_its_items(request_, measured_bytes, parse_s, monkeypatch):
+    monkeypatch.setattr(time, "thread_time", itertools.count(step=parse_s).__next__)
+    assert measured_bytes <= estimate(request_) <= 6 * measured_bytes
+
+
+async def test_large_value_is_not_charged_as_many_items():
+    assert estimate(TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"k", value=bytes(1 << 20)))])) < 4096
+
+
+async def test_request_with_many_items_does_not_fill_the_memory():
+    """A request that is charged for all the memory would wait forever for the memory of its own response."""
+    assert estimate(TxnRequest(compare=[Compare(key=b"k" * 30)] * 40_000)) < 16 << 20
+
+
+async def test_short_request_that_is_nested_too_deeply_is_left_to_validation():
+    request = TxnRequest(compare=[Compare(key=b"k" * 1000)])
+    for _ in range(25):
+        request = TxnRequest(success=[RequestOp(request_txn=request)])
+    assert estimate(request) > 0

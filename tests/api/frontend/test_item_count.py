@@ -5,7 +5,7 @@ from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import Compare, TxnRequest
 from kvproto.session_pb2 import ClientBatch, Read
 
-from kvstore.api.frontend.item_count import has_more_items
+from kvstore.api.frontend.item_count import count_items
 from kvstore.state.limits.state_limits import TXN_TOTAL_OPERATIONS_MAX
 from tests.api.frontend.helpers import rpc_error, serve
 from tests.state.helpers import put, txn
@@ -23,20 +23,19 @@ COMPARES = TxnRequest(compare=[Compare()] * 1000)
     ids=["flat", "nested", "session"],
 )
 def test_items_are_counted_at_every_level(request_):
-    # An unknown field makes the request long enough to be counted under both limits.
-    data = request_.SerializeToString() + b"\xa2\x06\x80\x80\x01" + bytes(1 << 14)
-    assert has_more_items(request_.DESCRIPTOR, data, 9_999)
-    assert not has_more_items(request_.DESCRIPTOR, data, 11_000)
+    data = request_.SerializeToString() + b"\xa2\x06\x80\x80\x01" + bytes(1 << 14)  # an unknown field is no item
+    assert count_items(request_.DESCRIPTOR, data, 9_999) is None
+    assert count_items(request_.DESCRIPTOR, data, 11_000) is not None
 
 
 def test_overwritten_fields_are_counted():
     operation = b"\x0a\x00\x12\x00" * 4000  # a range, replaced by a put, replaced by a range, and so on
-    assert has_more_items(TxnRequest.DESCRIPTOR, b"\x12\x80\x7d" + operation, 7000)
+    assert count_items(TxnRequest.DESCRIPTOR, b"\x12\x80\x7d" + operation, 7000) is None
 
 
 def test_values_are_not_mistaken_for_items():
     request = txn(success=[put(b"key", b"\x0a\x00" * 500_000)])
-    assert not has_more_items(request.DESCRIPTOR, request.SerializeToString(), 1000)
+    assert count_items(request.DESCRIPTOR, request.SerializeToString(), 1000) is not None
 
 
 async def test_server_parses_the_largest_valid_transaction_but_not_a_larger_one():

@@ -3,8 +3,8 @@
 Leases are stored on disk behind a small cache, so the database size quota bounds their number. The key index
 (`kvstore.state.mvcc.key_index`) tracks which keys are attached to each lease.
 
-The lease clock advances only when a batch is applied, so an idle leader proposes empty batches just to advance it. A
-*tick* is the pause between two such batches.
+The lease clock advances only when a batch is applied, so an idle leader proposes empty batches just to advance it. Such
+a batch is a *clock update*.
 
 A short lease can be *delegated* to the leader, which means that the leader renews it in memory
 (`kvstore.replica.requests.delegation`). A delegated lease has no deadline in the replicated state. It gets a deadline
@@ -34,20 +34,20 @@ from kvstore.state.slots.state_hash import StateHash
 TTL_MIN_S: Final = 2
 """etcd's default minimum. A shorter lease would not survive a leader election."""
 TTL_MAX_S: Final = 9_000_000_000
-TICK_MS: Final = 400
+CLOCK_UPDATE_MS: Final = 400
 """While a lease is close to its deadline, the leader proposes a batch at least this often."""
 PAGE_LEASES: Final = 512
 """The number of leases that are listed in one step."""
 
-# The first cluster version in which a deposed leader's batch can be fenced (see `LeaseTable.begin_batch`). A log can
-# begin with batches of a lower version. Those batches are never treated as fenced, even when they are replayed.
-_FENCING_VERSION: Final = 14
+# The first cluster version in which a deposed leader's batch is treated as stale (see `LeaseTable.begin_batch`). A log
+# can begin with batches of a lower version. Those batches are never treated as stale, even when they are replayed.
+_STALE_BATCH_VERSION: Final = 14
 _DELEGATED: Final = 1 << 62  # stored as the deadline of a delegated lease; the clock never reaches it
 # Only leases with a TTL up to this length are delegated, that is, renewed in the leader's memory. After an election,
 # the new leader gives each delegated lease its full TTL again, even if the lease's holder has died. This limit bounds
 # how much longer such a lease lasts.
 _DELEGATED_TTL_MAX_S: Final = 60
-_TICK_MAX_MS: Final = 20_000
+_CLOCK_UPDATE_MAX_MS: Final = 20_000
 _DELETE: Final = "DELETE FROM leases WHERE id = ?"
 _CACHED_MAX: Final = 16_384  # the most leases that the read cache holds
 _PENDING_MAX: Final = 1024  # the most grants and renewals that are buffered before they are written to SQLite
@@ -73,7 +73,7 @@ class LeaseClock:
     Attributes:
         now_ms: The current time on this clock.
         round: The round of the clock's ballot, which is the highest ballot in which any applied batch was first
-            proposed. A batch with a lower ballot is fenced (see `LeaseTable.begin_batch`).
+            proposed. A batch with a lower ballot is stale (see `LeaseTable.begin_batch`).
         acceptor_id: The acceptor id of the clock's ballot.
         batches_end: The slot after the latest batch.
         other_ballots_end: The slot after the latest batch that was not proposed in the clock's ballot.
@@ -91,7 +91,7 @@ class LeaseClock:
         return self.round, self.acceptor_id
 
     def skip(self, slot: int) -> None:
-        """Record a fenced batch (see `LeaseTable.begin_batch`), which does not advance the clock."""
+        """Record a stale batch (see `LeaseTable.begin_batch`), which does not advance the clock."""
         self.batches_end = self.other_ballots_end = slot + 1
 
     def advance(self, slot: int, origin: Origin) -> None:
@@ -162,13 +162,13 @@ def seconds_left(ttl_s: int, *, age_ms: int) -> int:
     return max(0, (ttl_s * 1000 - max(1, age_ms)) // 1000)
 
 
-def _tick_ms(left_ms: int) -> int:
+def _clock_update_ms(left_ms: int) -> int:
     """Return the longest pause between batches while a lease has `left_ms` to live.
 
     If all nodes crash, the time since the last batch is never added to the lease clock, so the lease lasts that much
     longer. Limiting the pause between batches limits that extra time.
     """
-    return min(max(TICK_MS, left_ms // 100), _TICK_MAX_MS)
+    return min(max(CLOCK_UPDATE_MS, left_ms // 100), _CLOCK_UPDATE_MAX_MS)
 
 
 def restart_leases(connection: sqlite3.Connection, *, clock_ms: int) -> None:
@@ -197,15 +197,15 @@ class Leases:
         self.earliest_expiry_ms = 0
 
     @property
-    def needs_ticks(self) -> bool:
+    def needs_clock_updates(self) -> bool:
         """Whether any lease may have a deadline, so that an idle leader must keep advancing the lease clock."""
         return self.count > 0 and self.earliest_expiry_ms < _DELEGATED
 
     @property
-    def tick_ms(self) -> int:
+    def clock_update_ms(self) -> int:
         """How long an idle leader may wait before it advances the clock."""
-        left_ms = self.earliest_expiry_ms - self.clock.now_ms if self.needs_ticks else 0
-        return _tick_ms(left_ms)
+        left_ms = self.earliest_expiry_ms - self.clock.now_ms if self.needs_clock_updates else 0
+        return _clock_update_ms(left_ms)
 
     def all(self) -> list[Lease]:
         """Return the leases, sorted by id."""
@@ -270,8 +270,8 @@ class Leases:
         if row.expires_at_ms == _DELEGATED:
             return seconds_left(row.ttl_s, age_ms=recall_age_ms(row.ttl_s))
 
-        tick_ms = _tick_ms(row.expires_at_ms - self.clock.now_ms)
-        clock_lag_ms = int(min(max(TICK_MS, since_batch_ms), tick_ms))
+        clock_update_ms = _clock_update_ms(row.expires_at_ms - self.clock.now_ms)
+        clock_lag_ms = int(min(max(CLOCK_UPDATE_MS, since_batch_ms), clock_update_ms))
         renewed_at_ms = row.expires_at_ms - lifetime_ms(row.ttl_s)
         return seconds_left(row.ttl_s, age_ms=self.clock.now_ms + clock_lag_ms - renewed_at_ms)
 
@@ -324,20 +324,20 @@ class LeaseTable(Leases):
     def __init__(self, database: Database, state_hash: StateHash, clock: LeaseClock) -> None:
         super().__init__(database, clock)
         self._hash = state_hash
-        self._is_fenced = False
+        self._is_stale = False
 
     def begin_batch(self, slot: int, batch: CommandBatch) -> None:
-        """Advance the lease clock for a batch, unless the batch is fenced.
+        """Advance the lease clock for a batch, unless the batch is stale.
 
-        A batch is *fenced* if a batch in an earlier slot has a higher ballot. For example, leader A proposes a batch in
+        A batch is *stale* if a batch in an earlier slot has a higher ballot. For example, leader A proposes a batch in
         slot 11 and is deposed. The next leader, B, gets a batch chosen in slot 10, but never reaches slot 11. A third
         leader finds A's batch in phase 1 and gets it chosen in slot 11.
 
         A's batch is now applied after B's batch, although A knew nothing of the leases that B renewed in memory. A
-        fenced batch therefore neither advances the clock nor changes which leases are delegated.
+        stale batch therefore neither advances the clock nor changes which leases are delegated.
         """
-        self._is_fenced = batch.version >= _FENCING_VERSION and ballot_of(batch) < self.clock.ballot
-        if self._is_fenced:
+        self._is_stale = batch.version >= _STALE_BATCH_VERSION and ballot_of(batch) < self.clock.ballot
+        if self._is_stale:
             self.clock.skip(slot)
         else:
             self.clock.advance(slot, batch.origin)
@@ -382,7 +382,7 @@ class LeaseTable(Leases):
 
         If `delegates` is set, a lease with a TTL of at most `_DELEGATED_TTL_MAX_S` gets no new deadline. Instead it is
         delegated to the leader, which renews it in memory from now on. There are two exceptions: a lease that was
-        granted with `ends_with_keys` is never delegated, and a fenced batch (see `begin_batch`) delegates no lease.
+        granted with `ends_with_keys` is never delegated, and a stale batch (see `begin_batch`) delegates no lease.
 
         A lease that is already delegated stays delegated. A leader may have renewed that lease in memory after this
         command was proposed, so a deadline that is based on this command could be too early.
@@ -391,7 +391,7 @@ class LeaseTable(Leases):
             lease = self._find(lease_id)
             if lease is not None:
                 is_short = 0 < lease.signed_ttl_s <= _DELEGATED_TTL_MAX_S
-                if lease.expires_at_ms == _DELEGATED or (delegates and is_short and not self._is_fenced):
+                if lease.expires_at_ms == _DELEGATED or (delegates and is_short and not self._is_stale):
                     expires_at_ms = _DELEGATED
                 else:
                     expires_at_ms = self.clock.now_ms + lifetime_ms(lease.ttl_s)
@@ -406,11 +406,11 @@ class LeaseTable(Leases):
         lease gets the remaining third. If `is_recall` is false, a new leader is inheriting the lease from the previous
         leader, and the lease gets its whole lifetime.
 
-        In a fenced batch (see `begin_batch`), this method changes nothing.
+        In a stale batch (see `begin_batch`), this method changes nothing.
         """
         for lease_id in lease_ids:
             ttl_s = self.delegated_ttl_s(lease_id)
-            if ttl_s is not None and not self._is_fenced:
+            if ttl_s is not None and not self._is_stale:
                 age_ms = recall_age_ms(ttl_s) if is_recall else 0
                 row = self._write(lease_id, ttl_s, self.clock.now_ms + lifetime_ms(ttl_s) - age_ms)
                 self._hash.add_event("lease renewed", lease_id, row.expires_at_ms)

@@ -154,7 +154,7 @@ def _label_commands(value: Payload | CommandBatch | Entry | Put | PutRequest) ->
             batch = _try_decode(value)
             return repr(value.data) if batch is None else label(batch)
         case CommandBatch():
-            return _join_labels(value.entries) or "clock tick"
+            return _join_labels(value.entries) or "clock update"
         case Entry() if value.HasField("put"):
             return label(value.put)
         case Entry():

@@ -35,7 +35,7 @@ from kvstore.paxos.effects import Role
 from kvstore.paxos.types import AcceptorId, NodeId, PaxosConfig, Slot
 from kvstore.replica.config import APPLY_WORK_MAX, HistoryRetention, ReplicaConfig
 from kvstore.replica.membership.changes import Change, ChangeOutcome
-from kvstore.state.leases import TICK_MS, lifetime_ms
+from kvstore.state.leases import CLOCK_UPDATE_MS, lifetime_ms
 from kvstore.state.limits.state_limits import StateLimits
 
 _SCRIPTED_FAULT_ID: Final = 0
@@ -106,12 +106,12 @@ class WorldConfig:
         The result is in seconds of the scheduler's time, and is the sum of three parts:
 
         - The lease's lifetime, which is its TTL plus a safety margin.
-        - One tick of the lease clock (`TICK_MS`), in case a tick is lost.
+        - One interval between updates of the lease clock (`CLOCK_UPDATE_MS`), in case an update is lost.
         - One election timeout, in which to replicate the deletion.
 
         The first two parts are measured on the slowest clock that the leader may have.
         """
-        return (lifetime_ms(ttl_s) + TICK_MS) / 1000 / (1 - self.clock_drift / 2) + self.election_timeout_s
+        return (lifetime_ms(ttl_s) + CLOCK_UPDATE_MS) / 1000 / (1 - self.clock_drift / 2) + self.election_timeout_s
 
 
 class World:

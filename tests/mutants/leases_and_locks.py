@@ -86,12 +86,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "does not advance the lease clock on an idle cluster",
-        Edit(LeaseManager._next_tick_at, "leases.needs_ticks", "False"),
+        Edit(LeaseManager._next_clock_update_at, "leases.needs_clock_updates", "False"),
         test=f"{_TESTS}::test_lease_and_keys_expire_after_ttl",
     ),
     Mutant(
         "advances the lease clock without leases",
-        Edit(LeaseManager._next_tick_at, "leases.needs_ticks", "True"),
+        Edit(LeaseManager._next_clock_update_at, "leases.needs_clock_updates", "True"),
         Edit(LeaseManager.next_proposal_at, "self._store.leases.count", "True"),
         test=f"{_TESTS}::test_revoked_lease_is_neither_renewed_nor_expired",
     ),
@@ -132,11 +132,11 @@ MUTANTS: Final = (
         test=f"{_DOWNTIME}::test_lease_ends_on_time_in_a_series_of_short_runs",
     ),
     Mutant(
-        "loses most of a long tick in an election",
+        "loses most of a long pause between clock updates in an election",
         Edit(
             Stopwatch.elapsed_ms,
-            "self._store.leases.tick_ms",
-            "(self._store.leases.tick_ms if self._store.leases.clock.ballot == self._paxos.ballot else 400)",
+            "self._store.leases.clock_update_ms",
+            "(self._store.leases.clock_update_ms if self._store.leases.clock.ballot == self._paxos.ballot else 400)",
         ),
         test=f"{_DOWNTIME}::test_long_lease_costs_few_writes_and_ends_on_time",
     ),
@@ -357,43 +357,43 @@ MUTANTS: Final = (
         test=f"{_DELEGATION}::test_only_the_first_election_prolongs_a_lease[transfer]",
     ),
     Mutant(
-        "fences no batch",
-        Edit(LeaseTable.begin_batch, "batch.version >= _FENCING_VERSION", "False"),
+        "treats no batch as stale",
+        Edit(LeaseTable.begin_batch, "batch.version >= _STALE_BATCH_VERSION", "False"),
         test=f"{_DELEGATION}::test_recall_that_only_an_old_leader_accepted_is_ignored",
     ),
     Mutant(
-        "does not fence a lower ballot that has seen the higher one",
+        "does not treat a lower ballot that has seen the higher one as stale",
         Edit(
             LeaseTable.begin_batch,
             "< self.clock.ballot",
             "< self.clock.ballot and batch.origin.decided_end < self.clock.batches_end",
         ),
-        test=f"{_DELEGATION}::test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced",
+        test=f"{_DELEGATION}::test_leader_of_a_lower_ballot_that_has_seen_the_delegation_proposes_stale_batches",
     ),
     Mutant(
-        "lets a fenced batch delegate",
-        Edit(LeaseTable.renew, " and not self._is_fenced", ""),
-        test="tests/state/test_leases.py::test_fenced_batch_neither_starts_nor_ends_a_delegation",
+        "lets a stale batch delegate",
+        Edit(LeaseTable.renew, " and not self._is_stale", ""),
+        test="tests/state/test_leases.py::test_stale_batch_neither_starts_nor_ends_a_delegation",
     ),
     Mutant(
-        "lets a fenced renewal give a delegated lease a deadline",
-        Edit(LeaseTable.renew, "== _DELEGATED or", "== _DELEGATED and not self._is_fenced or"),
+        "lets a stale renewal give a delegated lease a deadline",
+        Edit(LeaseTable.renew, "== _DELEGATED or", "== _DELEGATED and not self._is_stale or"),
         test=f"{_DELEGATION}::test_revived_renewal_does_not_start_a_lifetime_in_the_past",
     ),
     Mutant(
-        "answers a renewal that an applied batch has fenced",
+        "answers a renewal that an applied batch has made stale",
         Edit(LeaseManager.send_replies, "self._store.leases.clock.ballot", "(0, 0)"),
-        test=f"{_DELEGATION}::test_fenced_renewal_is_not_answered[False]",
+        test=f"{_DELEGATION}::test_stale_renewal_is_not_answered[False]",
     ),
     Mutant(
-        "answers a renewal that a batch in the backlog will fence",
+        "answers a renewal that a batch in the backlog will make stale",
         Edit(LeaseManager.send_replies, "self._applier.backlog_ballot", "(0, 0)"),
-        test=f"{_DELEGATION}::test_fenced_renewal_is_not_answered[True]",
+        test=f"{_DELEGATION}::test_stale_renewal_is_not_answered[True]",
     ),
     Mutant(
-        "leads a restored cluster in a ballot that its state fences",
+        "leads a restored cluster in a ballot that its state treats as stale",
         Edit(Replica._observe_ballot_of_state, "clock.round", "0"),
-        test=f"{_DELEGATION}::test_leader_takes_a_ballot_that_its_state_does_not_fence",
+        test=f"{_DELEGATION}::test_leader_takes_a_ballot_that_its_state_does_not_treat_as_stale",
     ),
     # Attached keys
     Mutant(

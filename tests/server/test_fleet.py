@@ -94,7 +94,7 @@ async def test_lone_renewal_is_answered_at_once(virtual_cluster: VirtualCluster)
     lease = await virtual_cluster.client().grant_lease(TTL_S)
     for endpoint in virtual_cluster.endpoints:
         async with kept_stream(endpoint, lease.lease_id) as time_renewal:
-            for pause_s in (0.15, 0.45):  # the second ends just after a tick of the lease clock
+            for pause_s in (0.15, 0.45):  # the second ends just after an update of the lease clock
                 assert await time_renewal() < AT_ONCE_S
                 await asyncio.sleep(pause_s)
 

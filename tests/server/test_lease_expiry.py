@@ -66,7 +66,7 @@ async def test_first_call_sees_no_lease_that_ran_out_while_the_only_voter_was_do
     await virtual_cluster.restart(1)
     assert not virtual_cluster.node(1).store.range(RangeRequest(key=b"s", range_end=b"t")).count
     assert not (await reading).count
-    await asyncio.sleep(15)  # less than a tick
+    await asyncio.sleep(15)  # less than the interval between clock updates
     assert 3490 <= (await client.get_lease(lease.lease_id)).ttl_s < 3495
 
 

@@ -83,7 +83,7 @@ def test_long_lease_costs_few_writes_and_ends_on_time() -> None:
     for _ in range(5):
         slot = world.machines[leader].store.applied_end
         world.run_until(lambda slot=slot: world.machines[leader].store.applied_end > slot, within_s=7.0)
-        world.run_for(4.0)  # most of a tick
+        world.run_for(4.0)  # most of the interval between clock updates
         for machine in world.machines.values():
             left_s = machine.replica.lease_remaining_s(LEASE_ID, machine.clock.now())
             assert -0.5 < granted_at + 600 - world.scheduler.now - left_s < 1.5

@@ -154,7 +154,7 @@ def test_compare_on_lease(store):
     assert run(store, request).succeeded
 
 
-def tick(store, elapsed_ms, *commands, ballot=(1, 1), decided_end=None, version=LATEST_CLUSTER_VERSION):
+def apply_after(store, elapsed_ms, *commands, ballot=(1, 1), decided_end=None, version=LATEST_CLUSTER_VERSION):
     """Apply a batch whose interval began when the slots below `decided_end`, by default all, were decided."""
     origin = {"round": ballot[0], "acceptor_id": ballot[1], "elapsed_ms": elapsed_ms}
     origin["decided_end"] = store.applied_end if decided_end is None else decided_end
@@ -163,55 +163,55 @@ def tick(store, elapsed_ms, *commands, ballot=(1, 1), decided_end=None, version=
 
 @pytest.mark.parametrize(("ttl_s", "lifetime_ms"), [(2, 2224), (9, 10_000), (86_400, 86_401_000)])
 def test_lease_is_due_after_its_ttl_and_a_margin_for_clock_drift(store, ttl_s, lifetime_ms):
-    tick(store, 500, grant(7, ttl_s))
-    assert tick(store, lifetime_ms - 1, UpdateLeases(expire=[7])) == [LeasesExpired(())]
-    assert tick(crash_and_reopen(store), 1, UpdateLeases(expire=[7])) == [LeasesExpired((7,))]
+    apply_after(store, 500, grant(7, ttl_s))
+    assert apply_after(store, lifetime_ms - 1, UpdateLeases(expire=[7])) == [LeasesExpired(())]
+    assert apply_after(crash_and_reopen(store), 1, UpdateLeases(expire=[7])) == [LeasesExpired((7,))]
 
 
 @pytest.mark.parametrize("restart", [[UpdateLeases(renew=[7, 8])], [revoke(7), grant(7, 9)]], ids=["renew", "regrant"])
 def test_expiry_spares_a_restarted_lease(store, restart):
-    tick(store, 0, grant(7, 9))
-    assert tick(store, 20_000, *restart, UpdateLeases(expire=[7]))[-1] == LeasesExpired(())
+    apply_after(store, 0, grant(7, 9))
+    assert apply_after(store, 20_000, *restart, UpdateLeases(expire=[7]))[-1] == LeasesExpired(())
     store = crash_and_reopen(store)
     assert (store.leases.all(), store.leases.due(29_999, count_max=9)) == ([Lease(7, 9)], [])
     assert store.leases.due(30_000, count_max=9) == [7]
 
 
 def test_due_leases_are_listed_earliest_first(store):
-    tick(store, 0, grant(1, 30), grant(2, 10), grant(3, 20), grant(4, 40))
+    apply_after(store, 0, grant(1, 30), grant(2, 10), grant(3, 20), grant(4, 40))
     assert store.leases.due(35_000, count_max=9) == [2, 3, 1]
     assert store.leases.due(35_000, count_max=2) == [2, 3]
     assert store.leases.earliest_expiry_ms == 11_000
-    tick(store, 0, grant(5, 9))
+    apply_after(store, 0, grant(5, 9))
     assert store.leases.earliest_expiry_ms == 10_000
 
 
-def test_remaining_time_allows_for_the_next_tick(store):
-    tick(store, 0, grant(7, 10))
+def test_remaining_time_allows_for_the_next_clock_update(store):
+    apply_after(store, 0, grant(7, 10))
     remaining = []
     for elapsed_ms in (0, 600, 1, 8_000, 60_000):
-        tick(store, elapsed_ms)
+        apply_after(store, elapsed_ms)
         remaining.append(store.leases.remaining_s(7))
     assert remaining == [9, 9, 8, 0, 0]
 
 
 def test_clock_ignores_intervals_that_may_overlap_another_leader(store):
     """Phase 1 can interleave the batches of two leaders that were active at the same time."""
-    tick(store, 1, ballot=(2, 2))
-    tick(store, 2, ballot=(2, 2), decided_end=0)  # follows only its own ballot
-    tick(store, 100, grant(7), ballot=(1, 1), decided_end=0)
-    tick(store, 100, ballot=(2, 2), decided_end=2)
+    apply_after(store, 1, ballot=(2, 2))
+    apply_after(store, 2, ballot=(2, 2), decided_end=0)  # follows only its own ballot
+    apply_after(store, 100, grant(7), ballot=(1, 1), decided_end=0)
+    apply_after(store, 100, ballot=(2, 2), decided_end=2)
     store = crash_and_reopen(store)
-    tick(store, 100, ballot=(2, 2), decided_end=2)  # may have begun before the grant was even sent
-    tick(store, 4, ballot=(2, 2), decided_end=3)
-    tick(store, 8, ballot=(3, 1))  # a new leader that had seen all earlier batches
+    apply_after(store, 100, ballot=(2, 2), decided_end=2)  # may have begun before the grant was even sent
+    apply_after(store, 4, ballot=(2, 2), decided_end=3)
+    apply_after(store, 8, ballot=(3, 1))  # a new leader that had seen all earlier batches
     assert store.leases.clock.now_ms == 1 + 2 + 4 + 8
 
 
 def ends_after_ms(store, *, ballot=(1, 1)):
     """Advance the clock in steps of 100 ms until lease 7 can be expired. Return None if 20 s do not suffice."""
     for step in range(1, 201):
-        if tick(store, 100, UpdateLeases(expire=[7]), ballot=ballot) == [LeasesExpired((7,))]:
+        if apply_after(store, 100, UpdateLeases(expire=[7]), ballot=ballot) == [LeasesExpired((7,))]:
             return step * 100
     return None
 
@@ -229,22 +229,22 @@ def ends_after_ms(store, *, ballot=(1, 1)):
     ids=["idle", "renew", "recall", "inherit", "recall and renew", "inherit and delegate"],
 )
 def test_delegated_lease_has_no_deadline_until_it_is_recalled_or_inherited(store, command, expected_ms):
-    tick(store, 0, grant(7, 9), UpdateLeases(renew=[7], delegates=True))
+    apply_after(store, 0, grant(7, 9), UpdateLeases(renew=[7], delegates=True))
     store = crash_and_reopen(store)
-    tick(store, 60_000, command)
+    apply_after(store, 60_000, command)
     assert ends_after_ms(store) == expected_ms
 
 
 @pytest.mark.parametrize("command", [UpdateLeases(recall=[7]), UpdateLeases(inherit=[7])], ids=["recall", "inherit"])
 def test_lease_with_a_deadline_is_neither_recalled_nor_inherited(store, command):
-    tick(store, 0, grant(7, 9))
-    tick(store, 1000, command)
+    apply_after(store, 0, grant(7, 9))
+    apply_after(store, 1000, command)
     assert ends_after_ms(store) == 9000
 
 
 def test_lease_that_ends_with_its_keys_is_not_delegated(store):
-    tick(store, 0, txn(success=[LeaseGrantRequest(ID=7, TTL=9, ends_with_keys=True), put(b"a", lease=7)]))
-    tick(store, 0, UpdateLeases(renew=[7], delegates=True))
+    apply_after(store, 0, txn(success=[LeaseGrantRequest(ID=7, TTL=9, ends_with_keys=True), put(b"a", lease=7)]))
+    apply_after(store, 0, UpdateLeases(renew=[7], delegates=True))
     assert ends_after_ms(store) == 10_000
 
 
@@ -254,18 +254,18 @@ def test_lease_that_ends_with_its_keys_is_not_delegated(store):
     ids=["recall", "inherit", "renew"],
 )
 @pytest.mark.parametrize(("is_delegated", "expected_ms"), [(True, None), (False, 10_000)])
-def test_fenced_batch_neither_starts_nor_ends_a_delegation(store, command, is_delegated, expected_ms):
-    tick(store, 0, grant(7, 9), UpdateLeases(renew=[7], delegates=is_delegated), ballot=(2, 2))
-    tick(store, 5000, ballot=(2, 1))  # must not make its ballot the one that counts
+def test_stale_batch_neither_starts_nor_ends_a_delegation(store, command, is_delegated, expected_ms):
+    apply_after(store, 0, grant(7, 9), UpdateLeases(renew=[7], delegates=is_delegated), ballot=(2, 2))
+    apply_after(store, 5000, ballot=(2, 1))  # must not make its ballot the one that counts
     store = crash_and_reopen(store)
-    tick(store, 5000, command, ballot=(2, 1))
+    apply_after(store, 5000, command, ballot=(2, 1))
     assert store.leases.clock.now_ms == 0
     assert ends_after_ms(store, ballot=(3, 1)) == expected_ms
 
 
-def test_batch_of_an_older_cluster_version_is_not_fenced(store):
-    tick(store, 1, ballot=(2, 2), version=13)
-    tick(store, 2, ballot=(1, 1), version=13)
+def test_batch_of_an_older_cluster_version_is_not_stale(store):
+    apply_after(store, 1, ballot=(2, 2), version=13)
+    apply_after(store, 2, ballot=(1, 1), version=13)
     assert (store.leases.clock.now_ms, store.leases.clock.ballot) == (3, (1, 1))
 
 

@@ -3,8 +3,8 @@
 A lease's *lifetime* is its TTL plus a small margin for clock drift.
 
 1. **Delegate.** A renewal that goes through the log *delegates* a short lease to the leader. The lease then has no
-   deadline in the state. So it cannot expire, and the leader need not propose empty batches (*ticks*) to advance the
-   lease clock for it.
+   deadline in the state. So it cannot expire, and the leader need not propose empty batches to advance the lease clock
+   for it.
 2. **Renew.** The leader answers each further renewal from memory, once a quorum has confirmed that it still leads
    (`LeaseManager`).
 3. **Recall.** If two thirds of a lifetime pass without a renewal, the leader logs a deadline that is one third of a
@@ -12,8 +12,8 @@ A lease's *lifetime* is its TTL plus a small margin for clock drift.
 4. **Inherit.** A new leader does not know when its predecessor last renewed a delegated lease, so it logs a deadline
    that is a whole lifetime away. Only a renewal delegates the lease again, so at most one election can extend the lease
    of a dead holder.
-5. **Fence.** A batch is *fenced* if a batch in an earlier slot has a higher ballot, which shows that the fenced batch
-   comes from a deposed leader. A fenced batch cannot delegate, recall or inherit a lease (`LeaseTable`), and its
+5. **Stale batches.** A batch is *stale* if a batch in an earlier slot has a higher ballot, which shows that the stale
+   batch comes from a deposed leader. A stale batch cannot delegate, recall or inherit a lease (`LeaseTable`), and its
    renewals are not answered.
 
 "Renewals in memory" in `docs/internals/protocol.md` has the argument that no lease expires early.

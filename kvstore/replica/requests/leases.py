@@ -15,7 +15,7 @@ renewal do not wait: the first renewal after an interval without any, and an *ur
 nothing until it has the answer.
 
 Only batches advance the lease clock. While a lease has a deadline, an idle leader therefore proposes an empty batch,
-called a *tick*, at intervals.
+called a *clock update*, at intervals.
 """
 
 from collections import deque
@@ -37,7 +37,7 @@ from kvstore.replica.requests.delegation import AgeQueries, Delegation
 from kvstore.replica.requests.proposals import Proposals
 from kvstore.replica.requests.write_queue import ProposedBatch
 from kvstore.replica.steps import ClientResponse, LeasesRenewed
-from kvstore.state.leases import TICK_MS, ballot_of
+from kvstore.state.leases import CLOCK_UPDATE_MS, ballot_of
 from kvstore.state.reader import StoreReader
 
 RENEWAL_INTERVAL_S: Final = 0.1
@@ -54,7 +54,7 @@ _NO_LEASE: Final = -1  # the TTL reported for a lease that does not exist
 _RENEWALS_MAX: Final = 4096
 _EXPIRIES_MAX: Final = 256  # per batch
 # If an election comes more than this long after the last batch, there has been an *outage*, which has held up renewals.
-_OUTAGE_MS: Final = TICK_MS + 100
+_OUTAGE_MS: Final = CLOCK_UPDATE_MS + 100
 _GRACE_S: Final = 1.0  # the grace period after an outage, in which holders can renew before leases expire
 # After an outage, a new leader postpones expiries for a grace period. But a lease that is more than this far past its
 # deadline expires even during a grace period. Without this limit, no lease would ever expire if each leader in turn
@@ -195,7 +195,7 @@ class LeaseManager:
     """Handles lease renewals and expiries.
 
     On every node, this class sends the node's `renewals` to the leader. On the leader, it also proposes batches with
-    renewals, expiries and ticks of the lease clock.
+    renewals, expiries and updates of the lease clock.
 
     Only one of these batches is in flight at a time. Without that limit, a leader that is cut off from its quorum and
     from the lease holders would keep proposing expiries. A later leader could find those proposals in phase 1, and
@@ -314,7 +314,7 @@ class LeaseManager:
         is_outage = now * 1000 - self._stopwatch.started_ms > _OUTAGE_MS and not was_alone
         self._grace_end = now + _GRACE_S if is_outage else -inf
         # Call `leases.due` only for its side effect: it recomputes the earliest deadline of any lease. That deadline
-        # determines `tick_ms`, which limits how far a new leader's first batch advances the lease clock.
+        # determines `clock_update_ms`, which limits how far a new leader's first batch advances the lease clock.
         if self._store.leases.count:
             self._store.leases.due(0, count_max=1)
 
@@ -344,7 +344,7 @@ class LeaseManager:
         renew_at = _batch_due_at(self._queued_count, has_urgent=self._has_urgent, previous_at=self._renewed_at)
         if not self._store.leases.count:
             return renew_at
-        return min(renew_at, self._next_tick_at(), self._next_expiry_at(), self._delegation.due_at)
+        return min(renew_at, self._next_clock_update_at(), self._next_expiry_at(), self._delegation.due_at)
 
     def propose_due(self, now: float) -> None:
         """Propose the queued renewals, along with the expiries that are due.
@@ -368,11 +368,11 @@ class LeaseManager:
             clock_ms = self._store.leases.clock.now_ms + self._stopwatch.elapsed_ms(now)
             grace_ms = _OVERDUE_MAX_MS if now < self._grace_end else 0
             expire = self._store.leases.due(clock_ms - grace_ms, count_max=_EXPIRIES_MAX)
-        # A tick (an empty batch that advances the lease clock) is needed only while some lease has a deadline. The
-        # cached earliest deadline may be out of date, because its lease may have been delegated since, and a delegated
-        # lease has no deadline. So when a tick seems due, the next branch calls `due` just to recompute the earliest
-        # deadline.
-        elif now >= self._next_tick_at():
+        # A clock update (an empty batch that advances the lease clock) is needed only while some lease has a deadline.
+        # The cached earliest deadline may be out of date, because its lease may have been delegated since, and a
+        # delegated lease has no deadline. So when an update seems due, the next branch calls `due` just to recompute
+        # the earliest deadline.
+        elif now >= self._next_clock_update_at():
             self._store.leases.due(0, count_max=1)
         command = UpdateLeases(renew=renew, expire=expire)
         self._delegation.complete(command, now)
@@ -380,7 +380,7 @@ class LeaseManager:
             proposal = self._proposals.propose_entries([Entry(update_leases=command)], now)
             self._delegation.on_proposed(proposal)
             self._in_flight = proposal, received
-        elif now >= min(self._next_tick_at(), self._next_expiry_at()):
+        elif now >= min(self._next_clock_update_at(), self._next_expiry_at()):
             self._in_flight = self._proposals.propose_entries([], now), received
 
     def send_replies(self, now: float) -> None:
@@ -394,7 +394,7 @@ class LeaseManager:
             if slot is not None:
                 self._in_flight = None
                 # If an earlier slot holds a batch with a higher ballot, this leader has been deposed and its batch is
-                # *fenced*. A fenced batch does not extend the leases that are delegated to the real leader, so do not
+                # *stale*. A stale batch does not extend the leases that are delegated to the real leader, so do not
                 # answer its renewals. Every node will send its renewals again to the real leader.
                 if ballot_of(batch.batch) >= max(self._store.leases.clock.ballot, self._applier.backlog_ballot):
                     unanswered = self._reply(received, is_applied=slot < self._store.applied_end)
@@ -472,15 +472,15 @@ class LeaseManager:
         self._queued = deque(renewal for renewal in self._queued if renewal.lease_ids)
         return taken
 
-    def _next_tick_at(self) -> float:
-        """Return the local time at which the lease clock needs its next tick, or inf if it needs none."""
+    def _next_clock_update_at(self) -> float:
+        """Return the local time at which the lease clock needs its next update, or inf if it needs none."""
         leases = self._store.leases
-        return (self._stopwatch.started_ms + leases.tick_ms) / 1000 if leases.needs_ticks else inf
+        return (self._stopwatch.started_ms + leases.clock_update_ms) / 1000 if leases.needs_clock_updates else inf
 
     def _next_expiry_at(self) -> float:
         """Return the local time at which to propose the next expiry, or inf if none can be proposed yet."""
         # Wait for a backlog to be applied, because it may already contain the same expiries.
-        if self._applier.has_backlog or not self._store.leases.needs_ticks:
+        if self._applier.has_backlog or not self._store.leases.needs_clock_updates:
             return inf
         wait_ms = self._store.leases.earliest_expiry_ms - self._store.leases.clock.now_ms + 1  # 1 for rounding
         due_at = (self._stopwatch.started_ms + wait_ms) / 1000

@@ -2,7 +2,7 @@
 
 The state machine reads no real clock. Instead, `Proposals` stamps each batch with the time since the previous batch,
 and the lease clock adds up these intervals. While any lease has a deadline, that clock must run even if there are no
-writes. An idle leader then proposes an empty batch, a *tick*, every `tick_ms`.
+writes. An idle leader then proposes an empty batch, a *clock update*, every `clock_update_ms`.
 """
 
 from collections.abc import Callable, Iterable
@@ -17,13 +17,14 @@ from kvstore.paxos.types import Payload
 from kvstore.state.reader import StoreReader
 
 _LATE_MAX_MS: Final = 600
-"""While no slot is decided, the lease clock may advance by at most `tick_ms` plus this margin.
+"""While no slot is decided, the lease clock may advance by at most `clock_update_ms` plus this margin.
 
 The limit applies to the total of all batches that are proposed between two decisions. A longer gap between decisions
 means a stall or an outage. No holder could renew its lease during that time, so the rest of the gap is not counted.
 
-For example, while a lease with the shortest TTL (2 s) has a deadline, `tick_ms` is 400, so a gap counts as at most 1 s.
-A holder that renews three times per TTL always has at least 1.5 s left, so no single gap makes its lease expire.
+For example, while a lease with the shortest TTL (2 s) has a deadline, `clock_update_ms` is 400, so a gap counts as at
+most 1 s. A holder that renews three times per TTL always has at least 1.5 s left, so no single gap makes its lease
+expire.
 """
 
 
@@ -71,7 +72,7 @@ class Stopwatch:
         """Return how far a batch that is proposed now would advance the lease clock."""
         if self.started_ms == -inf:
             return self.downtime.elapsed_ms() if self.downtime else 0
-        elapsed_max_ms = self._store.leases.tick_ms + _LATE_MAX_MS - self._stamped_ms
+        elapsed_max_ms = self._store.leases.clock_update_ms + _LATE_MAX_MS - self._stamped_ms
         suspend_ms = self._suspend_ms(now)
         if suspend_ms and len(self._paxos.proposal_configuration.members) > 1:
             suspend_ms = 0  # the clients of the other members were not suspended, so this was an ordinary outage

@@ -285,7 +285,7 @@ def test_more_leases_than_a_batch_holds_are_inherited_and_recalled(monkeypatch: 
     assert max(len(update.recall) + len(update.inherit) for update in proposed_updates(cluster)) == 2
 
 
-# Fence
+# Stale batches
 
 
 @pytest.mark.slow
@@ -369,7 +369,7 @@ def elect_late(cluster: Cluster, late: Member, promises: list[Packet]) -> None:
 
 
 @pytest.mark.slow
-def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced(cluster: Cluster) -> None:
+def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_proposes_stale_batches(cluster: Cluster) -> None:
     _, late, _ = delegate(cluster, SHORT_TTL_S)
     promises = overtake(cluster, late)
     leader = cluster.leader()
@@ -385,7 +385,7 @@ def test_leader_of_a_lower_ballot_that_has_seen_the_delegation_is_fenced(cluster
 
 
 @pytest.mark.parametrize("has_backlog", [False, True])
-def test_fenced_renewal_is_not_answered(has_backlog: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stale_renewal_is_not_answered(has_backlog: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """It leaves the lease to a leader that does not know of it, and whose recall may follow."""
     cluster = Cluster(5)
     _, late, partner, *_ = delegate(cluster, SHORT_TTL_S)
@@ -415,7 +415,7 @@ def test_fenced_renewal_is_not_answered(has_backlog: bool, monkeypatch: pytest.M
     assert request_id not in late.lease_ttls
 
 
-def test_leader_takes_a_ballot_that_its_state_does_not_fence() -> None:
+def test_leader_takes_a_ballot_that_its_state_does_not_treat_as_stale() -> None:
     """A restored state has the ballot of the cluster that it came from."""
     cluster = Cluster(1, use_state_checker=False)
     (member,) = cluster.elect_and_put_via_each_member()

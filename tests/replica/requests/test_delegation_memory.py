@@ -9,7 +9,7 @@ from kvstore.replica.requests.delegation import Delegation
 from kvstore.replica.requests.write_queue import ProposedBatch
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.state.helpers import entry, grant, new_store, revoke
-from tests.state.test_leases import tick
+from tests.state.test_leases import apply_after
 
 OLD_BALLOT, BALLOT = (1, 1), (2, 2)
 RECALL_AT = 7.0  # for a TTL of 9 s, renewed at time 0
@@ -20,7 +20,7 @@ class Leader:
 
     def __init__(self, *, is_wanted: bool = True) -> None:
         self.store = new_store()
-        tick(self.store, 0, grant(7, 9), grant(8, 9), ballot=OLD_BALLOT)
+        apply_after(self.store, 0, grant(7, 9), grant(8, 9), ballot=OLD_BALLOT)
         self.delegation = Delegation(Mock(ballot=BALLOT), self.store, is_wanted=is_wanted)
 
     def complete(self, now: float = 0.0, *, renew: tuple[int, ...] = ()) -> UpdateLeases:
@@ -36,7 +36,7 @@ class Leader:
     def apply(self, proposal: ProposedBatch, now: float = 0.0) -> None:
         proposal.decided_in = self.store.applied_end
         self.delegation.on_applied(now)  # the slot is decided, but still waits
-        tick(self.store, 0, proposal.batch.entries[0].update_leases, ballot=BALLOT)
+        apply_after(self.store, 0, proposal.batch.entries[0].update_leases, ballot=BALLOT)
         self.delegation.on_applied(now)
 
     def delegate(self, *lease_ids: int) -> None:
@@ -72,14 +72,14 @@ def test_lease_is_not_recalled_while_its_logged_renewal_waits_to_be_applied() ->
 def test_revoked_lease_is_forgotten_without_a_recall() -> None:
     leader = Leader()
     leader.delegate(7)
-    tick(leader.store, 0, revoke(7), ballot=BALLOT)
+    apply_after(leader.store, 0, revoke(7), ballot=BALLOT)
     assert not leader.complete(RECALL_AT).recall
     assert 7 not in leader.delegation
 
 
 def test_leader_inherits_only_the_leases_of_others() -> None:
     leader = Leader()
-    tick(leader.store, 0, UpdateLeases(renew=[7, 8], delegates=True), ballot=OLD_BALLOT)
+    apply_after(leader.store, 0, UpdateLeases(renew=[7, 8], delegates=True), ballot=OLD_BALLOT)
     leader.apply(leader.propose(UpdateLeases(renew=[7], delegates=True)))
     assert leader.complete().inherit == [8]
 
@@ -88,8 +88,8 @@ def test_leader_searches_for_leases_to_inherit_only_after_batches_of_others() ->
     leader = Leader()
     assert leader.delegation.due_at < 0
     leader.complete()
-    tick(leader.store, 0, ballot=BALLOT)
-    tick(leader.store, 0, ballot=BALLOT)
+    apply_after(leader.store, 0, ballot=BALLOT)
+    apply_after(leader.store, 0, ballot=BALLOT)
     assert leader.delegation.due_at > RECALL_AT
 
 

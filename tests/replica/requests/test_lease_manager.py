@@ -21,7 +21,11 @@ class Leader:
     def __init__(self, **settings: float) -> None:
         self.paxos = Mock(is_leader=True)
         self.leases = Mock(
-            count=1, tick_ms=500, earliest_expiry_ms=99_000, clock=LeaseClock(), get=lambda _id: Mock(ttl_s=TTL_S)
+            count=1,
+            clock_update_ms=500,
+            earliest_expiry_ms=99_000,
+            clock=LeaseClock(),
+            get=lambda _id: Mock(ttl_s=TTL_S),
         )
         self.leases.due.return_value = [7]
         self.store = Mock(leases=self.leases, applied_end=1)

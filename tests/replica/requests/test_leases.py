@@ -18,7 +18,7 @@ from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import RenewLeases, RenewLeasesReply
 from kvstore.replica.requests.leases import RENEWAL_INTERVAL_S, Renewals
 from kvstore.replica.steps import LeasesRenewed
-from kvstore.state.leases import TICK_MS, lifetime_ms
+from kvstore.state.leases import CLOCK_UPDATE_MS, lifetime_ms
 from tests.replica.cluster import REQUEST_TO_LEADER_RETRY_S, Cluster, Member, put, replica_config
 from tests.scripted import Packet
 
@@ -176,7 +176,7 @@ def test_unrenewed_lease_ends_on_time(cluster: Cluster, disturb: Callable[[Clust
         assert cluster.now - granted_at < allowed_s
         disturbed_at = cluster.now
         disturb(cluster)
-        allowed_s += cluster.now - disturbed_at + TICK_MS / 1000
+        allowed_s += cluster.now - disturbed_at + CLOCK_UPDATE_MS / 1000
         end = cluster.now + 1.7
         cluster.run(0.1)
         cluster.run_until(lambda end=end: cluster.now > end or is_removed(cluster, LEASE_ID)())

@@ -19,7 +19,7 @@ def stopwatch_of(
     members: tuple[int, ...] = (1,),
 ) -> Stopwatch:
     paxos = Mock(leader=leader, decided_end=5, proposal_configuration=Mock(members=members))
-    return Stopwatch(paxos, Mock(leases=Mock(tick_ms=10_000)), downtime, suspended_ms)
+    return Stopwatch(paxos, Mock(leases=Mock(clock_update_ms=10_000)), downtime, suspended_ms)
 
 
 def stamp(stopwatch: Stopwatch, now: float) -> tuple[int, int]:

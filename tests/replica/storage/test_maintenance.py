@@ -158,7 +158,7 @@ def hold_lease(cluster: Cluster, *, ttl_s: int = 61) -> None:
 
 
 @pytest.mark.slow
-def test_renewals_and_ticks_are_committed_rarely(cluster: Cluster) -> None:
+def test_renewals_and_clock_updates_are_committed_rarely(cluster: Cluster) -> None:
     hold_lease(cluster)
     committed_ends = {member.node_id: set() for member in cluster.up}
     for _ in range(12):
@@ -200,7 +200,7 @@ def test_an_expiry_is_committed_as_soon_as_a_write() -> None:
     assert store.sqlite_committed_end == store.applied_end
 
 
-def test_uncommitted_renewals_and_ticks_survive_a_crash_of_all_nodes(cluster: Cluster) -> None:
+def test_uncommitted_renewals_and_clock_updates_survive_a_crash_of_all_nodes(cluster: Cluster) -> None:
     hold_lease(cluster)
     cluster.run(2.0)
     cluster.leader().replica.keep_alive([7])

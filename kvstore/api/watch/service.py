@@ -69,8 +69,8 @@ class WatchService(Service):
             self._schedule_progress()
         if self._account.is_exempt and not context.account.is_exempt:
             scheduler = context.account.scheduler
-            group = scheduler.group(scheduler.root, "node", "watches")
-            self._account = scheduler.shared_account(group)
+            parent = scheduler.parent_account(scheduler.root, "node", "watches")
+            self._account = scheduler.shared_account(parent)
 
         call = _WatchCall(self, self._hub, context)
         self._calls[call] = None
@@ -96,6 +96,11 @@ class WatchService(Service):
             reader.cancel()
             await call.close()
             await asyncio.gather(reader, return_exceptions=True)
+
+    @property
+    def has_watches(self) -> bool:
+        """Whether anyone watches on this node. A waiting Lock or Campaign call watches too."""
+        return self._hub.has_watches
 
     def count_watches(self) -> int:
         """Return the number of watches on all streams."""
@@ -148,7 +153,7 @@ class WatchService(Service):
             self._enforce_revocations()
             self._hub.queue_new_changes()
             self.wake()
-            self._is_idle = not self._calls and not self._hub.watch_count
+            self._is_idle = not self._calls and not self._hub.has_watches
 
     def _step(self) -> None:
         try:

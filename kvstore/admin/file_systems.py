@@ -9,9 +9,10 @@ import secrets
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 import fsspec
 from kvcommon.partial_files import PartialFile
@@ -30,6 +31,14 @@ _TAG_KEYS: Final = ("mtime", "ETag", "etag")
 _WRITES_IN_PLACE: Final = ("ftp", ("sftp", "ssh"))
 
 
+class Version(NamedTuple):
+    """What a listing says about a file. The version changes when the file is written."""
+
+    size_bytes: int
+    tag: str  # such as an ETag
+    modified_s: float | None = None  # Unix time on the storage's clock, if the storage tells it
+
+
 class Retry(Protocol):
     """Calls `attempt` repeatedly until it succeeds. If the caller gives up first, raises the last attempt's error."""
 
@@ -43,7 +52,7 @@ class Directory(Protocol):
     Methods raise `FileNotFoundError` for a missing file or directory, and otherwise the storage library's own errors.
     """
 
-    def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, int, str]]:
+    def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, Version]]:
         """Yield the name, size in bytes and tag of each file whose name sorts after `after`.
 
         A *tag* is a string that changes when the file is written, such as an ETag.
@@ -81,13 +90,15 @@ class FsspecDirectory:
         self._file_system = file_system
         self._root = root
 
-    def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, int, str]]:
+    def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, Version]]:
         """List the whole directory and filter it, since fsspec cannot start a listing after a given name."""
         for info in retry(self._list):
             name = info["name"].rpartition("/")[2]
             if info["type"] == "file" and name > after:
                 tag = " ".join(str(info.get(key)) for key in _TAG_KEYS)
-                yield name, info["size"], tag
+                modified = info.get("mtime")
+                modified_s = modified.timestamp() if isinstance(modified, datetime) else modified
+                yield name, Version(info["size"], tag, modified_s)
 
     def _list(self) -> list[dict[str, Any]]:
         return list(self._file_system.ls(self._root, detail=True))

@@ -18,7 +18,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Final, NamedTuple, TypeAlias, TypeVar
+from typing import BinaryIO, Final, TypeAlias, TypeVar
 from urllib.parse import unquote
 
 import fsspec
@@ -30,6 +30,7 @@ from kvcommon.limits import read_limited
 
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.file_systems import Directory, FsspecDirectory, LocalDirectory
+from kvstore.admin.file_systems import Version as Version  # noqa: PLC0414
 from kvstore.admin.s3 import Bucket
 from kvstore.system.safe_paths import resolve_directory
 from kvstore.system.sqlite import is_database
@@ -73,13 +74,6 @@ class StorageUnavailable(AdminError):
 
 class StorageRefused(StorageUnavailable):
     """The storage answered with an error that retrying cannot fix, such as a lack of permission."""
-
-
-class Version(NamedTuple):
-    """A file's size and tag, as a listing gives them. The version changes when the file is written."""
-
-    size_bytes: int
-    tag: str
 
 
 class Location:
@@ -137,8 +131,8 @@ class Location:
         """List the files whose names sort after `after`. A missing directory counts as empty."""
         versions = {}
         with self._errors(""), suppress(FileNotFoundError):
-            for name, size_bytes, tag in self._directory.files(partial(self._retry, ""), after=after):
-                versions[name] = Version(size_bytes, tag)
+            for name, version in self._directory.files(partial(self._retry, ""), after=after):
+                versions[name] = version
                 self._progress("listing files", len(versions), None)
         return versions
 
@@ -163,6 +157,35 @@ class Location:
             except FileNotFoundError:
                 return None
         return read_limited(io.BytesIO(content), limit_bytes=_JSON_BYTES_MAX, subject=self.describe(name))
+
+    def read_range(self, name: str, start: int, end: int) -> bytes | None:
+        """Return a file's bytes from the offset `start` up to `end` or the file's end, or None if it is missing."""
+        with self._errors(name), suppress(FileNotFoundError):
+            return self._directory.read_range(partial(self._retry, name), name, start, end)
+        return None
+
+    def size(self, name: str) -> int | None:
+        """Return the size of a file in bytes, or None if it is missing."""
+        with self._errors(name), suppress(FileNotFoundError):
+            return self._directory.size(partial(self._retry, name), name)
+        return None
+
+    @contextmanager
+    def opened(self, name: str) -> Iterator[BinaryIO]:
+        """Yield the backup `name` as a seekable stream. Raise the errors of `fetched`."""
+        with self.fetched(name) as path, path.open("rb") as file:
+            yield file
+
+    @contextmanager
+    def writing(self, name: str) -> Iterator[BinaryIO]:
+        """Yield a stream whose contents become the file `name` if the block ends without an error.
+
+        The contents wait in a temporary file, because a failed request must be sent again.
+        """
+        with temporary_file() as path:
+            with path.open("xb") as file:
+                yield file
+            self.write(name, path)
 
     def find_position(self, name: str) -> Position | None:
         """Return the position of the backup `name` in its cluster's history, or None if it is missing or empty."""
@@ -336,7 +359,7 @@ def saving_to(target: str, warn: Warn, progress: Progress) -> Iterator[Path]:
                 shutil.copyfileobj(file, sys.stdout.buffer)
             sys.stdout.buffer.flush()
     else:
-        location, name = _split(target, warn, progress)
+        location, name = split_url(target, warn, progress)
         if location.local_path is not None:
             _check_replaceable(location.local_path / name)
         with _uploading(location, name, warn) as path:
@@ -401,12 +424,12 @@ def fetched(source: str, warn: Warn, progress: Progress) -> Iterator[Path]:
                 shutil.copyfileobj(sys.stdin.buffer, file)
             yield path
     else:
-        location, name = _split(source, warn, progress)
+        location, name = split_url(source, warn, progress)
         with location.fetched(name) as path:
             yield path
 
 
-def _split(url: str, warn: Warn, progress: Progress) -> tuple[Location, str]:
+def split_url(url: str, warn: Warn, progress: Progress) -> tuple[Location, str]:
     """Split the URL of a file into its directory and its name."""
     directory, _, name = url.rpartition("/")
     # In a URL such as `ftp://user:pass/word@host`, the last slash is inside the password. Such a URL has no file name.

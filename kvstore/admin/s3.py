@@ -24,7 +24,7 @@ import fsspec
 from fsspec.asyn import sync
 
 from kvstore.admin.background import CONCURRENCY
-from kvstore.admin.file_systems import Retry, Transferred
+from kvstore.admin.file_systems import Retry, Transferred, Version
 
 T = TypeVar("T")
 
@@ -72,7 +72,7 @@ class Bucket:
         self._prefix = f"{path}/" if path else ""
         self._took_s: dict[int, float] = {}  # the duration of the last request, by size class
 
-    def files(self, retry: Retry, *, after: str = "", page_size: int = 1000) -> Iterator[tuple[str, int, str]]:
+    def files(self, retry: Retry, *, after: str = "", page_size: int = 1000) -> Iterator[tuple[str, Version]]:
         """Yield the name, size and ETag of each object directly below the prefix, sorted by name."""
         position = {"StartAfter": self._prefix + after} if after else {}
 
@@ -84,7 +84,7 @@ class Bucket:
             for entry in page.get("Contents", ()):
                 name = entry["Key"].removeprefix(self._prefix)
                 if name > after:  # this also skips a folder's marker object, whose name is empty
-                    yield name, entry["Size"], entry.get("ETag", "")
+                    yield name, Version(entry["Size"], entry.get("ETag", ""), entry["LastModified"].timestamp())
             if not page["IsTruncated"]:
                 return
             position = {"ContinuationToken": page["NextContinuationToken"]}

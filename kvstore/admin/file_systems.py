@@ -1,12 +1,15 @@
 """`Directory`, the interface to backup storage, and its implementations for fsspec and local disks.
 
-`kvstore.admin.s3` has a third implementation. The caller is `kvstore.admin.object_store.Location`, which passes a
-`retry` function to every method. The caller thus decides when to retry, while the implementation decides which part of
-an operation is repeated.
+`kvstore.admin.remote` has more implementations. The caller is `kvstore.admin.object_store.Location`, which passes a
+`retry` function to every method. The caller thus decides how long to retry, while the implementation decides which
+errors are transient, and which part of an operation is repeated.
 """
 
-import secrets
+import errno
+import os
 import shutil
+import socket
+import ssl
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime
@@ -25,10 +28,14 @@ T = TypeVar("T")
 Transferred: TypeAlias = Callable[[int, int | None], None]
 """A progress callback. It receives the number of bytes transferred so far, and the total or None if that is unknown."""
 
+PART_SUFFIX: Final = ".part"  # ends the temporary name of a file that is being written
+BUCKET_SCHEMES: Final = ("s3", "s3a", "gs", "gcs", "az", "abfs")
+TRANSIENT_STATUSES: Final = (408, 429, 500, 502, 503, 504)  # of HTTP
+
 # The fields of a listing that change when a file is written. Different file systems provide different fields.
 _TAG_KEYS: Final = ("mtime", "ETag", "etag")
-# The protocols of FTP and SFTP, on which a failed upload would leave a part of the new file in place of the old file.
-_WRITES_IN_PLACE: Final = ("ftp", ("sftp", "ssh"))
+_NETWORK_ERRORS: Final = (ConnectionError, TimeoutError, socket.gaierror, ssl.SSLEOFError)
+_NETWORK_ERRNOS: Final = (errno.ENETDOWN, errno.ENETUNREACH, errno.EHOSTDOWN, errno.EHOSTUNREACH)
 
 
 class Version(NamedTuple):
@@ -52,11 +59,14 @@ class Directory(Protocol):
     Methods raise `FileNotFoundError` for a missing file or directory, and otherwise the storage library's own errors.
     """
 
-    def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, Version]]:
-        """Yield the name, size in bytes and tag of each file whose name sorts after `after`.
+    def is_transient(self, error: BaseException) -> bool:
+        """Return whether a request that failed with `error` may succeed if it is sent again."""
 
-        A *tag* is a string that changes when the file is written, such as an ETag.
-        """
+    def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, Version]]:
+        """Yield the name and version of each file whose name sorts after `after`."""
+
+    def unfinished_files(self, retry: Retry) -> Iterator[str]:
+        """Yield a name for what each unfinished write has stored. `delete` accepts these names."""
 
     def exists(self, retry: Retry) -> bool:
         """Return whether this is a directory, or a prefix of objects."""
@@ -83,20 +93,81 @@ class Directory(Protocol):
         """Delete a file."""
 
 
+def is_network_failure(error: BaseException) -> bool:
+    """Return whether `error` is the operating system's report that a connection has failed."""
+    return isinstance(error, _NETWORK_ERRORS) or getattr(error, "errno", None) in _NETWORK_ERRNOS
+
+
+def is_untrusted_certificate(error: BaseException) -> bool:
+    """Return whether a server's certificate is the cause of `error`. Libraries report that as a failed connection."""
+    return any(isinstance(cause, ssl.SSLCertVerificationError) for cause in _causes(error))
+
+
+def _causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield `error`, and the errors that a library has wrapped in it."""
+    while error is not None:
+        yield error
+        error = error.__cause__ or error.__context__
+
+
 class FsspecDirectory:
     """A `Directory` in any file system that fsspec knows."""
 
     def __init__(self, file_system: fsspec.AbstractFileSystem, root: str) -> None:
         self._file_system = file_system
         self._root = root
+        protocol = file_system.protocol
+        self._protocols = (protocol,) if isinstance(protocol, str) else protocol
+
+    def is_transient(self, error: BaseException) -> bool:
+        """Return whether the connection has failed, or the service's library would retry after `error`."""
+        if isinstance(error, FileNotFoundError) or is_untrusted_certificate(error):
+            return False
+        if "gs" in self._protocols:
+            from gcsfs.retry import is_retriable  # noqa: PLC0415  # optional, but fsspec has loaded it
+
+            return is_network_failure(error) or bool(is_retriable(error))
+        # Other libraries have no such function. Their errors carry an HTTP status, or wrap the error of a socket.
+        for cause in _causes(error):
+            if status := getattr(cause, "status_code", None) or getattr(cause, "status", None):
+                return status in TRANSIENT_STATUSES
+        return any(map(is_network_failure, _causes(error)))
+
+    def _look_up(self, retry: Retry, request: Callable[[], T]) -> T:
+        """Send a request about a path that may be missing.
+
+        The libraries raise `FileNotFoundError` for any 404, even if a gateway has sent it in place of the storage. Such
+        a gateway denies that the bucket exists too, so a path counts as missing only after the bucket has been found.
+        """
+
+        def attempt() -> T:
+            if not set(self._protocols) & set(BUCKET_SCHEMES):
+                return request()
+            with suppress(FileNotFoundError):
+                return request()
+            bucket = self._root.partition("/")[0]
+            try:
+                self._file_system.info(bucket)
+            except FileNotFoundError:
+                raise ConnectionError(f"the bucket {bucket} is not found; check its name and any proxy") from None
+            except OSError as error:
+                if self.is_transient(error):  # otherwise it is a denial, which shows that the storage answers
+                    raise
+            return request()
+
+        return retry(attempt)
+
+    def unfinished_files(self, retry: Retry) -> Iterator[str]:  # noqa: ARG002
+        """Yield nothing, because fsspec does not show unfinished uploads."""
+        return iter(())
 
     def files(self, retry: Retry, *, after: str) -> Iterator[tuple[str, Version]]:
         """List the whole directory and filter it, since fsspec cannot start a listing after a given name."""
-        for info in retry(self._list):
+        for info in self._look_up(retry, self._list):
             name = info["name"].rpartition("/")[2]
             if info["type"] == "file" and name > after:
                 tag = " ".join(str(info.get(key)) for key in _TAG_KEYS)
-                modified = info.get("mtime")
+                modified = info.get("mtime") or info.get("last_modified")
                 modified_s = modified.timestamp() if isinstance(modified, datetime) else modified
                 yield name, Version(info["size"], tag, modified_s)
 
@@ -105,23 +176,25 @@ class FsspecDirectory:
 
     def exists(self, retry: Retry) -> bool:
         """Return whether the root is a directory. Unlike fsspec's `isdir`, raise if the storage is unreachable."""
-        return bool(retry(partial(self._file_system.info, self._root))["type"] == "directory")
+        return bool(self._look_up(retry, partial(self._file_system.info, self._root))["type"] == "directory")
 
     def read(self, retry: Retry, name: str) -> bytes:
         """Download a file into memory."""
-        return bytes(retry(partial(self._file_system.cat_file, f"{self._root}/{name}")))
+        return bytes(self._look_up(retry, partial(self._file_system.cat_file, f"{self._root}/{name}")))
 
     def size(self, retry: Retry, name: str) -> int:
         """Return the size of a file in bytes."""
-        return int(retry(partial(self._file_system.size, f"{self._root}/{name}")))
+        return int(self._look_up(retry, partial(self._file_system.size, f"{self._root}/{name}")))
 
     def read_range(self, retry: Retry, name: str, start: int, end: int) -> bytes:
         """Download a part of a file into memory."""
-        return bytes(retry(partial(self._file_system.cat_file, f"{self._root}/{name}", start=start, end=end)))
+        request = partial(self._file_system.cat_file, f"{self._root}/{name}", start=start, end=end)
+        return bytes(self._look_up(retry, request))
 
     def fetch(self, retry: Retry, name: str, copy: Path, progress: Transferred) -> Path:
         """Download a file. A retry starts from the first byte."""
-        retry(lambda: self._file_system.get_file(f"{self._root}/{name}", str(copy), callback=_Callback(progress)))
+        path = f"{self._root}/{name}"
+        self._look_up(retry, lambda: self._file_system.get_file(path, str(copy), callback=_Callback(progress)))
         return copy
 
     def write(self, retry: Retry, name: str, content: bytes | Path, progress: Transferred) -> None:
@@ -129,32 +202,37 @@ class FsspecDirectory:
         path = f"{self._root}/{name}"
         if isinstance(content, bytes):
             retry(partial(self._file_system.pipe_file, path, content))
-        elif self._file_system.protocol not in _WRITES_IN_PLACE:
-            self._upload(retry, content, path, progress)
         else:
-            part = f"{path}.{secrets.token_hex(4)}.part"
-            try:
-                self._upload(retry, content, part, progress)
-                retry(partial(self._file_system.mv, part, path))
-            except BaseException:
-                with suppress(Exception):
-                    self._file_system.rm_file(part)
-                raise
+            self._upload(retry, content, path, progress)
 
     def _upload(self, retry: Retry, content: Path, path: str, progress: Transferred, **options: str) -> None:
         retry(lambda: self._file_system.put_file(str(content), path, callback=_Callback(progress), **options))
 
     def create(self, retry: Retry, name: str, content: Path, progress: Transferred) -> None:
         """Upload a file that must not exist."""
-        self._upload(retry, content, f"{self._root}/{name}", progress, mode="create")
+        path = f"{self._root}/{name}"
+        # gcsfs makes the storage itself refuse an existing name. Other libraries may ignore the mode.
+        if "gs" not in self._protocols:
+            with suppress(FileNotFoundError):
+                self._look_up(retry, partial(self._file_system.info, path))
+                raise FileExistsError(path)
+        self._upload(retry, content, path, progress, mode="create")
 
     def delete(self, retry: Retry, name: str) -> None:
         """Delete a file."""
-        retry(partial(self._file_system.rm_file, f"{self._root}/{name}"))
+        self._look_up(retry, partial(self._file_system.rm_file, f"{self._root}/{name}"))
 
 
 class LocalDirectory(FsspecDirectory):
     """A `Directory` on this machine."""
+
+    def is_transient(self, error: BaseException) -> bool:  # noqa: ARG002
+        """Return False, because the errors of a local disk are never retried."""
+        return False
+
+    def unfinished_files(self, retry: Retry) -> Iterator[str]:
+        """Yield the temporary names of files that are being written."""
+        return (name for name, _ in self.files(retry, after="") if name.endswith(PART_SUFFIX))
 
     def _list(self) -> list[dict[str, Any]]:
         entries = []
@@ -188,6 +266,12 @@ class LocalDirectory(FsspecDirectory):
             platform.fsync(part.file.fileno())
             part.publish()
         sync_directory(path.parent)
+
+    def create(self, retry: Retry, name: str, content: Path, progress: Transferred) -> None:
+        """Write a file that must not exist."""
+        if os.path.lexists(Path(self._root, name)):
+            raise FileExistsError(name)
+        self.write(retry, name, content, progress)
 
 
 class _Callback(fsspec.Callback):  # type: ignore[misc]

@@ -7,7 +7,6 @@ handle a single backup that the user gives as a path, a URL or `-`.
 
 import errno
 import io
-import random
 import re
 import shutil
 import sys
@@ -18,20 +17,24 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO, Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar
 from urllib.parse import unquote
 
 import fsspec
 from fsspec.implementations.dirfs import DirFileSystem
 from fsspec.implementations.local import LocalFileSystem
+from fsspec.utils import infer_storage_options
 from kvcommon.backup_files import Position, describe_kept, find_position, name_to_keep, read_position
 from kvcommon.data_files import refuse_node_file
 from kvcommon.limits import read_limited
+from tenacity import RetryCallState, Retrying, retry_if_exception, wait_random_exponential
 
 from kvstore.admin.errors import AdminError, UnusableBackup
-from kvstore.admin.file_systems import Directory, FsspecDirectory, LocalDirectory
+from kvstore.admin.file_systems import BUCKET_SCHEMES, Directory, FsspecDirectory, LocalDirectory
 from kvstore.admin.file_systems import Version as Version  # noqa: PLC0414
-from kvstore.admin.s3 import Bucket
+from kvstore.admin.remote.file_servers import ServerDirectory
+from kvstore.admin.remote.ftp import FtpConnection
+from kvstore.admin.remote.web import WebDirectory
 from kvstore.system.safe_paths import resolve_directory
 from kvstore.system.sqlite import is_database
 from kvstore.system.volumes import require_mounted
@@ -42,26 +45,12 @@ Warn: TypeAlias = Callable[[str], None]
 Progress: TypeAlias = Callable[[str, int, int | None], None]
 """A progress callback. It receives a description of the activity, the amount done, and the total if it is known."""
 
-_BUCKET_SCHEMES: Final = ("s3", "s3a", "gs", "gcs", "az", "abfs")
+_EXTRAS: Final = {"s3": "s3", "s3a": "s3", "sftp": "sftp", "ssh": "sftp"}  # the package's extra that a scheme needs
 PATIENCE_S = 120.0  # how long a failing request is retried
-_RETRY_MIN_S = 0.1  # the first pause between attempts; it doubles up to the maximum
+_RETRY_MIN_S = 0.1  # the longest first pause between attempts; it doubles up to the maximum
 _RETRY_MAX_S = 2.0
 _WARNING_INTERVAL_S: Final = 10.0
 _JSON_BYTES_MAX: Final = 16 << 20
-
-# A *refusal* is an error that retrying cannot fix. The errors of botocore are listed by name, because botocore is an
-# optional dependency.
-_REFUSALS: Final = (
-    PermissionError,
-    FileNotFoundError,
-    FileExistsError,
-    ValueError,
-    TypeError,
-    NotImplementedError,
-    ImportError,
-)
-_REFUSAL_NAMES: Final = ("NoCredentialsError", "ParamValidationError", "ClientConnectorCertificateError")
-_REFUSAL_ERRNOS: Final = (errno.EINVAL, errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EISDIR, errno.ENOTDIR)
 
 # Matches the secrets in a URL: the password, which is between a colon and an @, and the query string.
 _SECRET: Final = re.compile(r"(?<=:)(?!//|:\w+://).*(?=@)|(?<=\?).*", re.DOTALL)
@@ -77,7 +66,7 @@ class StorageRefused(StorageUnavailable):
 
 
 class Location:
-    """A directory, given as a path or as an fsspec URL such as `s3://bucket/prefix`.
+    """A directory, given as a path or as a URL such as `s3://bucket/prefix`.
 
     A file that is being written appears in the directory only when it is complete and durable. If a request to object
     storage fails with an error that may be temporary, the request is retried for `PATIENCE_S`. After that, the method
@@ -110,22 +99,21 @@ class Location:
         self._warned_at = -inf
         self._progress = progress
         try:
-            file_system, self._root = fsspec.url_to_fs(self._url, use_listings_cache=False)
-            self._directory = _open_directory(self._url, file_system, self._root)
+            self._directory, self.local_path = _open_directory(self._url, warn)
         except Exception as error:  # Some storage libraries already connect at this point, so any error is possible.
-            remedy = "; for S3, install paxos-kvstore[s3]" if isinstance(error, ImportError) else ""
+            extra = _EXTRAS.get(url.partition("://")[0])
+            remedy = f"; install paxos-kvstore[{extra}]" if extra and isinstance(error, ImportError) else ""
             raise AdminError(f"cannot use {self.url}: {self._explain(error)}{remedy}") from None
-        self._is_on_disk = isinstance(self._directory, LocalDirectory)
-        self._is_private_directory = is_private and self._is_on_disk
-        self.local_path = _find_local_path(file_system, self._root)
-        if is_private and self.local_path is not None and not self._is_on_disk:
+        is_on_disk = isinstance(self._directory, LocalDirectory)
+        self._is_private_directory = is_private and is_on_disk
+        if is_private and self.local_path is not None and not is_on_disk:
             raise AdminError(f"cannot use {self.url}: give a local directory by its path, not through another protocol")
         self._check_directory()
 
     def _check_directory(self) -> None:
         """If the directory must be private, create it if necessary, and check that no other user controls it."""
-        if self._is_private_directory:
-            resolve_directory(Path(self._root), created=[])
+        if self._is_private_directory and self.local_path is not None:
+            resolve_directory(self.local_path, created=[])
 
     def versions(self, after: str = "") -> dict[str, Version]:
         """List the files whose names sort after `after`. A missing directory counts as empty."""
@@ -169,23 +157,6 @@ class Location:
         with self._errors(name), suppress(FileNotFoundError):
             return self._directory.size(partial(self._retry, name), name)
         return None
-
-    @contextmanager
-    def opened(self, name: str) -> Iterator[BinaryIO]:
-        """Yield the backup `name` as a seekable stream. Raise the errors of `fetched`."""
-        with self.fetched(name) as path, path.open("rb") as file:
-            yield file
-
-    @contextmanager
-    def writing(self, name: str) -> Iterator[BinaryIO]:
-        """Yield a stream whose contents become the file `name` if the block ends without an error.
-
-        The contents wait in a temporary file, because a failed request must be sent again.
-        """
-        with temporary_file() as path:
-            with path.open("xb") as file:
-                yield file
-            self.write(name, path)
 
     def find_position(self, name: str) -> Position | None:
         """Return the position of the backup `name` in its cluster's history, or None if it is missing or empty."""
@@ -232,39 +203,38 @@ class Location:
             self._directory.delete(partial(self._retry, name), name)
 
     def unfinished_files(self) -> list[str]:
-        """List the partial files that interrupted writes have left. Only a local directory can have such files."""
-        if not self._is_on_disk:
-            return []
-        return [name for name in self.versions() if name.endswith(".part")]
+        """List what interrupted writes have left: partial files, or S3's unfinished uploads. `delete` removes them."""
+        with self._errors(""), suppress(FileNotFoundError):
+            return list(self._directory.unfinished_files(partial(self._retry, "")))
+        return []
 
     def _retry(self, name: str, attempt: Callable[[], T]) -> T:
         """Call `attempt` with backoff until it succeeds, is refused, or has been failing for `PATIENCE_S`.
 
         `name` is the file to mention in warnings, or empty for the directory itself.
         """
-        give_up_at = inf  # set at the first failure
-        wait_s = _RETRY_MIN_S
-        while True:
-            try:
-                return attempt()
-            except Exception as error:
-                now = time.monotonic()
-                give_up_at = min(give_up_at, now + PATIENCE_S)
-                if self._is_refusal(error) or now >= give_up_at:
-                    raise
-                if now >= self._warned_at + _WARNING_INTERVAL_S:
-                    self._warned_at = now
-                    self._warn(f"{self._failure(name, error)}; trying again for up to {give_up_at - now:.0f} s")
-            time.sleep(random.uniform(wait_s / 2, wait_s))  # noqa: S311 - spreads the attempts of several threads
-            wait_s = min(2 * wait_s, _RETRY_MAX_S)
+        give_up_at = inf
 
-    def _is_refusal(self, error: Exception) -> bool:
-        """Return whether `error` must not be retried. Errors of a local disk are never retried."""
-        if self._is_on_disk or isinstance(error, _REFUSALS):
-            return True
-        if getattr(error, "errno", None) in _REFUSAL_ERRNOS:
-            return True
-        return any(type(exception).__name__ in _REFUSAL_NAMES for exception in (error, error.__context__))
+        def is_time_up(_state: RetryCallState) -> bool:
+            # `stop_after_delay` counts from the first attempt's start, so it would never repeat a long transfer.
+            nonlocal give_up_at
+            give_up_at = min(give_up_at, time.monotonic() + PATIENCE_S)
+            return time.monotonic() >= give_up_at
+
+        def warn(state: RetryCallState) -> None:
+            now = time.monotonic()
+            error = state.outcome and state.outcome.exception()
+            if error and now >= self._warned_at + _WARNING_INTERVAL_S:
+                self._warned_at = now
+                self._warn(f"{self._failure(name, error)}; trying again for up to {give_up_at - now:.0f} s")
+
+        return Retrying(
+            retry=retry_if_exception(self._directory.is_transient),
+            wait=wait_random_exponential(multiplier=_RETRY_MIN_S, max=_RETRY_MAX_S),
+            stop=is_time_up,
+            before_sleep=warn,
+            reraise=True,
+        )(attempt)
 
     @contextmanager
     def _errors(self, name: str, *, copy: Path | None = None) -> Iterator[None]:
@@ -278,15 +248,15 @@ class Location:
         except Exception as error:  # each storage library has exception types of its own
             if copy is not None and getattr(error, "errno", None) == errno.ENOSPC:
                 raise OSError(errno.ENOSPC, "not enough disk space for the download; set TMPDIR", str(copy)) from None
-            if self._is_refusal(error):
+            if not self._directory.is_transient(error):
                 raise StorageRefused(self._failure(name, error)) from None
             remedy = f"gave up after {PATIENCE_S:g} s; try again when the storage answers"
             raise StorageUnavailable(f"{self._failure(name, error)}; {remedy}") from None
 
-    def _failure(self, name: str, error: Exception) -> str:
+    def _failure(self, name: str, error: BaseException) -> str:
         return f"cannot access {self.describe(name)}: {self._explain(error, name)}"
 
-    def _explain(self, error: Exception, name: str = "") -> str:
+    def _explain(self, error: BaseException, name: str = "") -> str:
         """Describe a storage library's error without revealing secrets.
 
         The error may quote parts of the URL, so every word that occurs in the URL's password or query is masked.
@@ -300,12 +270,27 @@ class Location:
         return _WORD.sub(mask, f"{type(error).__name__}: {error}")
 
 
-def _open_directory(url: str, file_system: fsspec.AbstractFileSystem, root: str) -> Directory:
-    if url.startswith(("s3://", "s3a://")):
-        return Bucket(url)
-    if isinstance(file_system, LocalFileSystem):
-        return LocalDirectory(file_system, root)
-    return FsspecDirectory(file_system, root)
+def _open_directory(url: str, warn: Warn) -> tuple[Directory, Path | None]:
+    """Return the directory at `url`, and its path on this machine if it has one."""
+    match "" if is_local(url) else url.partition("://")[0]:
+        case "s3" | "s3a":
+            from kvstore.admin.remote.bucket import Bucket  # noqa: PLC0415  # boto3 is optional
+
+            return Bucket(url), None
+        case "sftp" | "ssh":
+            from kvstore.admin.remote.sftp import SftpConnection  # noqa: PLC0415  # paramiko is optional
+
+            return ServerDirectory(partial(SftpConnection, url, warn), infer_storage_options(url)["path"]), None
+        case "ftp":
+            return ServerDirectory(partial(FtpConnection, url), infer_storage_options(url)["path"]), None
+        case "http" | "https":
+            return WebDirectory(url), None
+    # Behind a layer such as `simplecache::`, fsspec would share one connection between threads.
+    if re.search(r"::(ftp|sftp|ssh)://", url):
+        raise ValueError("give the URL of an FTP or SFTP server by itself, not through another protocol")
+    file_system, root = fsspec.url_to_fs(url, use_listings_cache=False)
+    kind = LocalDirectory if isinstance(file_system, LocalFileSystem) else FsspecDirectory
+    return kind(file_system, root), _find_local_path(file_system, root)
 
 
 def _find_local_path(files: fsspec.AbstractFileSystem, path: str) -> Path | None:
@@ -408,7 +393,7 @@ def check_url(url: str) -> None:
         raise AdminError("the path is empty; give a path or a URL")
     scheme, _, rest = url.partition(":")
     has_one_slash = re.match(r"/[^/]", rest) and scheme != "file" and scheme in fsspec.available_protocols()
-    lacks_bucket = scheme in _BUCKET_SCHEMES and re.match(r"//(/|$)", rest)
+    lacks_bucket = scheme in BUCKET_SCHEMES and re.match(r"//(/|$)", rest)
     if has_one_slash or lacks_bucket:
         raise AdminError(f"cannot use {hide_secrets(url)}: expected {scheme}:// and then the name of a bucket or host")
 

@@ -17,7 +17,7 @@ def running_object_store(tmp_path_factory):
 
 @pytest.fixture
 def bucket(running_object_store, monkeypatch):
-    """Provide the URL of a bucket. Only other processes may use it, because the S3 library's thread never ends."""
+    """Provide the URL of a bucket."""
     for name, value in running_object_store.environment.items():
         monkeypatch.setenv(name, value)
     return running_object_store.url

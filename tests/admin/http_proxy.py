@@ -9,11 +9,26 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Event, Thread
 
 FAULTS = ("503", "500", "429", "reset", "hang", "lost answer", "truncated body", "stalled body")
-_ERROR_CODES = {"503": "ServiceUnavailable", "500": "InternalError", "429": "TooManyRequests", "404": "NoSuchUpload"}
+# The status and code of each fault that is an error of S3.
+_ERRORS = {
+    "503": (503, "ServiceUnavailable"),
+    "500": (500, "InternalError"),
+    "429": (429, "TooManyRequests"),
+    "404": (404, "NoSuchUpload"),
+    "403": (403, "AccessDenied"),
+    "expired": (400, "ExpiredToken"),
+    "501": (501, "NotImplemented"),
+}
+# The status and body of each answer that comes from a gateway.
+_PAGES = {
+    "web page": (200, b"<html><body>Please sign in</body></html>"),
+    "bare 404": (404, b""),
+    "404 page": (404, b"<html><body>No such route</body></html>"),
+}
 
 
 class Proxy(ThreadingHTTPServer):
-    """`fault` gets a request's method and path. It may wait, and returns one of `FAULTS`, "404", "web page" or None."""
+    """`fault` gets a request's method and path. It may wait, and returns the name of a fault or None."""
 
     request_queue_size = 128
 
@@ -53,12 +68,13 @@ class _Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         if fault == "reset":
             self._reset()
-        elif fault == "web page":
-            page = b"<html><body>Please sign in</body></html>"
-            self._respond(200, [("Content-Length", str(len(page)))], page)
-        elif fault in _ERROR_CODES:
-            error = f"<Error><Code>{_ERROR_CODES[fault]}</Code><Message>try later</Message></Error>".encode()
-            self._respond(int(fault), [("Content-Length", str(len(error)))], error)
+        elif fault in _PAGES:
+            status, page = _PAGES[fault]
+            self._respond(status, [("Content-Length", str(len(page)))], page)
+        elif fault in _ERRORS:
+            status, code = _ERRORS[fault]
+            error = f"<Error><Code>{code}</Code><Message>try later</Message></Error>".encode()
+            self._respond(status, [("Content-Length", str(len(error)))], error)
         else:
             self._forward(body, fault)
 

@@ -1,5 +1,6 @@
 """A real S3 server on loopback."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -11,11 +12,12 @@ from kvstore.system import processes
 _SERVICES: Final = ("s3", "master", "volume", "filer")
 # In its first 15 s the server holds up writes if it has any data, so on an empty one only the second write tells.
 _PROBE: Final = """
-import s3fs
-files = s3fs.S3FileSystem()
-files.mkdirs("test", exist_ok=True)
+import boto3
+client = boto3.client("s3")
+if not client.list_buckets()["Buckets"]:
+    client.create_bucket(Bucket="test")
 for _ in range(2):
-    files.pipe("test/probe", b"x")
+    client.put_object(Bucket="test", Key="probe", Body=b"x")
 """
 
 
@@ -31,6 +33,9 @@ class ObjectStore:
             "AWS_ACCESS_KEY_ID": "test",
             "AWS_SECRET_ACCESS_KEY": "test",
             "AWS_ENDPOINT_URL": f"http://{HOST}:{port}",
+            "AWS_CONFIG_FILE": os.devnull,
+            "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+            "AWS_EC2_METADATA_DISABLED": "true",
             "no_proxy": HOST,
         }
         directory.mkdir(exist_ok=True)

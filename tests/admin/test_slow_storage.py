@@ -1,11 +1,13 @@
 """Every command that uses object storage, while that is slow, hangs or fails."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
 import time
+import tracemalloc
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,13 +15,15 @@ from itertools import pairwise
 from threading import Barrier, Event
 from uuid import uuid4
 
+import boto3
+import fsspec
 import pytest
 from kvclient.cli.common import ExitCode
 
 from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.admin.background import CONCURRENCY, map_ahead
 from kvstore.admin.errors import AdminError
-from kvstore.admin.object_store import Location, StorageUnavailable, fetched, saving_to
+from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, fetched, saving_to
 from kvstore.net.ports import free_base_port
 from tests.admin.archives import rigged
 from tests.admin.http_proxy import FAULTS, Proxy, running_proxy
@@ -33,9 +37,11 @@ needs_s3 = pytest.mark.needs("weed")
 # Runs the commands between semicolons in one process, with shorter waits and smaller parts.
 IMPATIENT = """
 import sys
-from kvstore.admin import s3, object_store
+from kvstore.admin import object_store
+from kvstore.admin.remote import bucket
 from kvstore.cli.admin import cli
-s3.TIMEOUT_MIN_S, s3._PART_BYTES, s3._UNMEASURED_BYTES_PER_S = float(sys.argv[2]), 5 << 20, 100 << 20
+bucket.FIRST_TIMEOUT_S, bucket._PART_BYTES = float(sys.argv[2]), 5 << 20
+bucket.TIMEOUT_S = bucket.COMPLETION_TIMEOUT_S = 10 * bucket.FIRST_TIMEOUT_S
 object_store.PATIENCE_S, object_store._RETRY_MIN_S = float(sys.argv[1]), 0.01
 for command in sys.argv[3].split(";"):
     try:
@@ -87,8 +93,9 @@ def archive(kv_client, tmp_path, url) -> str:
             kv_client.put(f"k{number}", "value")
             rig.archiver.follow()
         rig.archiver._release()
-    upload = "import s3fs, sys; s3fs.S3FileSystem().put(*sys.argv[1:], recursive=True)"
-    subprocess.run([sys.executable, "-c", upload, tmp_path / "archive", url], check=True)
+    location = Location(url)
+    for file in (tmp_path / "archive").iterdir():
+        location.write(file.name, file)
     return url
 
 
@@ -212,7 +219,7 @@ def test_reading_ahead_is_bounded(size_bytes, ahead_max):
 
 @needs_s3
 def test_download_that_advances_is_continued_however_often_it_breaks(kv_cluster, kv_client, proxy, url, tmp_path):
-    # Each break halves the rest, which must stay large: aiohttp discards what it has buffered of a broken body.
+    # Each break halves the rest, which must stay large: the last, incomplete chunk of a body is discarded.
     for number in range(24):
         kv_client.put(f"k{number}", os.urandom(1 << 20))
     downloads, breaks = [], 3
@@ -223,10 +230,11 @@ def test_download_that_advances_is_continued_however_often_it_breaks(kv_cluster,
             return "truncated body" if len(downloads) <= breaks else None
         return None
 
+    assert run_commands(f"backup {kv_cluster.endpoint(1)} {url}-backup", patience_s=0, timeout_s=WAIT_S)[0] == [0]
     proxy.fault = truncate
-    commands = f"backup {kv_cluster.endpoint(1)} {url}-backup", f"restore {url}-backup --data-dir {tmp_path}/new"
-    statuses, output = run_commands(*commands, patience_s=0, timeout_s=WAIT_S)  # no attempt may count as failed
-    assert (statuses, "has 24 keys" in output) == ([0, 0], True)
+    command = f"restore {url}-backup --data-dir {tmp_path}/new"
+    statuses, output = run_commands(command, patience_s=0, timeout_s=WAIT_S)  # no attempt may count as failed
+    assert (statuses, "has 24 keys" in output) == ([0], True)
     assert len(proxy.range_starts) == breaks
     assert all(earlier < later for earlier, later in pairwise([0, *proxy.range_starts]))
 
@@ -262,6 +270,145 @@ def test_signal_ends_a_command_whose_storage_hangs(
     left = {path.name for path in scratch.rglob("*")}
     expected = {"new", RESTORE_MARKER} if command.startswith("restore") else set()
     assert (process.returncode, "Traceback" in errors, left) == (status, False, expected), errors
+
+
+def fail_at_first(proxy: Proxy, fault: str, times: int, pattern: str = "") -> list[str]:
+    """Answer the next `times` requests whose method and path match `pattern` with `fault`, and list those requests."""
+    failed = []
+
+    def fail(method: str, path: str) -> str | None:
+        if not re.search(pattern, f"{method} {path}") or len(failed) >= times:
+            return None
+        failed.append(path)
+        return fault
+
+    proxy.fault = fail
+    return failed
+
+
+def unfinished_uploads(url: str) -> list[str]:
+    name, _, prefix = url.removeprefix("s3://").partition("/")
+    uploads = boto3.Session().client("s3").list_multipart_uploads(Bucket=name).get("Uploads", ())
+    return [upload["Key"].removeprefix(prefix) for upload in uploads if upload["Key"].startswith(prefix)]
+
+
+@needs_s3
+@pytest.mark.parametrize("fault", ["bare 404", "404 page", "web page"])
+def test_answer_of_a_gateway_is_not_taken_for_a_missing_or_altered_file(proxy, url, fault):
+    location = Location(url)
+    location.write("name", b"content")
+    requests = {
+        lambda: location.read("name"): b"content",
+        lambda: location.read_range("name", 1, 3): b"on",
+        lambda: location.size("name"): 7,
+        lambda: [*location.versions()]: ["name"],
+        location.is_directory: True,
+        lambda: location.read("other"): None,
+        lambda: location.size("other"): None,
+    }
+    for request, expected in requests.items():
+        failed = fail_at_first(proxy, fault, 2)
+        assert (request(), len(failed)) == (expected, 2)
+
+
+@needs_s3
+def test_missing_bucket_is_not_taken_for_an_empty_one(bucket):
+    with pytest.raises(StorageRefused, match="NoSuchBucket"):
+        Location(f"{bucket}-typo/prefix").versions()
+
+
+@needs_s3
+@pytest.mark.parametrize("fault", ["403", "expired", "501"])
+def test_refusal_is_not_retried(proxy, url, fault):
+    failed = fail_at_first(proxy, fault, 2)
+    with pytest.raises(StorageRefused):
+        Location(url).write("name", b"content")
+    assert len(failed) == 1
+
+
+@needs_s3
+def test_empty_object_and_range_beyond_the_end(url):
+    location = Location(url)
+    location.write("name", b"")
+    assert (location.size("name"), location.read("name"), location.read_range("name", 5, 9)) == (0, b"", b"")
+
+
+@needs_s3
+def test_bucket_without_start_after_is_listed_from_its_start(proxy, url):
+    location = Location(url)
+    for name in "abc":
+        location.write(name, b"content")
+    failed = fail_at_first(proxy, "501", 100, "start-after")
+    assert ([*location.versions("a")], len(failed)) == (["b", "c"], 1)
+
+
+@needs_s3
+def test_slow_completion_of_an_upload_is_awaited(proxy, url, monkeypatch):
+    monkeypatch.setattr("kvstore.admin.remote.bucket.FIRST_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("kvstore.admin.remote.bucket.TIMEOUT_S", 1)
+    completions = []
+
+    def delay(method: str, path: str) -> None:
+        if method == "POST" and "uploadId" in path:
+            completions.append(path)
+            proxy.closed.wait(1.5)
+
+    proxy.fault = delay
+    (location := Location(url)).write("name", bytes(17 << 20))
+    assert (location.size("name"), len(completions)) == (17 << 20, 1)
+
+
+@needs_s3
+@pytest.mark.parametrize(("megabytes", "request_pattern"), [(1, "PUT"), (17, "POST.*uploadId")])
+def test_create_replaces_nothing_and_recognizes_its_own_object(proxy, url, tmp_path, megabytes, request_pattern):
+    location, file = Location(url), tmp_path / "file"
+    file.write_bytes(first := b"a" * (megabytes << 20))
+    lost = fail_at_first(proxy, "lost answer", 1, request_pattern)
+    assert (location.create("name", file), len(lost)) == (True, 1)
+    file.write_bytes(b"b" * (megabytes << 20))
+    assert not location.create("name", file)
+    assert (location.read("name") == first, unfinished_uploads(url)) == (True, [])
+
+
+@needs_s3
+def test_upload_does_not_hold_the_file_in_memory(url, tmp_path):
+    location = Location(url)
+    (file := tmp_path / "file").write_bytes(bytes(60 << 20))
+    tracemalloc.start()
+    try:
+        location.write("name", file)
+        assert tracemalloc.get_traced_memory()[1] < 30 << 20
+    finally:
+        tracemalloc.stop()
+
+
+@needs_s3
+@pytest.mark.parametrize(
+    ("command", "signal_number"), [("backup", signal.SIGTERM), ("archive", signal.SIGTERM), ("archive", signal.SIGKILL)]
+)
+def test_parts_of_a_stopped_upload_are_discarded(kv_cluster, kv_client, proxy, url, *, command, signal_number):
+    for number in range(17):
+        kv_client.put(f"k{number}", os.urandom(1 << 20))
+    others = [f"/{name}" for name in ("another program's", f"below/{0:016}.base")]
+    for name in others:
+        boto3.Session().client("s3").create_multipart_upload(Bucket="test", Key=url.removeprefix("s3://test/") + name)
+    failed = fail_at_first(proxy, "hang", 1, "partNumber=2")
+    with started(command, kv_cluster.endpoint(1), f"{url}/backup.db" if command == "backup" else url) as process:
+        block_until(lambda: failed)
+        assert len(unfinished_uploads(url)) == len(others) + 1
+        process.send_signal(signal_number)
+        assert "Traceback" not in process.communicate(timeout=WAIT_S)[1]
+    if signal_number == signal.SIGKILL:
+        with rigged(kv_client, url) as successor:
+            successor.start()
+    assert sorted(unfinished_uploads(url)) == others
+
+
+@needs_s3
+def test_endpoint_in_the_settings_of_fsspec_is_not_silently_ignored(url, monkeypatch):
+    monkeypatch.setitem(fsspec.config.conf, "s3", {"endpoint_url": os.environ["AWS_ENDPOINT_URL"]})
+    with pytest.raises(AdminError, match="endpoint_url"):
+        Location(url)
 
 
 def test_metrics_listen_on_ipv4_and_ipv6(kv_cluster, tmp_path):

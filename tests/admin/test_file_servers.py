@@ -1,0 +1,166 @@
+"""Backups and archives on FTP and SFTP servers."""
+
+import errno
+import os
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from threading import Event
+
+import paramiko
+import pytest
+
+from kvstore.admin.background import map_ahead
+from kvstore.admin.errors import AdminError
+from kvstore.admin.object_store import Location, StorageRefused
+from tests.admin.archives import rigged
+from tests.admin.file_servers import SftpServer, ftp_server
+from tests.cli.test_admin import admin
+from tests.waiting import WAIT_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
+
+
+@pytest.fixture
+def root(tmp_path_factory) -> Path:
+    return tmp_path_factory.mktemp("served")
+
+
+@pytest.fixture
+def sftp(root, tmp_path_factory, monkeypatch) -> Iterator[SftpServer]:
+    monkeypatch.setenv("HOME", str(tmp_path_factory.mktemp("home")))
+    monkeypatch.delenv("SSH_AUTH_SOCK", raising=False)
+    with closing(SftpServer(root)) as server:
+        yield server
+
+
+@pytest.fixture(params=["sftp", "ftp", "ftp without MLSD"])
+def url(request, root) -> Iterator[str]:
+    if request.param == "sftp":
+        yield request.getfixturevalue("sftp").url
+    else:
+        with ftp_server(root, *request.param.split()[2:]) as url:
+            yield url
+
+
+def test_backup_is_saved_replaced_and_restored(kv_cluster, kv_client, url, root, tmp_path):
+    target = f"{url}/new/folder/backup.db"
+    for number in range(2):
+        kv_client.put(f"k{number}", os.urandom(1 << 20))
+        result = admin("backup", kv_cluster.endpoint(1), target)
+        assert (result.exit_code, "secret" in result.output) == (0, False), result.output
+    assert os.listdir(root / "new/folder") == ["backup.db"]
+    assert "has 2 keys" in admin("restore", target, "--data-dir", tmp_path / "restored").output
+
+
+def test_file_of_another_program_is_kept(kv_cluster, url, root, tmp_path):
+    (root / "backup.db").write_bytes(b"theirs")
+    (file := tmp_path / "file").write_bytes(b"ours")
+    assert not Location(url).create("backup.db", file)
+    assert admin("backup", kv_cluster.endpoint(1), f"{url}/backup.db").exit_code == 0
+    (kept,) = set(root.iterdir()) - {root / "backup.db"}
+    assert kept.read_bytes() == b"theirs"
+
+
+def test_archive_is_written_and_restored(kv_client, url):
+    with rigged(kv_client, f"{url}/archive") as rig:
+        rig.start()
+        rig.step()
+        for number in range(8):
+            revision = rig.put(str(number))
+        assert (rig.restore(), rig.warnings) == ((revision, {"k": "7"}), [])
+
+
+def test_threads_read_and_write_at_once(url):
+    warnings: list[str] = []
+    location = Location(url, warnings.append)
+    warnings.clear()  # the notice about a new host
+
+    def write_and_read(number: int) -> bool:
+        location.write(str(number), content := os.urandom(100_000))
+        return (location.read(str(number)), location.read_range(str(number), 5, 9)) == (content, content[5:9])
+
+    assert all(map_ahead(write_and_read, range(20)))
+    assert (len(location.versions()), warnings) == (20, [])
+
+
+def test_directory_that_another_upload_has_just_created_is_used(sftp, root):
+    sftp.before = lambda operation: operation == "mkdir" and (root / "new").mkdir()
+    Location(f"{sftp.url}/new").write("name", b"content")
+    assert (root / "new/name").read_bytes() == b"content"
+
+
+def test_missing_files_and_unfinished_files(url, root):
+    for location in (Location(url), Location(f"{url}/no/folder")):
+        assert (location.read("name"), location.size("name"), location.versions()) == (None, None, {})
+        location.delete("name")
+    (root / "name.0123abcd.part").write_bytes(b"half")
+    assert Location(url).unfinished_files() == ["name.0123abcd.part"]
+    assert Location(url).read_range("name.0123abcd.part", 9, 12) == b""
+
+
+def test_wrong_password_is_refused_at_the_start(url):
+    with pytest.raises(AdminError, match="Authentication failed"):
+        Location(url.replace("secret", "wrong"))
+
+
+def test_file_that_may_not_be_read_is_not_called_missing(root):
+    (root / "name").write_bytes(b"content")
+    with ftp_server(root, permissions="el") as url, pytest.raises(StorageRefused):
+        Location(url).read("name")
+
+
+@pytest.mark.parametrize("failing_write", [2, 32])
+def test_failed_upload_leaves_the_old_file_and_nothing_else(sftp, root, failing_write):
+    (root / "name").write_bytes(b"old")
+    calls: Counter[str] = Counter()
+
+    def fail(operation: str) -> None:
+        calls[operation] += 1
+        if (operation, calls[operation]) == ("write", failing_write):
+            raise OSError(errno.ENOSPC, "full")
+
+    sftp.before = fail
+    with pytest.raises(StorageRefused):
+        Location(sftp.url).write("name", bytes(1 << 20))
+    assert {path.name: path.read_bytes() for path in root.iterdir()} == {"name": b"old"}
+
+
+@pytest.mark.parametrize("fault", ["disconnect", "hang"])
+def test_transfers_outlast_a_broken_connection(sftp, root, monkeypatch, fault):
+    monkeypatch.setattr("kvstore.admin.remote.file_servers.TIMEOUT_S", 0.5 if fault == "hang" else WAIT_S)
+    calls: Counter[str] = Counter()
+    is_over = Event()
+
+    def fail(operation: str) -> None:
+        calls[operation] += 1
+        if operation in ("read", "write") and calls[operation] == 25:
+            sftp.disconnect() if fault == "disconnect" else is_over.wait(WAIT_S)
+
+    sftp.before = fail
+    location, content = Location(sftp.url), os.urandom(1 << 20)
+    try:
+        location.write("name", content)
+        assert location.read("name") == content
+    finally:
+        is_over.set()
+    assert calls["write"] > 32
+    assert 32 < calls["read"] < 32 + 25  # the download was continued, not repeated
+    assert (root / "name").stat().st_mode & 0o077 == 0
+
+
+def test_host_with_another_key_than_before_is_refused(sftp):
+    warnings: list[str] = []
+    for _ in range(2):
+        Location(sftp.url, warnings.append)
+    (warning,) = warnings
+    assert sftp.key.fingerprint in warning
+    sftp.key = paramiko.ECDSAKey.generate()
+    with pytest.raises(AdminError, match="BadHostKey"):
+        Location(sftp.url)
+
+
+def test_server_behind_another_protocol_is_refused(url):
+    with pytest.raises(AdminError, match="by itself"):
+        Location(f"simplecache::{url}/archive")

@@ -111,6 +111,7 @@ nav:
           - reference/deployment.md
           - reference/security.md
           - reference/backups.md
+          - reference/remote-storage.md
           - reference/archive.md
           - reference/etcd-compatibility.md
           - performance.md

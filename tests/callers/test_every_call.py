@@ -47,7 +47,8 @@ GENERATORS = (GeneratorType, AsyncGeneratorType, CoroutineType)
 Condition = Callable[[Node], AbstractAsyncContextManager[object]]
 End = Callable[[Node, socket.socket], Awaitable[None]]
 
-pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1, max_client_memory_bytes=LIMIT)]
+# The checkers would keep every write in memory.
+pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1, max_client_memory_bytes=LIMIT, checked=False)]
 
 # Starting a node takes longer than most cases, so those of one protocol and service share a test.
 GROUPS: dict[str, list[Case]] = {}

@@ -52,7 +52,7 @@ def prepare_loss(request, virtual_cluster, tmp_path) -> Callable[[], Awaitable[P
 
 
 @BOTH_PROTOCOLS
-@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.kv_cluster(nodes=1, checked=False)
 async def test_calls_fail_until_the_data_is_back(virtual_cluster, prepare_loss, tmp_path, exactly_once) -> None:
     replacement = await prepare_loss()
     client = virtual_cluster.client(exactly_once=exactly_once)
@@ -82,7 +82,7 @@ async def test_calls_fail_until_the_data_is_back(virtual_cluster, prepare_loss, 
     assert await client.get("config/0") is not None
 
 
-@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.kv_cluster(nodes=1, checked=False)
 async def test_mirror_and_observer_keep_their_values(virtual_cluster, prepare_loss, tmp_path, caplog) -> None:
     replacement = await prepare_loss()
     writer = virtual_cluster.client()
@@ -112,7 +112,7 @@ async def test_mirror_and_observer_keep_their_values(virtual_cluster, prepare_lo
     await until(lambda: "new" in mirror and mirror.error is None)
 
 
-@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.kv_cluster(nodes=1, checked=False)
 async def test_serializable_read_refuses_a_new_cluster(virtual_cluster, tmp_path) -> None:
     await write_keys(virtual_cluster.client())
     client = virtual_cluster.client()
@@ -123,7 +123,7 @@ async def test_serializable_read_refuses_a_new_cluster(virtual_cluster, tmp_path
 
 
 @pytest.mark.real_clock
-@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.kv_cluster(nodes=1, checked=False)
 @pytest.mark.parametrize("bump_revision", [None, 0], ids=["restore", "migration"])
 async def test_restored_cluster_is_followed_after_a_refusal(virtual_cluster, tmp_path, bump_revision) -> None:
     client = virtual_cluster.client()
@@ -159,7 +159,7 @@ async def test_lagging_follower_is_not_refused(virtual_cluster: VirtualCluster, 
 
 @BOTH_PROTOCOLS
 @pytest.mark.real_clock
-@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.kv_cluster(nodes=1, checked=False)
 async def test_endpoint_of_an_empty_cluster_is_skipped(virtual_cluster, tmp_path, exactly_once) -> None:
     async with VirtualCluster(tmp_path / "other", nodes=1) as empty:
         endpoints = [virtual_cluster.endpoint(1), empty.endpoint(1)]
@@ -175,7 +175,7 @@ async def test_endpoint_of_an_empty_cluster_is_skipped(virtual_cluster, tmp_path
 
 
 @BOTH_PROTOCOLS
-@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.kv_cluster(nodes=1, checked=False)
 async def test_cluster_is_refused_behind_a_proxy(virtual_cluster, prepare_loss, tmp_path, monkeypatch, exactly_once):
     """An HTTP/2 proxy keeps the client's connection open. Skipping the check of new connections has the same effect."""
 
@@ -195,7 +195,7 @@ async def test_cluster_is_refused_behind_a_proxy(virtual_cluster, prepare_loss, 
 
 
 @pytest.mark.real_clock
-@pytest.mark.kv_cluster(nodes=1)
+@pytest.mark.kv_cluster(nodes=1, checked=False)
 async def test_advertised_loopback_address_of_another_cluster_is_not_used(virtual_cluster, tmp_path) -> None:
     """Through a tunnel, the loopback addresses that members advertise lead to the client's own machine."""
     async with VirtualCluster(tmp_path / "other", nodes=1) as local:

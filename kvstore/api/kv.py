@@ -1,7 +1,7 @@
 """etcd's KV service. `kvstore.api.pipeline` checks and executes its reads and writes.
 
-The simplest and most frequent requests are plain puts and gets of one key. `put_group` and `range_group`, which serve a
-whole group of unary calls at once, merge such requests so that the pipeline can handle many of them together.
+The simplest and most frequent requests are plain puts and gets of one key. `put_batch` and `range_batch`, which serve a
+whole batch of unary calls at once, merge such requests so that the pipeline can handle many of them together.
 """
 
 from collections import deque
@@ -68,8 +68,8 @@ class KvService(Service):
         """Read like `range`, but return a large response as byte strings that concatenate to its encoding."""
         return cast("RangeResponse | list[bytes]", await call_with_one(self._reads.read, request, context))
 
-    async def range_group(self, requests: Sequence[Request[RangeRequest]], context: Context) -> None:
-        """Answer a group of range requests.
+    async def range_batch(self, requests: Sequence[Request[RangeRequest]], context: Context) -> None:
+        """Answer a batch of range requests.
 
         A request is *plain* if it sets no field other than the key and, optionally, a limit. (Kubernetes sets a limit.)
         Plain requests are read together as `Gets`, which is cheaper.
@@ -146,8 +146,8 @@ class KvService(Service):
         del page
         yield response
 
-    async def put_group(self, requests: Sequence[Request[PutRequest]], context: Context) -> None:
-        """Answer a group of puts.
+    async def put_batch(self, requests: Sequence[Request[PutRequest]], context: Context) -> None:
+        """Answer a batch of puts.
 
         The puts are merged into one log entry. If any of them sets `prev_kv`, `ignore_value` or `ignore_lease`, every
         put gets a separate entry instead.
@@ -160,10 +160,10 @@ class KvService(Service):
 
     async def txn(self, request: TxnRequest, context: Context) -> TxnResponse:
         """Execute a transaction."""
-        return cast("TxnResponse", await call_with_one(self.txn_group, request, context))
+        return cast("TxnResponse", await call_with_one(self.txn_batch, request, context))
 
-    async def txn_group(self, txns: Sequence[Request[TxnRequest]], context: Context) -> None:
-        """Answer a group of transactions. A transaction that cannot write is served as a read, bypassing the log."""
+    async def txn_batch(self, txns: Sequence[Request[TxnRequest]], context: Context) -> None:
+        """Answer a batch of transactions. A transaction that cannot write is served as a read, bypassing the log."""
         valid = await validate(txns, self._validator.check_read_or_write, context)
         reads, writes = _separate_reads_from_writes(valid)
         if not writes:
@@ -232,7 +232,7 @@ def _encode_empty_range(fields: HeaderFields, revision: int) -> bytes:
 
 
 class _MergedGets(Gets):
-    """The plain range requests of a group, which go through the pipeline as one `Gets`.
+    """The plain range requests of a batch, which go through the pipeline as one `Gets`.
 
     Each response is built by concatenating three parts that are already encoded: the header, the key-value record and
     the count. This works because protobuf reads concatenated encodings as one message with the fields of all parts.

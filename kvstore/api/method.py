@@ -214,8 +214,8 @@ To send several responses at once, it yields a tuple of encoded messages.
 Handler = Callable[[Any, Context], Coroutine[Any, Any, Message | list[bytes]]]
 """Returns the response to a unary request, or the encoded parts of a large response. Fails by raising `ApiError`."""
 
-GroupHandler = Callable[[Sequence[Any], Context], Coroutine[Any, Any, None]]
-"""Answers each `kvstore.api.request.Request` of a group of unary calls that arrived together.
+BatchHandler = Callable[[Sequence[Any], Context], Coroutine[Any, Any, None]]
+"""Answers each `kvstore.api.request.Request` of a batch of unary calls that arrived together.
 
 If the handler raises `ApiError`, all unanswered requests get that error.
 
@@ -251,8 +251,8 @@ class Method:
     policy: Policy
     handler: Handler | None = None
     stream_handler: StreamHandler | None = None
-    group_handler: GroupHandler | None = None
-    """Serves a group of unary calls at once. Each call gets the same answer that `handler` would give it."""
+    batch_handler: BatchHandler | None = None
+    """Serves a batch of unary calls at once. Each call gets the same answer that `handler` would give it."""
     is_multiplexed: bool = False
     """Whether each message of the stream carries many requests, as in the session stream.
 

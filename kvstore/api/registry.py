@@ -21,7 +21,7 @@ from kvstore.api.history import HistoryService
 from kvstore.api.kv import KvService
 from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
-from kvstore.api.method import GroupHandler, Method, Policy
+from kvstore.api.method import BatchHandler, Method, Policy
 from kvstore.api.metrics import RequestMetrics
 from kvstore.api.pipeline.write_path import WritePath
 from kvstore.api.session import SessionService
@@ -64,12 +64,12 @@ def all_methods(
     queues = WaitQueues(backend, kv, leases, watches)  # where clients wait their turn for a lock or an election
     locks = LockService(kv, queues)
     elections = ElectionService(kv, queues, watches)
-    # Each row has a method's name, its policy, its handler and, optionally, a handler for a whole group of calls.
+    # Each row has a method's name, its policy, its handler and, optionally, a handler for a whole batch of calls.
     methods = (
-        _method("KV/Range", Policy.USER, kv.range_in_parts, kv.range_group),
-        _method("KV/Put", Policy.USER, kv.put, kv.put_group),
+        _method("KV/Range", Policy.USER, kv.range_in_parts, kv.range_batch),
+        _method("KV/Put", Policy.USER, kv.put, kv.put_batch),
         _method("KV/DeleteRange", Policy.USER, kv.delete_range, kv.writes.write),
-        _method("KV/Txn", Policy.USER, kv.txn, kv.txn_group),
+        _method("KV/Txn", Policy.USER, kv.txn, kv.txn_batch),
         _method("KV/RangeStream", Policy.USER, kv.range_stream),
         _method("KV/Compact", Policy.ROOT, kv.compact),
         _method("Watch/Watch", Policy.USER, watches.watch, ends_without_leader=True),
@@ -130,7 +130,7 @@ def all_methods(
 
 
 def _method(
-    name: str, policy: Policy, handler: Callable[..., Any], group_handler: GroupHandler | None = None, **traits: Any
+    name: str, policy: Policy, handler: Callable[..., Any], batch_handler: BatchHandler | None = None, **traits: Any
 ) -> Method:
     """Build a `Method`, which is a streaming method if `handler` is an async generator.
 
@@ -140,4 +140,4 @@ def _method(
     messages = message_classes(name)
     if isasyncgenfunction(handler):
         return Method(path, *messages, policy=policy, stream_handler=handler, **traits)
-    return Method(path, *messages, policy=policy, handler=handler, group_handler=group_handler)
+    return Method(path, *messages, policy=policy, handler=handler, batch_handler=batch_handler)

@@ -38,8 +38,8 @@ class RecordedRequest(Request):
         self.audit(getattr(outcome, "message", ""))
 
 
-async def call_group(method: Method, messages: list[Message], context: Context) -> list:
+async def call_batch(method: Method, messages: list[Message], context: Context) -> list:
     """Serve requests together, and return the outcome of each: an error, or a response that may be encoded."""
     requests = [RecordedRequest(message, context) for message in messages]
-    await method.group_handler(requests, context)
+    await method.batch_handler(requests, context)
     return [request.outcome for request in requests]

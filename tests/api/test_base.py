@@ -22,7 +22,7 @@ from kvstore.callers.accounts import SLICE_S, Scheduler
 from kvstore.state.mvcc import ranges
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 from tests.api.fake_replica import FakeReplica, kv_handler
-from tests.api.helpers import call_group, stream_of
+from tests.api.helpers import call_batch, stream_of
 from tests.api.session.client import open_session
 from tests.state.helpers import entry, get, put, txn
 from tests.waiting import start_task
@@ -231,6 +231,6 @@ async def test_every_method_rejects_a_call_for_another_cluster(replica):
             call = method.handler(request, context)
         with pytest.raises(ClusterIdMismatch):
             await call
-        if method.group_handler is not None:
-            (response,) = await call_group(method, [request], context)
+        if method.batch_handler is not None:
+            (response,) = await call_batch(method, [request], context)
             assert isinstance(response, ClusterIdMismatch)

@@ -176,9 +176,9 @@ MUTANTS: Final = (
         test=f"{_OTHER_HOST_TESTS}::test_denied_call_gains_nothing_from_auth_disable[Put]",
     ),
     Mutant(
-        "trusts the login of a group of calls before it has caught up",
-        Edit(AuthInterceptor._call_group, " or not self._backend.has_caught_up", ""),
-        test=f"{_RESTART_TESTS}::test_group_that_has_logged_in_on_the_old_state_waits_too",
+        "trusts the login of a batch of calls before it has caught up",
+        Edit(AuthInterceptor._call_batch, " or not self._backend.has_caught_up", ""),
+        test=f"{_RESTART_TESTS}::test_batch_that_has_logged_in_on_the_old_state_waits_too",
     ),
     Mutant(
         "authorizes a membership change on stale roles",

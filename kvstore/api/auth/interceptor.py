@@ -77,7 +77,7 @@ class AuthInterceptor(Service):
             method,
             handler=None if method.handler is None else partial(self._call_unary, method),
             stream_handler=None if method.stream_handler is None else partial(self._call_stream, method),
-            group_handler=None if method.group_handler is None else partial(self._call_group, method),
+            batch_handler=None if method.batch_handler is None else partial(self._call_batch, method),
             authenticator=self,
         )
 
@@ -153,12 +153,12 @@ class AuthInterceptor(Service):
             self._record(method, context, "ok", request)
         return response
 
-    async def _call_group(self, method: Method, requests: Sequence[Request[Message]], context: Context) -> None:
-        """Check a group of unary calls and run the group's handler.
+    async def _call_batch(self, method: Method, requests: Sequence[Request[Message]], context: Context) -> None:
+        """Check a batch of unary calls and run the batch's handler.
 
-        One check covers the whole group, because its calls have the same credentials.
+        One check covers the whole batch, because its calls have the same credentials.
         """
-        assert method.group_handler is not None
+        assert method.batch_handler is not None
         assert method.policy is Policy.USER
         context.audit = partial(self._record, method)
         context.policy = method.policy
@@ -174,7 +174,7 @@ class AuthInterceptor(Service):
             for request in requests:
                 request.answer(error)
         else:
-            await method.group_handler(requests, context)
+            await method.batch_handler(requests, context)
 
     async def _call_stream(self, method: Method, requests: AsyncIterator[Any], context: Context) -> AsyncIterator[Any]:
         """Check and run a stream.

@@ -78,7 +78,7 @@ class Dispatcher:
         # Set while the node refuses API calls. Given a path, it returns a method that refuses the call.
         self.fallback: Callable[[str], Method] | None = None
         self.authenticator: Authenticator | None = None
-        self.open_groups: dict[object, Any] = {}  # the `CallGroup` objects that further unary calls may still join
+        self.open_batches: dict[object, Any] = {}  # the `CallBatch` objects that further unary calls may still join
 
         self.requests_in_flight = 0
         self.streams = 0
@@ -124,10 +124,10 @@ class Dispatcher:
             await method.authenticator.authenticate(method, context)
         # If the client has too many unread responses, wait until it has read some.
         #
-        # Methods with a group handler, such as Put, wait for memory later instead, in the pipeline. Making writes wait
+        # Methods with a batch handler, such as Put, wait for memory later instead, in the pipeline. Making writes wait
         # here could cause a deadlock. The node may be unable to send the unread responses until it gets an HTTP/2
         # window update from the client, and that update may be queued in the input behind the waiting writes.
-        if context.account.unsent_bytes and method.group_handler is None:
+        if context.account.unsent_bytes and method.batch_handler is None:
             await context.account.wait_until(context.account.can_build_response)
 
     def parse(self, method: Method, data: bytes, encoding: str, account: Account) -> tuple[Message, int, int]:

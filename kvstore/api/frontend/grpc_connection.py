@@ -2,7 +2,7 @@
 
 The listener creates a `GrpcConnection` for each client that speaks HTTP/2.
 
-A unary call whose whole request has arrived joins a group (`kvstore.api.frontend.unary`). All other calls are handled
+A unary call whose whole request has arrived joins a batch (`kvstore.api.frontend.unary`). All other calls are handled
 as streams, with backpressure in both directions. Requests that the handler has not consumed keep the client's
 flow-control window closed. Responses that the client has not read block the handler.
 
@@ -29,7 +29,7 @@ from kvstore.api.frontend.admission import (
     identify_caller,
     must_wait_to_parse,
 )
-from kvstore.api.frontend.unary import CALL_BYTES, Call, CallGroup
+from kvstore.api.frontend.unary import CALL_BYTES, Call, CallBatch
 from kvstore.callers import TASK_BYTES, Account, Reservation
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
@@ -206,14 +206,14 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     Attributes:
         caller: The client's address and certificate.
-        handlers: The task or group of each call that has neither ended nor been cancelled, by stream id.
+        handlers: The task or batch of each call that has neither ended nor been cancelled, by stream id.
     """
 
     def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
         http2 = ServerConnection(message_bytes_max=dispatcher.message_bytes_max, starts_early=dispatcher.starts_early)
         super().__init__(http2, on_closed)
         self._dispatcher = dispatcher
-        self.handlers: dict[int, asyncio.Task[None] | CallGroup] = {}
+        self.handlers: dict[int, asyncio.Task[None] | CallBatch] = {}
         self._cancelled: set[asyncio.Task[None]] = set()  # cancelled handlers that have not ended yet
         self._last_request_at = 0.0
         # The stream id of the last call with whose headers `_identify_by_newest_call` tried to log in. It is 0 until
@@ -261,27 +261,27 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if self.account.is_anonymous:
             self._identify_by_newest_call()
 
-        group = None
+        batch = None
         for event in events:
             match event:
                 case UnaryCallReceived():  # capturing the fields in the pattern is slower
                     stream_id, headers, message = event
                     held_bytes = len(message) + CALL_BYTES
                     # The HTTP/2 parser caches headers, so repeated headers are normally the same object.
-                    if group is None or group.is_full or group.headers is not headers:
-                        group = self._open_group(headers, message, is_alone=len(events) == 1)
-                        # If this connection already has calls in progress, charge it for the memory of the group's task
-                        # too. That memory might otherwise go uncounted: when calls of other connections join the group,
+                    if batch is None or batch.is_full or batch.headers is not headers:
+                        batch = self._open_batch(headers, message, is_alone=len(events) == 1)
+                        # If this connection already has calls in progress, charge it for the memory of the batch's task
+                        # too. That memory might otherwise go uncounted: when calls of other connections join the batch,
                         # the task moves to a shared account, and shared accounts do not track memory.
                         if self.handlers:
                             held_bytes += TASK_BYTES
-                    if group is None:
+                    if batch is None:
                         self._on_call_started(stream_id, headers)
                         self._on_message(stream_id, message)
                         self._on_half_close(stream_id)
                     else:
                         self.call_bytes += held_bytes
-                        group.add(Call(self, stream_id, message, held_bytes))
+                        batch.add(Call(self, stream_id, message, held_bytes))
                 case CallStarted(stream_id, headers):
                     self._on_call_started(stream_id, headers)
                 case MessageReceived(stream_id, message):
@@ -386,12 +386,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def _cancel(self, *stream_ids: int) -> None:
         """Cancel the handlers of the calls with these stream ids.
 
-        A unary call shares its task with the other calls of its group. That task is cancelled only once no client waits
-        for any call of the group.
+        A unary call shares its task with the other calls of its batch. That task is cancelled only once no client waits
+        for any call of the batch.
         """
         for stream_id in stream_ids:
             task = self.handlers.pop(stream_id, None)
-            if isinstance(task, CallGroup):
+            if isinstance(task, CallBatch):
                 task = task.cancel_one()
             elif task is not None:
                 task.cancel()
@@ -401,11 +401,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     # Unary calls
 
-    def _open_group(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> CallGroup | None:
-        """Return the group that a unary call should join, or None if the call's method is unknown or streaming.
+    def _open_batch(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> CallBatch | None:
+        """Return the batch that a unary call should join, or None if the call's method is unknown or streaming.
 
         Applications tend to have many connections with one small call each. So a small call that arrives alone may
-        share a group with calls from other connections of the same caller. `is_alone` says that the bytes just received
+        share a batch with calls from other connections of the same caller. `is_alone` says that the bytes just received
         contained nothing but this call.
         """
         dispatcher = self._dispatcher
@@ -419,18 +419,18 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         # exact type test.
         is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
         has_room = not account.scheduler.memory.is_under_pressure or account.can_build_large_response()
-        may_span_connections = method.group_handler is not None and is_alone and is_small and has_room
+        may_span_connections = method.batch_handler is not None and is_alone and is_small and has_room
         owner = account.caller if may_span_connections else self
         key = (owner, headers, caller.common_name, caller.has_server_certificate, caller.needs_auth)
 
-        group: CallGroup | None = dispatcher.open_groups.get(key)
-        if group is not None:
-            may_join = group.open_to(self)
+        batch: CallBatch | None = dispatcher.open_batches.get(key)
+        if batch is not None:
+            may_join = batch.open_to(self)
             if may_join:
-                return group
-        group = CallGroup(dispatcher, method, headers, self, key)
-        dispatcher.open_groups[key] = group
-        return group
+                return batch
+        batch = CallBatch(dispatcher, method, headers, self, key)
+        dispatcher.open_batches[key] = batch
+        return batch
 
     def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> bool:
         """Release a call, and return whether its client was still waiting.

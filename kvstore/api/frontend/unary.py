@@ -1,24 +1,24 @@
-"""Serves unary gRPC calls in groups. `GrpcConnection` adds a call to a group if the whole request has arrived.
+"""Serves unary gRPC calls in batches. `GrpcConnection` adds a call to a batch if the whole request has arrived.
 
 For a small request, creating a task, setting a deadline and waking the task would cost more than the request itself. So
-calls share this work. A *group* consists of the calls with equal headers that arrive before the group's task starts;
+calls share this work. A *batch* consists of the calls with equal headers that arrive before the batch's task starts;
 often that is a single call. The task decodes the requests, runs the handler and encodes the answers.
 
-A call that would delay the other calls of its group moves to a group of its own, in `CallGroup.separate`. This can
+A call that would delay the other calls of its batch moves to a batch of its own, in `CallBatch.separate`. This can
 happen at two stages:
 
-- During decoding. A call moves if its method has no handler for whole groups (`Method.group_handler`), or if the
-  group's requests together have grown too large. In a group with calls of several connections, a call also moves if it
+- During decoding. A call moves if its method has no handler for whole batches (`Method.batch_handler`), or if the
+  batch's requests together have grown too large. In a batch with calls of several connections, a call also moves if it
   must wait for memory.
 - In `kvstore.api.pipeline`. A call moves before a slow step, such as a scan, a dry run or the full check of
   permissions.
 
 Whether a call must move cannot be decided when it arrives, for two reasons. First, the decision depends on the request,
 which may be parsed only after the call has been authenticated. Second, whether a step is slow depends on the stored
-values, the permissions and the free memory at the time of that step. Until it moves, a call shares the group's login
+values, the permissions and the free memory at the time of that step. Until it moves, a call shares the batch's login
 check and read index.
 
-A cancelled call may still be executed, unless its whole group is cancelled.
+A cancelled call may still be executed, unless its whole batch is cancelled.
 """
 
 import asyncio
@@ -37,8 +37,8 @@ from kvstore.api.request import Outcome, RemainingSteps, Request
 from kvstore.callers import Account
 from kvstore.net.http2 import RequestHeaders
 
-GROUP_CALLS_MAX: Final = 256
-GROUP_BYTES_MAX: Final = 1 << 20
+BATCH_CALLS_MAX: Final = 256
+BATCH_BYTES_MAX: Final = 1 << 20
 CALL_BYTES: Final = 1024
 """The memory that is charged for a call in addition to its encoded request.
 
@@ -47,11 +47,11 @@ For a small request, this amount also covers the decoded copies of the request.
 
 
 class _Connection(Protocol):
-    """The members of `GrpcConnection` that a group uses. They are documented there."""
+    """The members of `GrpcConnection` that a batch uses. They are documented there."""
 
     account: Account
     caller: Caller
-    handlers: "dict[int, asyncio.Task[None] | CallGroup]"
+    handlers: "dict[int, asyncio.Task[None] | CallBatch]"
     call_bytes: int
 
     def context(self, headers: RequestHeaders) -> Context: ...
@@ -65,13 +65,13 @@ class Call(Request[Message]):
 
     Attributes:
         data: The request as it arrived.
-        message: The decoded request. None before the group has decoded it, and after the call has finished.
+        message: The decoded request. None before the batch has decoded it, and after the call has finished.
         held_bytes: The memory that the connection is charged for the call. Cancelling the call does not end the charge;
-            only `CallGroup.finish` does.
+            only `CallBatch.finish` does.
     """
 
-    __slots__ = ("connection", "data", "group", "held_bytes", "message", "size_bytes", "stream_id")
-    group: "CallGroup"
+    __slots__ = ("batch", "connection", "data", "held_bytes", "message", "size_bytes", "stream_id")
+    batch: "CallBatch"
     message: Message | None  # type: ignore[assignment] # a handler gets the call only while it has a message
 
     def __init__(self, connection: _Connection, stream_id: int, data: bytes, held_bytes: int) -> None:
@@ -89,32 +89,32 @@ class Call(Request[Message]):
                 self.audit(outcome.message)
             elif not isinstance(outcome, list):
                 outcome = outcome.SerializeToString()
-        self.group.finish(self, outcome)
+        self.batch.finish(self, outcome)
 
     def audit(self, denial: str) -> None:
         """Write a denial of this call to the audit log.
 
-        The calls of a group can come from different connections. So the record gets the address of this call's
-        connection, and not the address in the group's context.
+        The calls of a batch can come from different connections. So the record gets the address of this call's
+        connection, and not the address in the batch's context.
         """
-        replace(self.group.context, caller=self.connection.caller).audit_denial(denial, self.message)
+        replace(self.batch.context, caller=self.connection.caller).audit_denial(denial, self.message)
 
     @property
     def holds_up_others(self) -> bool:
-        """Whether the call's group had more than one call when its task started."""
-        return not self.group.has_single_call
+        """Whether the call's batch had more than one call when its task started."""
+        return not self.batch.has_single_call
 
     def continue_alone(self, steps: RemainingSteps) -> None:
-        """Move to a group of its own, whose task runs `steps`."""
-        self.group.separate(self, steps)
+        """Move to a batch of its own, whose task runs `steps`."""
+        self.batch.separate(self, steps)
 
 
-class CallGroup:
+class CallBatch:
     """Calls of one method, and the task that serves them.
 
     Args:
-        key: The group's key in `dispatcher.open_groups`. Until the group's task starts, newly arrived calls can look
-            the group up there and join it.
+        key: The batch's key in `dispatcher.open_batches`. Until the batch's task starts, newly arrived calls can look
+            the batch up there and join it.
     """
 
     def __init__(
@@ -127,8 +127,8 @@ class CallGroup:
         self._is_shared = False  # whether it has calls of several connections
         self._is_admitted = False  # whether its calls were authenticated before the task started
         self._has_started = False
-        # A call can leave its group partway through the pipeline, and continue in a new group of its own (see
-        # `separate`). In the new group, this field holds the steps that the call still has to take.
+        # A call can leave its batch partway through the pipeline, and continue in a new batch of its own (see
+        # `separate`). In the new batch, this field holds the steps that the call still has to take.
         self._remaining_steps: RemainingSteps | None = None
 
         self._dispatcher = dispatcher
@@ -148,15 +148,15 @@ class CallGroup:
         self._calls[call] = None
         self._awaited_count += 1
         self._received_bytes += len(call.data)
-        self.is_full = len(self._calls) == GROUP_CALLS_MAX or self._received_bytes >= GROUP_BYTES_MAX
-        call.group = self
+        self.is_full = len(self._calls) == BATCH_CALLS_MAX or self._received_bytes >= BATCH_BYTES_MAX
+        call.batch = self
         call.connection.handlers[call.stream_id] = self
 
     def open_to(self, connection: _Connection) -> bool:
-        """Return whether a call of `connection` may join the group, and if so prepare the group for it.
+        """Return whether a call of `connection` may join the batch, and if so prepare the batch for it.
 
-        A group can hold calls of several connections, provided that these connections belong to the same caller. The
-        group's task is then charged to the caller's shared account, so that no connection is charged for the time of
+        A batch can hold calls of several connections, provided that these connections belong to the same caller. The
+        batch's task is then charged to the caller's shared account, so that no connection is charged for the time of
         another connection.
         """
         context = self.context
@@ -168,7 +168,7 @@ class CallGroup:
 
         is_identified = self._dispatcher.identify(context)
         if not is_identified or context.account.caller is not caller:
-            # The credentials in the group's headers are unknown, or they identify a caller other than the one to which
+            # The credentials in the batch's headers are unknown, or they identify a caller other than the one to which
             # `connection` is charged.
             return False
 
@@ -184,35 +184,35 @@ class CallGroup:
         return True
 
     def cancel_one(self) -> "asyncio.Task[None] | None":
-        """Note that one of the group's calls was cancelled.
+        """Note that one of the batch's calls was cancelled.
 
-        If no client is waiting for an answer any more, cancel the group's task, provided that it has started.
+        If no client is waiting for an answer any more, cancel the batch's task, provided that it has started.
 
         Returns:
-            The group's task if no client is waiting any more. None if a client is still waiting, or if there is no
+            The batch's task if no client is waiting any more. None if a client is still waiting, or if there is no
             task.
         """
         self._awaited_count -= 1
         if self._awaited_count or self._task is None:
             return None
-        # A task that has not started is not cancelled, because another call may still join the group. If none does, the
+        # A task that has not started is not cancelled, because another call may still join the batch. If none does, the
         # task finds no work and exits.
         if self._has_started:
             self._task.cancel()
         return self._task
 
     async def _run(self) -> None:
-        """Admit, decode and serve the group's calls. When this method exits, `finish` has run for all its calls."""
+        """Admit, decode and serve the batch's calls. When this method exits, `finish` has run for all its calls."""
         dispatcher = self._dispatcher
         method = self._method
         context = self.context
         arrived = deque(self._calls)
-        dispatcher.open_groups.pop(self._key, None)
+        dispatcher.open_batches.pop(self._key, None)
         dispatcher.requests_in_flight += len(arrived)
         self._has_started = True
         self.has_single_call = len(arrived) == 1
 
-        if self._measurement is None:  # A call that moved here from another group already has a measurement.
+        if self._measurement is None:  # A call that moved here from another batch already has a measurement.
             self._measurement = dispatcher.metrics.measure(method.path, context, len(arrived))
         measurement = self._measurement
 
@@ -226,8 +226,8 @@ class CallGroup:
                 dispatcher.check_not_stopping(method)
                 if self._remaining_steps is not None:
                     await self._remaining_steps(context)
-                elif method.group_handler is not None:
-                    await method.group_handler(calls, context)
+                elif method.batch_handler is not None:
+                    await method.batch_handler(calls, context)
                 else:
                     assert method.handler is not None
                     calls[0].answer(await method.handler(calls[0].message, context))
@@ -245,7 +245,7 @@ class CallGroup:
                 measurement.end(measurement.pending, Code.CANCELLED)
 
     async def _decode(self, arrived: deque[Call]) -> list[Call]:
-        """Take and decode calls from `arrived` while there is free memory. Return the calls that stay in the group."""
+        """Take and decode calls from `arrived` while there is free memory. Return the calls that stay in the batch."""
         method = self._method
         account = self.context.account
         # Most requests are *plain*: small, uncompressed and with only scalar fields. Parsing them needs no checks of
@@ -269,12 +269,12 @@ class CallGroup:
                 await account.wait_until(account.can_parse_large_request, blocks_input=True)
 
             is_plain = len(call.data) <= plain_bytes_max and type(call.data) is bytes
-            if call.message is None:  # a call from another group may already be parsed
+            if call.message is None:  # a call from another batch may already be parsed
                 self._parse(call, is_plain=is_plain)
             if call.message is not None:
                 size_bytes += call.size_bytes
-                fits_group = method.group_handler is not None and size_bytes <= GROUP_BYTES_MAX
-                if fits_group or self.has_single_call:
+                fits_batch = method.batch_handler is not None and size_bytes <= BATCH_BYTES_MAX
+                if fits_batch or self.has_single_call:
                     calls.append(call)
                 else:
                     self.separate(call)
@@ -306,10 +306,10 @@ class CallGroup:
         connection.count_buffers()
 
     def separate(self, call: Call, steps: RemainingSteps | None = None) -> None:
-        """Move a call to a group of its own, which runs in the account of the call's connection.
+        """Move a call to a batch of its own, which runs in the account of the call's connection.
 
         Args:
-            steps: The call's remaining pipeline steps. By default, the new group runs the method's handler.
+            steps: The call's remaining pipeline steps. By default, the new batch runs the method's handler.
         """
         if call.stream_id not in call.connection.handlers:  # it was cancelled
             self.finish(call, None)
@@ -318,18 +318,18 @@ class CallGroup:
         del self._calls[call]
         self._awaited_count -= 1
         self._dispatcher.requests_in_flight -= 1
-        new_group = CallGroup(self._dispatcher, self._method, self.headers, call.connection, key=None)
-        new_group.context.principal = self.context.principal
-        new_group.context.user = self.context.user
-        new_group.context.policy = self.context.policy
-        new_group.context.audit = self.context.audit
-        new_group._is_admitted = True
-        new_group._remaining_steps = steps
-        new_group._measurement = self._measurement.take_one(new_group.context)
-        new_group.add(call)
+        new_batch = CallBatch(self._dispatcher, self._method, self.headers, call.connection, key=None)
+        new_batch.context.principal = self.context.principal
+        new_batch.context.user = self.context.user
+        new_batch.context.policy = self.context.policy
+        new_batch.context.audit = self.context.audit
+        new_batch._is_admitted = True
+        new_batch._remaining_steps = steps
+        new_batch._measurement = self._measurement.take_one(new_batch.context)
+        new_batch.add(call)
 
     def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> None:
-        """Remove a call from the group, and pass `response` to the call's connection.
+        """Remove a call from the batch, and pass `response` to the call's connection.
 
         `response` is the encoded response, an error, or None if the call was cancelled.
         """
@@ -339,7 +339,7 @@ class CallGroup:
         # in memory.
         call.data = b""
         call.message = None
-        # This may close a connection to free memory, and so cancel other calls of the group.
+        # This may close a connection to free memory, and so cancel other calls of the batch.
         was_awaited = call.connection.finish(call, response)
         if was_awaited:
             self._awaited_count -= 1

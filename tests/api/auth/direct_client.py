@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 from kvstore.api import ApiError, Context, all_methods
 from tests.api.auth.random_requests import Request
 from tests.api.fake_replica import FakeReplica
-from tests.api.helpers import call_group
+from tests.api.helpers import call_batch
 
 FORGED_TOKENS = {"forger": f"{'0' * 32}.1"}  # by user name; the token is well-formed, but was never issued
 
@@ -50,8 +50,8 @@ class DirectClient:
             # The result is an encoded response, or a list of the parts of one.
             return method.response_class.FromString(b"".join(result) if isinstance(result, list) else result)
 
-        if method.group_handler:
-            yield decode(*await call_group(method, [message], context))
+        if method.batch_handler:
+            yield decode(*await call_batch(method, [message], context))
         elif method.handler:
             yield decode(await method.handler(message, context))
         else:

@@ -16,7 +16,7 @@ from kvstore.api import ApiError, Caller, Context
 from kvstore.api.auth.audit import AuditLog
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from tests.api.auth.helpers import SecuredNode, outcome_of, secured_node
-from tests.api.helpers import call_group
+from tests.api.helpers import call_batch
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, REVOCATIONS, auth_entry, permit
 from tests.state.helpers import get, op, put, txn
 from tests.waiting import WAIT_S, until
@@ -67,7 +67,7 @@ async def test_batched_calls_are_checked_one_by_one():
             requests = [make(b"a/1"), make(b"b/1"), make(b"a/2")]
             expected = {"alice": ["ok", DENIED, "ok"], "bob": [DENIED, "ok", DENIED], "": [NO_USER] * 3}
             for user, outcomes in expected.items():
-                responses = await call_group(node.methods[name], requests, node.context(user))
+                responses = await call_batch(node.methods[name], requests, node.context(user))
                 assert [getattr(response, "message", "ok") for response in responses] == outcomes
 
 
@@ -83,7 +83,7 @@ async def test_forbidden_gets_of_an_unanswered_batch_are_audited(monkeypatch, en
             node.unapplied_entries.append(auth_entry(user_delete={"name": "alice"}))
             node.regain_quorum()
         gets = [get(b"a/1"), get(b"b/1"), get(b"b/2")]
-        batch = asyncio.create_task(call_group(node.methods["Range"], gets, context))
+        batch = asyncio.create_task(call_batch(node.methods["Range"], gets, context))
         if ending == "hang-up":
             await node.has_blocked_calls.wait()
             batch.cancel()

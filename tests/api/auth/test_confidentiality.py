@@ -19,7 +19,7 @@ from kvproto.etcd.rpc_pb2 import Permission, RangeRequest, RangeResponse
 from kvstore.api import ApiError
 from tests.api.auth.direct_client import DirectClient
 from tests.api.auth.random_requests import KEYS, RandomRequests, Request, setup_requests
-from tests.api.helpers import call_group
+from tests.api.helpers import call_batch
 from tests.api.session.client import SessionClient
 from tests.seeds import seeds
 
@@ -103,7 +103,7 @@ async def send_through_other_apis(
             yield await session.receive()
     finally:
         await session.close()
-    for result in await call_group(client.methods["Range"], [RangeRequest(key=k) for k in keys], context):
+    for result in await call_batch(client.methods["Range"], [RangeRequest(key=k) for k in keys], context):
         if isinstance(result, bytes):
             yield RangeResponse.FromString(result)
     if request.method == "Range":

@@ -22,7 +22,7 @@ from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from tests.api.auth.test_login import LOGIN_FAILED
 from tests.api.auth.test_stale_permissions import GAIN_ROOT, LOSE_LOGIN, LOSE_ROOT
 from tests.api.fake_replica import REQUIRE_LEADER, FakeReplica
-from tests.api.helpers import RecordedRequest, call_group, stream_of
+from tests.api.helpers import RecordedRequest, call_batch, stream_of
 from tests.api.session.client import SessionClient
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, auth_entry, enable_auth, permit
 from tests.state.helpers import get, grant, put
@@ -191,17 +191,17 @@ async def test_denied_write_of_a_session_is_audited_under_its_own_method(node):
     assert node.audited() == [("alice", "Put", DENIED)]
 
 
-async def test_only_the_denied_writes_of_an_abandoned_group_are_audited(node):
+async def test_only_the_denied_writes_of_an_abandoned_batch_are_audited(node):
     node.lose_quorum()
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(call_group(node.methods["Put"], [put(b"a/k"), put(b"b/k")], user("alice")), 0.1)
+        await asyncio.wait_for(call_batch(node.methods["Put"], [put(b"a/k"), put(b"b/k")], user("alice")), 0.1)
     assert node.audited() == [("alice", "Put", DENIED)]
 
 
-async def test_groups_and_streams_can_require_a_leader(node):
+async def test_batches_and_streams_can_require_a_leader(node):
     node.has_leader = False
     context = user("alice", metadata=REQUIRE_LEADER.metadata)
-    (error,) = await call_group(node.methods["Put"], [put(b"a/k")], context)
+    (error,) = await call_batch(node.methods["Put"], [put(b"a/k")], context)
     assert await node.call(context, "RangeStream", key=b"a/k") == error.message
 
 
@@ -287,7 +287,7 @@ async def test_serializable_call_needs_no_leader(node, name, fields):
 
 
 async def test_permitted_write_needs_no_read_index(node):
-    await call_group(node.methods["Put"], [put(b"a/k")], user("alice"))
+    await call_batch(node.methods["Put"], [put(b"a/k")], user("alice"))
     assert (len(node.proposed), node.read_index_requests) == (1, 0)
 
 
@@ -375,7 +375,7 @@ async def test_cancelled_read_gets_no_answer(node):
     request = RecordedRequest(get(b"a/k"), context)
     request.refuse = Mock()
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(node.methods["Range"].group_handler([request], context), 0.1)
+        await asyncio.wait_for(node.methods["Range"].batch_handler([request], context), 0.1)
     request.refuse.assert_not_called()
 
 
@@ -407,7 +407,7 @@ async def test_small_lock_and_probe_of_a_watch_stream_do_not_wait_for_memory(nod
 async def test_large_range_waits_for_room_and_then_has_all_its_keys(node):
     node.apply_all([Entry(put=put(b"a/%d" % n, bytes(100_000)), principal=INTERNAL_PRINCIPAL) for n in range(20)])
     has_room = Mock(side_effect=[False, True])
-    (parts,) = await call_group(node.methods["Range"], [get(b"a/", b"a0")], user("alice", can_build_response=has_room))
+    (parts,) = await call_batch(node.methods["Range"], [get(b"a/", b"a0")], user("alice", can_build_response=has_room))
     assert has_room.call_count == 2
     assert len(rpc.RangeResponse.FromString(b"".join(parts)).kvs) == 20
 

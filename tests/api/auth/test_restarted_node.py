@@ -18,7 +18,7 @@ from tests.api.auth.test_handlers import Node, user
 from tests.api.auth.test_routes import ANY_USER, KEY, REQUESTS, store_secret
 from tests.api.auth.test_stale_permissions import GAIN_ROOT, LOSE_LOGIN, LOSE_ROOT
 from tests.api.fake_replica import REQUIRE_LEADER
-from tests.api.helpers import call_group
+from tests.api.helpers import call_batch
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER, auth_entry
 from tests.state.helpers import get
 
@@ -112,11 +112,11 @@ async def test_joining_node_is_not_held_up():
     assert (await node.call(Context(caller=Caller(has_server_certificate=True)), "MemberList")).members
 
 
-async def test_group_that_has_logged_in_on_the_old_state_waits_too():
+async def test_batch_that_has_logged_in_on_the_old_state_waits_too():
     node = node_without_quorum(has_auth=True)
     method, context = node.methods["Range"], user("root")
     assert method.authenticator.identify(context)
-    (outcome,) = await call_group(method, [get(b"key", serializable=True)], context)
+    (outcome,) = await call_batch(method, [get(b"key", serializable=True)], context)
     assert NOT_CAUGHT_UP in outcome.message
 
 

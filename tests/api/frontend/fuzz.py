@@ -1,4 +1,4 @@
-"""The fuzz target for `GrpcConnection` and `CallGroup`: two connections call the real services over a `FakeReplica`.
+"""The fuzz target for `GrpcConnection` and `CallBatch`: two connections call the real services over a `FakeReplica`.
 
 For any input, nothing raises or logs an error, every complete unary call is answered, and closing the connections
 leaves no task and no charge. The sockets are in memory and the scheduler's clock counts its readings, so inputs replay.
@@ -20,7 +20,7 @@ from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, WatchCreateRequest, Watc
 
 from kvstore.api.frontend.admission import Dispatcher
 from kvstore.api.frontend.grpc_connection import GrpcConnection
-from kvstore.api.frontend.unary import CallGroup
+from kvstore.api.frontend.unary import CallBatch
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import Scheduler
 from kvstore.net.http2.frames import DATA, END_STREAM, RST_STREAM, frame
@@ -137,7 +137,7 @@ class _Client:
             self._transport.buffer_updated(len(data))
 
     def has_unanswered_calls(self) -> bool:
-        return any(isinstance(handler, CallGroup) for handler in self.server.handlers.values())
+        return any(isinstance(handler, CallBatch) for handler in self.server.handlers.values())
 
     def close(self) -> None:
         self._socket.close()
@@ -202,7 +202,7 @@ async def _run(data: bytes) -> None:
     other.close()
     await _run_until(lambda: len(asyncio.all_tasks()) == 1, "a task outlives its connection")
     assert [client.server.call_bytes for client in clients] == [0] * len(clients)
-    assert (dispatcher.requests_in_flight, dispatcher.streams, dispatcher.open_groups) == (0, 0, {})
+    assert (dispatcher.requests_in_flight, dispatcher.streams, dispatcher.open_batches) == (0, 0, {})
     assert scheduler.held_bytes == 0
 
 

@@ -14,7 +14,7 @@ from kvproto.status import Code
 from kvsim.actions import expand_put_batches
 
 from kvstore.api import ApiError, Context
-from kvstore.api.frontend.unary import GROUP_CALLS_MAX
+from kvstore.api.frontend.unary import BATCH_CALLS_MAX
 from kvstore.callers import Scheduler
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.api.frontend import helpers
@@ -94,11 +94,11 @@ async def test_calls_beyond_the_limit_of_a_batch_follow_in_order():
     async with serve() as server, http2_client(server) as client:
         await client.statuses(client.call(get(b"a").SerializeToString(), headers=RANGE_HEADERS))
         idle_bytes = server.frontend.scheduler.held_bytes
-        keys = [b"%d" % number for number in range(2 * GROUP_CALLS_MAX + 2)]
+        keys = [b"%d" % number for number in range(2 * BATCH_CALLS_MAX + 2)]
         calls = [client.call(put(key).SerializeToString()) for key in keys]
         assert set(await client.statuses(*calls)) == {Code.OK}
         assert puts_proposed(server) == keys
-        assert max(len(proposal.put_batch.keys) for proposal in server.replica.proposed) == GROUP_CALLS_MAX
+        assert max(len(proposal.put_batch.keys) for proposal in server.replica.proposed) == BATCH_CALLS_MAX
         assert server.frontend.scheduler.held_bytes == idle_bytes
 
 

@@ -31,7 +31,7 @@ from kvproto.session_pb2 import ClientBatch, Open, Read
 from benchmarks.isolation import inputs
 from kvstore.api import Context, Method, all_methods
 from kvstore.api.frontend import Frontend
-from kvstore.api.frontend.gateway.connection import ROUTES
+from kvstore.api.frontend.gateway.routes import ROUTES
 from kvstore.net.http2 import frames
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.results import Rejection

@@ -25,7 +25,7 @@ from kvproto.session_pb2 import ClientBatch, Read
 from benchmarks.isolation.inputs import GZIP, calls, header_block, message, post
 from kvstore.api import Method, all_methods
 from kvstore.api.frontend import Frontend
-from kvstore.api.frontend.gateway.connection import ROUTES
+from kvstore.api.frontend.gateway.routes import ROUTES
 from kvstore.callers import Scheduler
 from kvstore.server.memory import process_memory
 from tests.api.fake_replica import FakeReplica

@@ -25,7 +25,7 @@ from benchmarks.clusters import KvStoreCluster
 from benchmarks.isolation.clusters import PasswordCluster
 from benchmarks.isolation.floods import Target
 from kvstore.api import Policy, all_methods
-from kvstore.api.frontend.gateway.connection import ROUTES
+from kvstore.api.frontend.gateway.routes import ROUTES
 from kvstore.net.ports import HOST
 from tests.api.fake_replica import FakeReplica
 from tests.e2e.hostile_inputs import Input, grpc_inputs, http_inputs, tls_inputs

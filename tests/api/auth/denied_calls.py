@@ -28,7 +28,7 @@ from benchmarks.isolation import inputs
 from kvstore.api import Context, Policy
 from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.backend import Backend
-from kvstore.api.frontend.gateway.connection import ROUTES
+from kvstore.api.frontend.gateway.routes import ROUTES
 from kvstore.api.pipeline.write_path import WritePath
 from kvstore.net.http2 import frames
 from kvstore.state.auth.access_control import ACCESS_DENIED_MESSAGES, INTERNAL_PRINCIPAL

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 from google.protobuf.json_format import MessageToDict
 
-from kvstore.api.frontend.gateway.connection import ROUTES
+from kvstore.api.frontend.gateway.routes import ROUTES
 from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.fuzzing import NUMBERS, TEXTS, mutate, randomize
 from tests.seeds import fresh

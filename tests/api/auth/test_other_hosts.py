@@ -15,7 +15,7 @@ from kvproto.session_pb2 import ClientBatch
 from kvstore.api.errors import OtherHostDenied
 from kvstore.api.frontend import Frontend, admission
 from kvstore.api.frontend.admission import is_from_own_host
-from kvstore.api.frontend.gateway.connection import ROUTES
+from kvstore.api.frontend.gateway.routes import ROUTES
 from tests.api.auth import helpers
 from tests.api.auth.helpers import SecuredNode, outcome_of, read_audit_log, secured_node
 from tests.api.auth.test_routes import KEY, REQUESTS, store_secret

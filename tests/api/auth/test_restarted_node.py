@@ -11,8 +11,8 @@ from google.protobuf.json_format import MessageToJson
 from kvproto.command_pb2 import Entry
 
 from kvstore.api import Caller, Context
-from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.api.frontend.gateway.probes import PUBLIC_PATHS
+from kvstore.api.frontend.gateway.routes import ROUTES
 from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.api.auth.test_handlers import Node, user
 from tests.api.auth.test_routes import ANY_USER, KEY, REQUESTS, store_secret

@@ -15,8 +15,8 @@ from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api.frontend.admission import MESSAGE_BYTES_MAX
-from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.api.frontend.gateway.json_codec import JSON_ITEMS_MAX
+from kvstore.api.frontend.gateway.routes import ROUTES
 from kvstore.api.frontend.item_count import is_repeated
 from kvstore.callers import Scheduler
 from kvstore.state.limits.state_limits import TXN_TOTAL_OPERATIONS_MAX

@@ -12,7 +12,7 @@ import asyncio
 import ipaddress
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import aclosing, closing
 from functools import lru_cache
 from http import HTTPStatus
@@ -20,7 +20,6 @@ from typing import Final, cast
 
 import h11
 from google.protobuf.message import Message
-from kvproto.methods import PATHS
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Context, Method
@@ -34,68 +33,13 @@ from kvstore.api.frontend.gateway.json_codec import (
     http_status,
 )
 from kvstore.api.frontend.gateway.probes import HEALTH_PATHS, HttpResponse, Probes
+from kvstore.api.frontend.gateway.routes import ROUTES
 from kvstore.api.pacing import run_in_slices
 from kvstore.callers import UNMETERED, Reservation
 from kvstore.net import scheduled_transport
 from kvstore.net.http2.connection import UPLOAD_PROGRESS_BYTES
 
 logger = logging.getLogger(__name__)
-
-PREFIXES: Final = ("/v3", "/v3beta", "/v3alpha")
-
-# The URL paths of each method. Each path is served under all of the `PREFIXES`.
-_URLS: Final[Mapping[str, tuple[str, ...]]] = {
-    "KV/Range": ("/kv/range",),
-    "KV/Put": ("/kv/put",),
-    "KV/DeleteRange": ("/kv/deleterange",),
-    "KV/Txn": ("/kv/txn",),
-    "KV/Compact": ("/kv/compaction",),
-    "History/StampList": ("/history/stamps",),  # not in etcd; the console uses it
-    "Watch/Watch": ("/watch",),
-    "Lease/LeaseGrant": ("/lease/grant",),
-    "Lease/LeaseRevoke": ("/lease/revoke", "/kv/lease/revoke"),
-    "Lease/LeaseKeepAlive": ("/lease/keepalive",),
-    "Lease/LeaseTimeToLive": ("/lease/timetolive", "/kv/lease/timetolive"),
-    "Lease/LeaseLeases": ("/lease/leases", "/kv/lease/leases"),
-    "Cluster/MemberAdd": ("/cluster/member/add",),
-    "Cluster/MemberRemove": ("/cluster/member/remove",),
-    "Cluster/MemberUpdate": ("/cluster/member/update",),
-    "Cluster/MemberList": ("/cluster/member/list",),
-    "Cluster/MemberPromote": ("/cluster/member/promote",),
-    "Maintenance/Alarm": ("/maintenance/alarm",),
-    "Maintenance/Status": ("/maintenance/status",),
-    "Maintenance/Defragment": ("/maintenance/defragment",),
-    "Maintenance/Downgrade": ("/maintenance/downgrade",),
-    "Maintenance/Hash": ("/maintenance/hash",),
-    "Maintenance/HashKV": ("/maintenance/hashkv",),
-    "Maintenance/Snapshot": ("/maintenance/snapshot",),
-    "Maintenance/MoveLeader": ("/maintenance/transfer-leadership",),
-    "Auth/AuthEnable": ("/auth/enable",),
-    "Auth/AuthDisable": ("/auth/disable",),
-    "Auth/AuthStatus": ("/auth/status",),
-    "Auth/Authenticate": ("/auth/authenticate",),
-    "Auth/UserAdd": ("/auth/user/add",),
-    "Auth/UserGet": ("/auth/user/get",),
-    "Auth/UserList": ("/auth/user/list",),
-    "Auth/UserDelete": ("/auth/user/delete",),
-    "Auth/UserChangePassword": ("/auth/user/changepw",),
-    "Auth/UserGrantRole": ("/auth/user/grant",),
-    "Auth/UserRevokeRole": ("/auth/user/revoke",),
-    "Auth/RoleAdd": ("/auth/role/add",),
-    "Auth/RoleGet": ("/auth/role/get",),
-    "Auth/RoleList": ("/auth/role/list",),
-    "Auth/RoleDelete": ("/auth/role/delete",),
-    "Auth/RoleGrantPermission": ("/auth/role/grant",),
-    "Auth/RoleRevokePermission": ("/auth/role/revoke",),
-    "Lock/Lock": ("/lock/lock",),
-    "Lock/Unlock": ("/lock/unlock",),
-    "Election/Campaign": ("/election/campaign",),
-    "Election/Proclaim": ("/election/proclaim",),
-    "Election/Leader": ("/election/leader",),
-    "Election/Observe": ("/election/observe",),
-    "Election/Resign": ("/election/resign",),
-}
-
 
 HEAD_BYTES_MAX: Final = 16 << 10  # a message's head is its request or status line and its headers
 # How long a client may take to send a request. A large upload gets more time while it makes progress.
@@ -128,9 +72,6 @@ _UNTRUSTED_HOST: Final = ApiError(
     Code.PERMISSION_DENIED, "untrusted host name; use the node's IP address or TLS, or add the name to --host-whitelist"
 )
 _AMBIGUOUS_FRAMING: Final = HttpResponse(400, _TEXT, b"Content-Length and Transfer-Encoding exclude each other\n")
-
-ROUTES: Final = {prefix + url: PATHS[name] for name, urls in _URLS.items() for url in urls for prefix in PREFIXES}
-"""The gRPC path for each of the gateway's URL paths."""
 
 
 class HttpConnection(asyncio.Protocol):

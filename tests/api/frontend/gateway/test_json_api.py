@@ -14,7 +14,7 @@ from kvproto.status import Code
 from kvstore.api import ApiError
 from kvstore.api.frontend.gateway import connection as gateway
 from kvstore.api.frontend.gateway import json_codec
-from kvstore.api.frontend.gateway.connection import PREFIXES, ROUTES
+from kvstore.api.frontend.gateway.routes import PREFIXES, ROUTES
 from kvstore.callers import UNMETERED, Reservation, Scheduler
 from kvstore.state.resumable import finish
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods

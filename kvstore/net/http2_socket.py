@@ -61,6 +61,11 @@ class StreamWriter:
             self._writable = False
         self._flush_soon()
         if not self._writable:
+            await self.wait_writable()
+
+    async def wait_writable(self) -> None:
+        """Wait until the stream's queued data has been sent."""
+        if not self._writable:
             self._drain_waiter = asyncio.get_running_loop().create_future()
             await self._drain_waiter
 
@@ -87,6 +92,7 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
         self._streams: dict[int, StreamT] = {}
         self._is_write_buffer_full = False
         self._flush_scheduled = False
+        self._holds_output = False  # while a subclass sets this, nothing is written
         self._lingering = False  # the last output is written, and the client has `_LINGER_S` to disconnect
         self.call_bytes = 0  # the memory of the calls that a subclass is serving
         self._close_waiter: asyncio.Future[None] = self._loop.create_future()
@@ -220,6 +226,8 @@ class Http2Socket(asyncio.Protocol, Generic[StreamT]):
     def flush(self) -> None:
         """Write the output to the socket now."""
         self._flush_scheduled = False
+        if self._holds_output and not self._connection.closed:
+            return
         for _ in range(_PIECES_PER_FLUSH):
             output = self._connection.take_output()
             if self._transport.is_closing():  # uvloop raises on writes to a closed transport

@@ -77,6 +77,7 @@ class Dispatcher:
         self.methods: dict[str, Method] = {}
         # Set while the node refuses API calls. Given a path, it returns a method that refuses the call.
         self.fallback: Callable[[str], Method] | None = None
+        self.refuses_grpc = False  # see `ServingState`
         self.authenticator: Authenticator | None = None
         self.open_batches: dict[object, Any] = {}  # the `CallBatch` objects that further unary calls may still join
 

@@ -1,6 +1,7 @@
 """The server side of a gRPC connection: turns events from `kvstore.net.http2` into handler calls.
 
-The listener creates a `GrpcConnection` for each client that speaks HTTP/2.
+The listener creates a `GrpcConnection` for each client that speaks HTTP/2. A proxy may send gRPC and other requests
+over one connection. The other requests go to the `Gateway`, as they do over HTTP/1.1.
 
 A unary call whose whole request has arrived joins a batch (`kvstore.api.frontend.unary`). All other calls are handled
 as streams, with backpressure in both directions. Requests that the handler has not consumed keep the client's
@@ -23,13 +24,15 @@ from kvproto.status import Code
 from kvstore.api import ApiError, Context, Method, StreamHandler
 from kvstore.api.errors import CannotApply, NotReady, TooManyRequests
 from kvstore.api.frontend.admission import (
-    ANONYMOUS_MESSAGE_BYTES_MAX,
     REQUEST_COPIES,
     Dispatcher,
     identify_caller,
     must_wait_to_parse,
 )
-from kvstore.api.frontend.unary import CALL_BYTES, Call, CallBatch
+from kvstore.api.frontend.gateway.handlers import Gateway, JsonCall
+from kvstore.api.frontend.gateway.http2 import Http2Responder, to_request
+from kvstore.api.frontend.gateway.messages import BODY_TOO_LARGE, TEXT, HttpResponse, error_response
+from kvstore.api.frontend.unary import CALL_BYTES, Call, CallBatch, cancel_handler, open_batch
 from kvstore.callers import TASK_BYTES, Account, Reservation
 from kvstore.net import Http2Socket, StreamWriter
 from kvstore.net.http2 import (
@@ -37,7 +40,9 @@ from kvstore.net.http2 import (
     CallStarted,
     Cancelled,
     Drained,
+    Event,
     HalfClosed,
+    HttpRequestReceived,
     MessageReceived,
     RequestHeaders,
     ServerConnection,
@@ -63,6 +68,11 @@ _MESSAGE_OVERHEAD_BYTES: Final = 64  # approximate memory of a queued message, w
 # delay gives a first message that is already on its way time to arrive.
 _SILENT_STREAM_START_S: Final = 1.0
 _STREAM_BYTES: Final = 6 << 10  # approximate memory of a stream's generators and buffers
+
+# While gRPC is refused, a new connection has this long to send a request that is not gRPC. See `refuse_grpc`.
+_FIRST_REQUEST_S: Final = 0.2
+_GRPC_REFUSED: Final = "kvstore: this node cannot serve clients now; use another endpoint"
+_REQUEST_TIMEOUT: Final = HttpResponse(408, TEXT, b"kvstore: the request stayed incomplete for too long\n")
 
 _GO_RETRYABLE_MESSAGE: Final = "there is no connection available"
 """The exact error text that makes etcd's Go client retry a write on its next endpoint (`isSafeRetryMutableRPC`).
@@ -200,19 +210,28 @@ class _StreamCall(StreamWriter):
 
 
 class GrpcConnection(Http2Socket[_StreamCall]):
-    """Serves one gRPC connection, and calls `on_closed` when it ends.
+    """Serves one HTTP/2 connection, and calls `on_closed` when it ends.
 
-    `dispatcher` holds the methods and metrics that all connections share.
+    `gateway` and its dispatcher hold the methods and metrics that all connections share.
 
     Attributes:
         caller: The client's address and certificate.
         handlers: The task or batch of each call that has neither ended nor been cancelled, by stream id.
     """
 
-    def __init__(self, dispatcher: Dispatcher, on_closed: Callable[[], None]) -> None:
-        http2 = ServerConnection(message_bytes_max=dispatcher.message_bytes_max, starts_early=dispatcher.starts_early)
+    def __init__(self, gateway: Gateway, on_closed: Callable[[], None]) -> None:
+        dispatcher = gateway.dispatcher
+        http2 = ServerConnection(
+            message_bytes_max=dispatcher.message_bytes_max,
+            body_bytes_max=gateway.body_bytes_max,
+            starts_early=dispatcher.starts_early,
+        )
         super().__init__(http2, on_closed)
+        self._gateway = gateway
         self._dispatcher = dispatcher
+        self._responders: dict[int, Http2Responder] = {}  # of the requests that the gateway is serving
+        self._has_served_http = False  # whether the client has sent a request that is not gRPC
+        self._incomplete_bodies: set[tuple[int, int]] = set()  # as found by the last stall check
         self.handlers: dict[int, asyncio.Task[None] | CallBatch] = {}
         self._cancelled: set[asyncio.Task[None]] = set()  # cancelled handlers that have not ended yet
         self._last_request_at = 0.0
@@ -228,8 +247,46 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
     def evict(self, reason: str) -> None:
         """End all calls with `reason` and close the connection."""
+        while self._responders:
+            _, responder = self._responders.popitem()
+            responder.fail(ApiError(Code.UNAVAILABLE, reason))
+        for stream_id, _ in self._connection.partly_received_bodies():
+            self._refuse(stream_id, error_response(ApiError(Code.UNAVAILABLE, reason)))
         super().evict(reason)
         self._cancel(*self.handlers)
+
+    def refuse_grpc(self) -> None:
+        """End the gRPC calls, and close the connection unless it has also carried other requests.
+
+        A gRPC client avoids a node only if it cannot connect, and it counts a connection as established when the
+        server's SETTINGS arrive. Other clients send their first request without waiting for the SETTINGS. So while gRPC
+        is refused, a new connection gets no output until it has sent a request that is not gRPC.
+        """
+        if self._has_served_http:
+            grpc_ids = [stream_id for stream_id, stream in self._calls.streams.items() if stream.headers.is_grpc]
+            self._calls.end_all(Code.UNAVAILABLE, _GRPC_REFUSED)
+            for stream_id in grpc_ids:
+                self._close_stream(stream_id)
+            self._cancel(*grpc_ids)
+            self.flush_soon()
+        elif self._holds_output:
+            self.abort()
+        else:
+            self.evict(_GRPC_REFUSED)
+
+    def _abort_if_silent(self) -> None:
+        if self._holds_output:
+            self.abort()
+
+    def _without_grpc(self, events: list[Event]) -> list[Event]:
+        """Refuse the gRPC calls that have just arrived, and return the events of the other requests."""
+        streams = self._calls.streams.values()
+        if any(not stream.headers.is_grpc for stream in streams):
+            self._has_served_http = True
+            self._holds_output = False
+        if any(stream.headers.is_grpc for stream in streams):
+            self.refuse_grpc()
+        return [event for event in events if isinstance(event, HttpRequestReceived | Cancelled | Drained)]
 
     def drain(self) -> None:
         """Ask the client to reconnect, and treat every stream as if the client had half-closed it."""
@@ -248,19 +305,35 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the client and start HTTP/2."""
         self.caller = identify_caller(transport, admits_anyone=self._dispatcher.admits_anyone)
+        if self._dispatcher.refuses_grpc or not self._gateway.serves_api:
+            self._holds_output = True
+            self._loop.call_later(_FIRST_REQUEST_S, self._abort_if_silent)
         super().connection_made(transport)
-        self._dispatcher.identify(self.context(RequestHeaders("")))
+        if self._gateway.serves_api:
+            self._dispatcher.identify(self.context(RequestHeaders("")))
         self._schedule_stall_check(self._connection.partly_received())
 
     def data_received(self, data: bytes) -> None:
         """Parse received bytes and start the handlers of new calls."""
-        self._dispatcher.bytes_received += len(data)
+        dispatcher = self._dispatcher
+        dispatcher.bytes_received += len(data)
         events = self._receive(data)
+        if self._holds_output or dispatcher.refuses_grpc or not self._gateway.serves_api:
+            events = self._without_grpc(events)
         if events:
             self._last_request_at = self._loop.time()
         if self.account.is_anonymous:
             self._identify_by_newest_call()
 
+        self._on_events(events)
+        if self._connection.has_output:
+            self.flush_soon()
+        self.count_buffers()
+        if self._calls.missing_bytes or self.account.reserved_bytes:
+            self._expect_uploads()
+
+    def _on_events(self, events: list[Event]) -> None:
+        dispatcher = self._dispatcher
         batch = None
         for event in events:
             match event:
@@ -269,7 +342,11 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     held_bytes = len(message) + CALL_BYTES
                     # The HTTP/2 parser caches headers, so repeated headers are normally the same object.
                     if batch is None or batch.is_full or batch.headers is not headers:
-                        batch = self._open_batch(headers, message, is_alone=len(events) == 1)
+                        method = dispatcher.methods.get(headers.path)
+                        if method is None or method.handler is None:
+                            batch = None
+                        else:
+                            batch = open_batch(dispatcher, self, method, headers, message, is_alone=len(events) == 1)
                         # If this connection already has calls in progress, charge it for the memory of the batch's task
                         # too. That memory might otherwise go uncounted: when calls of other connections join the batch,
                         # the task moves to a shared account, and shared accounts do not track memory.
@@ -288,6 +365,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     self._on_message(stream_id, message)
                 case HalfClosed(stream_id):
                     self._on_half_close(stream_id)
+                case HttpRequestReceived(stream_id, headers, body):
+                    self._on_http_request(stream_id, headers, body, is_alone=len(events) == 1)
                 case Cancelled(stream_id):
                     self._close_stream(stream_id)
                     self._cancel(stream_id)
@@ -295,12 +374,6 @@ class GrpcConnection(Http2Socket[_StreamCall]):
                     self._resume_stream(stream_id)
                 case _:
                     assert_never(event)
-
-        if self._connection.has_output:
-            self.flush_soon()
-        self.count_buffers()
-        if self._calls.missing_bytes or self.account.reserved_bytes:
-            self._expect_uploads()
 
     def _expect_uploads(self) -> None:
         """Reserve memory for the rest of the incomplete requests.
@@ -315,9 +388,13 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         for stream_id in reversed(refusable_ids):
             if self.account.is_anonymous or self._scheduled.can_expect(size):
                 break
-            if self._calls.streams[stream_id].awaits_first_message:
+            stream = self._calls.streams.get(stream_id)
+            if stream is not None and stream.awaits_first_message:
                 size -= uploads[stream_id]
-                self._send_error(stream_id, TooManyRequests())
+                if stream.headers.is_grpc:
+                    self._send_error(stream_id, TooManyRequests())
+                else:
+                    self._refuse(stream_id, error_response(TooManyRequests()))
         self._scheduled.expect(size)
 
     def _identify_by_newest_call(self) -> None:
@@ -329,9 +406,12 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if stream_id == self._identified_stream_id:
             return
         stream = self._calls.streams.get(stream_id)
-        if stream is not None:
-            self._identified_stream_id = stream_id
-            self._dispatcher.identify(self.context(stream.headers))
+        if stream is None or not self._gateway.serves_api:
+            return
+        self._identified_stream_id = stream_id
+        headers = stream.headers
+        if headers.method == "POST":
+            self._dispatcher.identify(self.context(headers if headers.is_grpc else to_request(headers).call_headers))
 
     def connection_lost(self, error: Exception | None) -> None:
         """Release the buffers and cancel all handlers."""
@@ -339,6 +419,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._stall_timer.cancel()
         self._connection.close()
         self._streams.clear()
+        self._responders.clear()
         self._cancel(*self.handlers)
         super().connection_lost(error)
 
@@ -354,6 +435,9 @@ class GrpcConnection(Http2Socket[_StreamCall]):
 
         For a client that has not logged in, two more things count as incomplete: unread responses, and any open call
         except a call of a streaming method.
+
+        If the body of a request that is not gRPC has stalled, only that request fails. Behind a proxy, the connection's
+        other requests come from other clients.
         """
         # Try again to log the connection in. The previous attempt may have failed only because the node was starting,
         # or did not know the token yet.
@@ -362,6 +446,15 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._identify_by_newest_call()
 
         is_reading = not (self._is_write_buffer_full or self._scheduled.is_waiting_for_memory)
+        bodies = self._connection.partly_received_bodies() if is_reading else set()
+        for stream_id, _ in bodies & self._incomplete_bodies:
+            self._refuse(stream_id, _REQUEST_TIMEOUT)
+        self._incomplete_bodies = bodies
+        if self._connection.closed:  # charging for those responses can close the connection
+            return
+        if self.account.reserved_bytes:
+            self._expect_uploads()
+
         incomplete = self._connection.partly_received() if is_reading else set()
         if self.account.is_anonymous:
             public_ids = {key for key, call in self._streams.items() if call.method and call.method.stream_handler}
@@ -384,53 +477,15 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         return Context(headers.timeout_s, headers.metadata, stopping, account.can_build_response, self.caller, account)
 
     def _cancel(self, *stream_ids: int) -> None:
-        """Cancel the handlers of the calls with these stream ids.
-
-        A unary call shares its task with the other calls of its batch. That task is cancelled only once no client waits
-        for any call of the batch.
-        """
+        """Cancel the handlers of the calls with these stream ids."""
         for stream_id in stream_ids:
-            task = self.handlers.pop(stream_id, None)
-            if isinstance(task, CallBatch):
-                task = task.cancel_one()
-            elif task is not None:
-                task.cancel()
+            handler = self.handlers.pop(stream_id, None)
+            task = None if handler is None else cancel_handler(handler)
             if task is not None:
                 self._cancelled.add(task)
                 task.add_done_callback(self._cancelled.discard)
 
     # Unary calls
-
-    def _open_batch(self, headers: RequestHeaders, message: bytes, *, is_alone: bool) -> CallBatch | None:
-        """Return the batch that a unary call should join, or None if the call's method is unknown or streaming.
-
-        Applications tend to have many connections with one small call each. So a small call that arrives alone may
-        share a batch with calls from other connections of the same caller. `is_alone` says that the bytes just received
-        contained nothing but this call.
-        """
-        dispatcher = self._dispatcher
-        account = self.account
-        caller = self.caller
-        method = dispatcher.methods.get(headers.path)
-        if method is None or method.handler is None:
-            return None
-
-        # A compressed message never counts as small. Its type is `Compressed`, a subclass of `bytes`, so it fails the
-        # exact type test.
-        is_small = type(message) is bytes and len(message) <= ANONYMOUS_MESSAGE_BYTES_MAX
-        has_room = not account.scheduler.memory.is_under_pressure or account.can_build_large_response()
-        may_span_connections = method.batch_handler is not None and is_alone and is_small and has_room
-        owner = account.caller if may_span_connections else self
-        key = (owner, headers, caller.common_name, caller.has_server_certificate, caller.needs_auth)
-
-        batch: CallBatch | None = dispatcher.open_batches.get(key)
-        if batch is not None:
-            may_join = batch.open_to(self)
-            if may_join:
-                return batch
-        batch = CallBatch(dispatcher, method, headers, self, key)
-        dispatcher.open_batches[key] = batch
-        return batch
 
     def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> bool:
         """Release a call, and return whether its client was still waiting.
@@ -444,13 +499,48 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         if handler is None or response is None:
             self.count_buffers()
             return False
-        if isinstance(response, ApiError):
+        if type(call) is JsonCall:
+            call.respond(response)
+        elif isinstance(response, ApiError):
             self._send_error(call.stream_id, response)
         else:
             self._calls.respond(call.stream_id, response)
             if type(response) is list or len(response) > SMALL_COMMAND_BYTES:
                 self.flush()  # Flushing updates the account's memory before the next response is built.
         return True
+
+    # Requests that are not gRPC
+
+    def _on_http_request(self, stream_id: int, headers: RequestHeaders, body: bytes | None, *, is_alone: bool) -> None:
+        self._has_served_http = True
+        if stream_id not in self._calls.streams:  # it has been reset; see `_start_stream`
+            return
+        if body is None:
+            self._refuse(stream_id, BODY_TOO_LARGE)
+            return
+        responder = self._responders[stream_id] = self._responder(stream_id, headers)
+        self._gateway.serve(self, stream_id, to_request(headers), body, responder, is_alone=is_alone)
+
+    def _refuse(self, stream_id: int, response: HttpResponse) -> None:
+        """Respond to a request that the gateway has not seen."""
+        stream = self._calls.streams.get(stream_id)
+        if stream is not None:
+            self._responder(stream_id, stream.headers).respond(response)
+
+    def _responder(self, stream_id: int, headers: RequestHeaders) -> Http2Responder:
+        return Http2Responder(
+            stream_id,
+            self._calls,
+            self._flush_streams,
+            method=headers.method,
+            account=self.account,
+            on_released=self._close_stream,
+        )
+
+    def _resume_stream(self, stream_id: int) -> None:
+        writer = self._streams.get(stream_id) or self._responders.get(stream_id)
+        if writer is not None:
+            writer.resume()
 
     # Streaming calls
 
@@ -479,6 +569,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
             self._start_stream(stream_id, stream)
 
     def _close_stream(self, stream_id: int) -> None:
+        self._responders.pop(stream_id, None)
         stream = self._streams.pop(stream_id, None)
         if stream is not None:
             stream.close()

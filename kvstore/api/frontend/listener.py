@@ -2,7 +2,7 @@
 
 The server creates one `Frontend`, and tells it through `set_state` whether to serve or refuse calls.
 
-gRPC and HTTP/1.1 share one port, with or without TLS. A connection's first bytes tell them apart, because the HTTP/2
+HTTP/2 and HTTP/1.1 share one port, with or without TLS. A connection's first bytes tell them apart, because the HTTP/2
 preface is not a valid HTTP/1.1 request. Reading those bytes is called *sniffing*.
 
 A *probe* is an HTTP request from a monitoring system, such as a health check.
@@ -12,7 +12,7 @@ import asyncio
 import math
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any, Final, NamedTuple, NoReturn, Protocol, cast
+from typing import Final, NamedTuple, NoReturn, Protocol, cast
 
 from google.protobuf.empty_pb2 import Empty
 from prometheus_client import CollectorRegistry
@@ -20,7 +20,7 @@ from prometheus_client import CollectorRegistry
 from kvstore.api import Context, Method, Policy
 from kvstore.api.errors import NotReady
 from kvstore.api.frontend.admission import Dispatcher, FrontendMetrics
-from kvstore.api.frontend.gateway import HttpConnection, Probes
+from kvstore.api.frontend.gateway import Gateway, HttpConnection, Probes
 from kvstore.api.frontend.grpc_connection import GrpcConnection
 from kvstore.api.frontend.health import HealthService
 from kvstore.api.frontend.reflection import reflection_method
@@ -81,36 +81,23 @@ class _Connection(Protocol):
     async def wait_closed(self, *, timeout_s: float) -> None: ...
 
 
-_ConnectionFactory = Callable[[Callable[[], None]], Any]
-"""Takes an `on_closed` callback and returns an asyncio protocol that implements `_Connection`."""
-
-
 class _Connections:
     """A server's open connections: `sniffing` until their protocol is known, and `clients` afterwards."""
 
     def __init__(self) -> None:
         self.clients: dict[_Connection, None] = {}  # oldest first
         self.sniffing: set[asyncio.Transport] = set()
-        self.refuses_grpc = False
 
 
 class _ProtocolSniffer(asyncio.Protocol):
-    """Reads the first bytes of a connection, then replaces itself with the gRPC or HTTP/1.1 protocol.
+    """Reads the first bytes of a connection, then replaces itself with the HTTP/2 or HTTP/1.1 protocol.
 
     `release` tells the `Listener` that the connection has closed. At its connection limit, the `Listener` uses
     `idle_since` and `evict` to close an idle connection.
     """
 
-    def __init__(
-        self,
-        connections: _Connections,
-        release: Callable[[], None],
-        *,
-        make_grpc: _ConnectionFactory,
-        make_http: _ConnectionFactory,
-    ) -> None:
-        self._make_grpc = make_grpc
-        self._make_http = make_http
+    def __init__(self, connections: _Connections, gateway: Gateway, release: Callable[[], None]) -> None:
+        self._gateway = gateway
         self._connections = connections
         self._buffer = b""
         self._release = release
@@ -129,17 +116,13 @@ class _ProtocolSniffer(asyncio.Protocol):
         transport = self._transport
         warn_if_tls_on_plaintext_port(self._buffer, transport)
         connections = self._connections
-        is_http2 = self._buffer.startswith(PREFACE)
-        if is_http2 and connections.refuses_grpc:
-            transport.abort()
-            return
-        make_connection = self._make_grpc if is_http2 else self._make_http
+        make_connection = GrpcConnection if self._buffer.startswith(PREFACE) else HttpConnection
 
         def on_closed() -> None:
             connections.clients.pop(client, None)
             self._release()
 
-        client = make_connection(on_closed)
+        client = make_connection(self._gateway, on_closed)
         self._stop_sniffing()
         connections.clients[client] = None
         transport.set_protocol(client)
@@ -240,22 +223,18 @@ class Frontend:
         metrics = metrics or CollectorRegistry()
         probes = Probes(dispatcher.find, metrics)
         self._connections = _Connections()
-        make_grpc = partial(GrpcConnection, dispatcher)
-        make_http = partial(HttpConnection, dispatcher, probes, trusted_hosts=trusted_hosts)
-        # A port for probes serves no gRPC, so it treats every connection as HTTP/1.1.
-        make_probe = partial(make_http, probes_only=True)
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
 
         # Probes have their own connection limit, so that clients cannot crowd out a liveness probe.
         self._probe_listener = Listener(
-            partial(_ProtocolSniffer, self._connections, make_grpc=make_probe, make_http=make_probe),
+            partial(_ProtocolSniffer, self._connections, Gateway(dispatcher, probes, serves_api=False)),
             scheduler=self.scheduler,
             name="metrics port",
             limit=connection_limits().probes,
             tcp_timeout_s=TCP_TIMEOUT_S,
         )
         self._listener = Listener(
-            partial(_ProtocolSniffer, self._connections, make_grpc=make_grpc, make_http=make_http),
+            partial(_ProtocolSniffer, self._connections, Gateway(dispatcher, probes, trusted_hosts=trusted_hosts)),
             scheduler=self.scheduler,
             name="client port",
             limit=connections_max or connection_limits().clients,
@@ -280,7 +259,7 @@ class Frontend:
     def listen(self, address: str, *, tls: TlsCredentials | None = None, probes_only: bool = False) -> int:
         """Bind `HOST:PORT` and return the port. Port 0 picks a free port. Call this before `start`.
 
-        With `probes_only`, the port serves health checks and metrics over HTTP/1.1, and no data. With `tls`, all its
+        With `probes_only`, the port serves health checks and metrics, and no data. With `tls`, all its
         connections must use TLS.
 
         Raises:
@@ -317,11 +296,11 @@ class Frontend:
         previous, self._state = self._state, state
         self._route_calls()
         self._health.set_serving(state.is_healthy)
-        self._connections.refuses_grpc = state.refuses_grpc
+        self._dispatcher.refuses_grpc = state.refuses_grpc
         if state.refuses_grpc:
             for client in list(self._connections.clients):
                 if isinstance(client, GrpcConnection):
-                    client.evict("kvstore: this node cannot serve clients now; use another endpoint")
+                    client.refuse_grpc()
         if state.ends_calls and not previous.ends_calls:
             self.end_calls()
 

@@ -1,4 +1,4 @@
-"""Serves unary gRPC calls in batches. `GrpcConnection` adds a call to a batch if the whole request has arrived.
+"""Serves unary calls in batches. A gRPC or JSON call joins a batch once its whole request has arrived.
 
 For a small request, creating a task, setting a deadline and waking the task would cost more than the request itself. So
 calls share this work. A *batch* consists of the calls with equal headers that arrive before the batch's task starts;
@@ -31,7 +31,14 @@ from google.protobuf.message import DecodeError, Message
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Caller, Context, Method
-from kvstore.api.frontend.admission import REQUEST_COPIES, Dispatcher, is_flat, malformed, must_wait_to_parse
+from kvstore.api.frontend.admission import (
+    ANONYMOUS_MESSAGE_BYTES_MAX,
+    REQUEST_COPIES,
+    Dispatcher,
+    is_flat,
+    malformed,
+    must_wait_to_parse,
+)
 from kvstore.api.metrics import Measurement
 from kvstore.api.request import Outcome, RemainingSteps, Request
 from kvstore.callers import Account
@@ -46,22 +53,29 @@ For a small request, this amount also covers the decoded copies of the request.
 """
 
 
-class _Connection(Protocol):
-    """The members of `GrpcConnection` that a batch uses. They are documented there."""
+class Connection(Protocol):
+    """The members of `GrpcConnection` and `HttpConnection` that a batch uses. They are documented there."""
 
     account: Account
     caller: Caller
     handlers: "dict[int, asyncio.Task[None] | CallBatch]"
     call_bytes: int
 
-    def context(self, headers: RequestHeaders) -> Context: ...
-    def finish(self, call: "Call", response: bytes | list[bytes] | ApiError | None) -> bool: ...
-    def count_buffers(self) -> None: ...
-    def flush(self) -> None: ...
+    def context(self, headers: RequestHeaders) -> Context:
+        """Return the context for a call."""
+
+    def finish(self, call: "Call", response: bytes | list[bytes] | ApiError | None) -> bool:
+        """Release a call and send its response. Return whether its client was still waiting."""
+
+    def count_buffers(self) -> None:
+        """Charge the account for the connection's buffers and for `call_bytes`."""
+
+    def flush(self) -> None:
+        """Write the responses that `finish` has not written."""
 
 
 class Call(Request[Message]):
-    """A unary call of any method.
+    """A unary call of any method. Its request is in protobuf's encoding, unless a subclass overrides `parse`.
 
     Attributes:
         data: The request as it arrived.
@@ -74,13 +88,30 @@ class Call(Request[Message]):
     batch: "CallBatch"
     message: Message | None  # type: ignore[assignment] # a handler gets the call only while it has a message
 
-    def __init__(self, connection: _Connection, stream_id: int, data: bytes, held_bytes: int) -> None:
+    def __init__(self, connection: Connection, stream_id: int, data: bytes, held_bytes: int) -> None:
         self.connection = connection
         self.stream_id = stream_id
         self.data = data
         self.held_bytes = held_bytes
         self.message = None
         self.size_bytes = 0
+
+    def parse(self, dispatcher: Dispatcher, method: Method, *, is_plain: bool) -> int:
+        """Set `message` and `size_bytes`, and return the memory that this has taken beyond `CALL_BYTES`.
+
+        Raises:
+            ApiError: If the request is invalid or too large.
+            DecodeError: If a plain request is malformed.
+        """
+        if is_plain:
+            self.message = method.request_class.FromString(self.data)
+            self.size_bytes = len(self.data)
+            return 0
+        encoding = self.batch.headers.encoding
+        self.message, self.size_bytes, parsed_bytes = dispatcher.parse(
+            method, self.data, encoding, self.connection.account
+        )
+        return parsed_bytes + (REQUEST_COPIES - 1) * self.size_bytes
 
     def answer(self, outcome: Outcome) -> None:
         """Send the outcome, after encoding it if necessary."""
@@ -118,7 +149,7 @@ class CallBatch:
     """
 
     def __init__(
-        self, dispatcher: Dispatcher, method: Method, headers: RequestHeaders, connection: _Connection, key: Hashable
+        self, dispatcher: Dispatcher, method: Method, headers: RequestHeaders, connection: Connection, key: Hashable
     ) -> None:
         self.headers = headers
         self.context = connection.context(headers)
@@ -132,14 +163,14 @@ class CallBatch:
         self._remaining_steps: RemainingSteps | None = None
 
         self._dispatcher = dispatcher
-        self._method = method
+        self.method = method
         self._key = key
 
         self._calls: dict[Call, None] = {}  # an ordered set of the unanswered calls
         self._awaited_count = 0  # the number of unanswered calls that have not been cancelled
         self._received_bytes = 0
         self._succeeded_count = 0  # the calls that have succeeded since the last flush
-        self._unflushed: dict[_Connection, None] = {}  # an ordered set of the connections with responses to write
+        self._unflushed: dict[Connection, None] = {}  # an ordered set of the connections with responses to write
         self._measurement: Measurement | None = None
         self._task: asyncio.Task[None] | None = connection.account.spawn(self._run())
 
@@ -152,7 +183,7 @@ class CallBatch:
         call.batch = self
         call.connection.handlers[call.stream_id] = self
 
-    def open_to(self, connection: _Connection) -> bool:
+    def open_to(self, connection: Connection) -> bool:
         """Return whether a call of `connection` may join the batch, and if so prepare the batch for it.
 
         A batch can hold calls of several connections, provided that these connections belong to the same caller. The
@@ -204,7 +235,7 @@ class CallBatch:
     async def _run(self) -> None:
         """Admit, decode and serve the batch's calls. When this method exits, `finish` has run for all its calls."""
         dispatcher = self._dispatcher
-        method = self._method
+        method = self.method
         context = self.context
         arrived = deque(self._calls)
         dispatcher.open_batches.pop(self._key, None)
@@ -246,7 +277,7 @@ class CallBatch:
 
     async def _decode(self, arrived: deque[Call]) -> list[Call]:
         """Take and decode calls from `arrived` while there is free memory. Return the calls that stay in the batch."""
-        method = self._method
+        method = self.method
         account = self.context.account
         # Most requests are *plain*: small, uncompressed and with only scalar fields. Parsing them needs no checks of
         # memory or time. A limit of -1 means that no request of this method is plain.
@@ -284,26 +315,19 @@ class CallBatch:
 
     def _must_wait(self, call: Call) -> bool:
         account = call.connection.account
-        return call.message is None and must_wait_to_parse(self._method, call.data, self.headers.encoding, account)
+        return call.message is None and must_wait_to_parse(self.method, call.data, self.headers.encoding, account)
 
     def _parse(self, call: Call, *, is_plain: bool) -> None:
         """Set the call's message and charge its connection for the memory, or finish the call with an error."""
-        connection = call.connection
         try:
-            if is_plain:
-                call.message = self._method.request_class.FromString(call.data)
-                call.size_bytes = len(call.data)
-                return
-            call.message, call.size_bytes, parsed_bytes = self._dispatcher.parse(
-                self._method, call.data, self.headers.encoding, connection.account
-            )
+            parsed_bytes = call.parse(self._dispatcher, self.method, is_plain=is_plain)
         except (ApiError, DecodeError) as error:
             self.finish(call, error if isinstance(error, ApiError) else malformed(error))
             return
-        parsed_bytes += (REQUEST_COPIES - 1) * call.size_bytes
-        call.held_bytes += parsed_bytes
-        connection.call_bytes += parsed_bytes
-        connection.count_buffers()
+        if parsed_bytes:
+            call.held_bytes += parsed_bytes
+            call.connection.call_bytes += parsed_bytes
+            call.connection.count_buffers()
 
     def separate(self, call: Call, steps: RemainingSteps | None = None) -> None:
         """Move a call to a batch of its own, which runs in the account of the call's connection.
@@ -318,7 +342,7 @@ class CallBatch:
         del self._calls[call]
         self._awaited_count -= 1
         self._dispatcher.requests_in_flight -= 1
-        new_batch = CallBatch(self._dispatcher, self._method, self.headers, call.connection, key=None)
+        new_batch = CallBatch(self._dispatcher, self.method, self.headers, call.connection, key=None)
         new_batch.context.principal = self.context.principal
         new_batch.context.user = self.context.user
         new_batch.context.policy = self.context.policy
@@ -372,3 +396,50 @@ class CallBatch:
             self._measurement.end(self._succeeded_count)
             self._unflushed = {}
             self._succeeded_count = 0
+
+
+def open_batch(
+    dispatcher: Dispatcher,
+    connection: Connection,
+    method: Method,
+    headers: RequestHeaders,
+    data: bytes,
+    *,
+    is_alone: bool,
+) -> CallBatch:
+    """Return the batch that a unary call with the request `data` should join.
+
+    Applications tend to have many connections with one small call each. So a small call that arrives alone may share a
+    batch with calls from other connections of the same caller. `is_alone` says that the bytes just received contained
+    nothing but this call.
+    """
+    account = connection.account
+    caller = connection.caller
+    # A compressed message never counts as small. Its type is `Compressed`, a subclass of `bytes`, so it fails the
+    # exact type test.
+    is_small = type(data) is bytes and len(data) <= ANONYMOUS_MESSAGE_BYTES_MAX
+    has_room = not account.scheduler.memory.is_under_pressure or account.can_build_large_response()
+    may_span_connections = method.batch_handler is not None and is_alone and is_small and has_room
+    owner = account.caller if may_span_connections else connection
+    key = (owner, headers, caller.common_name, caller.has_server_certificate, caller.needs_auth)
+
+    batch: CallBatch | None = dispatcher.open_batches.get(key)
+    if batch is not None:
+        may_join = batch.open_to(connection)
+        if may_join:
+            return batch
+    batch = CallBatch(dispatcher, method, headers, connection, key)
+    dispatcher.open_batches[key] = batch
+    return batch
+
+
+def cancel_handler(handler: "asyncio.Task[None] | CallBatch") -> "asyncio.Task[None] | None":
+    """Cancel the handler of one call, and return the task that will end because of that, if any.
+
+    A unary call shares its task with the other calls of its batch. That task is cancelled only once no client waits for
+    any call of the batch.
+    """
+    if isinstance(handler, CallBatch):
+        return handler.cancel_one()
+    handler.cancel()
+    return handler

@@ -18,6 +18,7 @@ from kvstore.net.http2.stream import (
     Drained,
     Event,
     HalfClosed,
+    HttpRequestReceived,
     MessageReceived,
     UnaryCallReceived,
 )
@@ -32,6 +33,7 @@ __all__ = [
     "Drained",
     "Event",
     "HalfClosed",
+    "HttpRequestReceived",
     "MessageReceived",
     "RequestHeaders",
     "ServerConnection",

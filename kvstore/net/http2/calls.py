@@ -5,6 +5,9 @@ defines. The *application*, meaning the code that serves the calls, handles thos
 
 The first event of a call is `UnaryCallReceived` for a complete unary request, and otherwise `CallStarted`. A call that
 is aborted produces one `Cancelled` event, and later responses to it are discarded.
+
+A request that is not gRPC produces one `HttpRequestReceived`, once its whole body has arrived. The application responds
+to it with the methods that have `http` in their names.
 """
 
 from collections.abc import Callable
@@ -22,16 +25,18 @@ from kvstore.net.http2.frames import (
     strip_padding,
     window_update,
 )
-from kvstore.net.http2.headers import RequestHeaders
+from kvstore.net.http2.headers import RequestHeaders, status_block
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import (
     MESSAGE_PREFIX_BYTES,
+    BodyReader,
     CallRejected,
     CallStarted,
     Cancelled,
     Drained,
     Event,
     HalfClosed,
+    HttpRequestReceived,
     MessageReader,
     MessageReceived,
     ResponseData,
@@ -52,6 +57,9 @@ _STATUS_CHARACTERS_MAX: Final = 1000
 class Calls:
     """The open calls of one connection.
 
+    Args:
+        body_bytes_max: The limit on the body of a request that is not gRPC. With 0, all such requests are refused.
+
     Attributes:
         starts_early: Returns whether to emit `CallStarted` as soon as a call's headers arrive, before any message.
         streams: The streams, by id.
@@ -63,7 +71,12 @@ class Calls:
     """
 
     def __init__(
-        self, sender: Sender, *, message_bytes_max: int, starts_early: Callable[[RequestHeaders], bool]
+        self,
+        sender: Sender,
+        *,
+        message_bytes_max: int,
+        body_bytes_max: int,
+        starts_early: Callable[[RequestHeaders], bool],
     ) -> None:
         self.starts_early = starts_early
         self.streams: dict[int, Stream] = {}
@@ -76,6 +89,7 @@ class Calls:
         self.buffered_bytes = 0
         self.missing_bytes: dict[int, int] = {}
         self._message_bytes_max = message_bytes_max
+        self._body_bytes_max = body_bytes_max
         self.closed_locally: dict[int, None] = {}
         """An ordered set of the streams that the server closed first. Frames still in flight for them are ignored."""
 
@@ -120,11 +134,42 @@ class Calls:
             self._remove(stream_id, stream)
 
     def end_all(self, status: Code, text: str) -> None:
-        """End every call with a status at once, discarding its queued messages."""
+        """End every gRPC call with a status at once, discarding its queued messages."""
         for stream_id, stream in list(self.streams.items()):
-            self._sender.discard_send_queue(stream_id, stream)
-            stream.trailers = None
-            self.end(stream_id, status, text)
+            if stream.headers.is_grpc:
+                self._sender.discard_send_queue(stream_id, stream)
+                stream.trailers = None
+                self.end(stream_id, status, text)
+
+    def send_http_headers(self, stream_id: int, block: bytes) -> None:
+        """Start the response to a request that is not gRPC. If its body is incomplete, the body is discarded."""
+        stream = self.streams.get(stream_id)
+        if stream is not None and not stream.headers_sent:
+            stream.headers_sent = True
+            if stream.body is not None:
+                self._drop_body(stream_id, stream)
+            self._sender.send_http_headers(stream_id, block)
+
+    def send_http_body(self, stream_id: int, data: bytes) -> bool:
+        """Send or queue a part of the response's body. The result has the same meaning as that of `send`."""
+        stream = self.streams.get(stream_id)
+        if stream is None or stream.trailers is not None:
+            return True
+        return self._sender.enqueue(stream_id, stream, [data])
+
+    def end_http_response(self, stream_id: int) -> None:
+        """End the response, once its queued data has been sent."""
+        stream = self.streams.get(stream_id)
+        if stream is None or stream.trailers is not None:
+            return
+        is_sent = self._sender.end_http_response(stream_id, stream)
+        if is_sent:
+            self._remove(stream_id, stream)
+
+    def abort(self, stream_id: int) -> None:
+        """Reset a stream, if it is still open."""
+        if stream_id in self.streams:
+            self.reset(stream_id, ErrorCode.CANCEL)
 
     def consume(self, stream_id: int, size: int) -> None:
         """Report that the application has processed a request message of `size` bytes, so the client may send more."""
@@ -149,15 +194,14 @@ class Calls:
     # Called by `ServerConnection`, which handles `Http2StreamError`, `Http2ConnectionError` and `CallRejected`
 
     def on_headers(self, flags: int, stream_id: int, headers: RequestHeaders) -> None:
-        """Open a stream, or answer with the HTTP error in `headers.http_status` if the request is not valid gRPC."""
+        """Open a stream."""
         if len(self.streams) >= STREAMS_MAX:
             raise Http2StreamError(ErrorCode.REFUSED_STREAM, f"more than {STREAMS_MAX} concurrent streams")
         stream = Stream(headers, self._sender.peer_settings.stream_window)
         self.streams[stream_id] = stream
         stream.half_closed = bool(flags & END_STREAM)
-        if headers.http_status != 200:
-            self._sender.send_http_error(stream_id, stream, headers.http_status)
-            self._remove(stream_id, stream)
+        if not headers.is_grpc:
+            self._on_http_headers(flags, stream_id, stream)
             return
         stream.header_bytes = headers.size
         self._count_buffers(stream)
@@ -174,7 +218,10 @@ class Calls:
             return
         if not flags & END_STREAM:
             raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "trailers without END_STREAM")
-        self._half_close(stream_id, stream)
+        if stream.headers.is_grpc:
+            self._half_close(stream_id, stream)
+        else:
+            self._on_http_data(END_STREAM, stream_id, stream, b"")
 
     def on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         """Handle a DATA frame and emit events for the messages that it completes."""
@@ -184,6 +231,9 @@ class Calls:
             return
 
         if stream.reader is None:
+            if not stream.headers.is_grpc:
+                self._on_http_data(flags, stream_id, stream, payload)
+                return
             stream.reader = MessageReader(bytes_max=self._message_bytes_max)
             stream.receive_window = self.initial_receive_window
         stream.receive_window -= len(payload)
@@ -219,6 +269,54 @@ class Calls:
             self._half_close(stream_id, stream)
         elif stream.receive_window < self._low_window:
             self._replenish_window(stream_id, stream)
+
+    def _on_http_headers(self, flags: int, stream_id: int, stream: Stream) -> None:
+        """Start receiving a request that is not gRPC, or refuse it if this connection serves only gRPC."""
+        headers = stream.headers
+        if not self._body_bytes_max:
+            self._sender.end_http_response(stream_id, stream, status_block(415 if headers.method == "POST" else 405))
+            self._remove(stream_id, stream)
+            return
+        lengths = {value for name, value in headers.metadata if name == "content-length"}
+        stream.body = BodyReader(",".join(lengths) if lengths else None, bytes_max=self._body_bytes_max)
+        stream.header_bytes = headers.size
+        stream.receive_window = self.initial_receive_window
+        if not stream.half_closed and dict(headers.metadata).get("expect", "").lower() == "100-continue":
+            self._sender.send_http_headers(stream_id, status_block(100))
+        self._on_http_data(flags & END_STREAM, stream_id, stream, b"")
+
+    def _on_http_data(self, flags: int, stream_id: int, stream: Stream, payload: bytes) -> None:
+        """Add to the body of a request that is not gRPC, and emit the request if it is complete or too large."""
+        stream.half_closed = bool(flags & END_STREAM)
+        body = stream.body
+        if body is None:  # the request has been refused
+            return
+        body.data += strip_padding(flags, payload)
+        if stream.half_closed or body.is_too_large:
+            data = None if body.is_too_large else body.finish()
+            self._drop_body(stream_id, stream)
+            stream.awaits_first_message = False
+            self.events.append(HttpRequestReceived(stream_id, stream.headers, data))
+            return
+
+        # A body may be larger than the window, and is useless until it is complete. So its size limit, and not flow
+        # control, bounds its memory.
+        stream.receive_window -= len(payload)
+        if stream.receive_window < self._low_window:
+            self._sender.write_frame(window_update(stream_id, self.initial_receive_window - stream.receive_window))
+            stream.receive_window = self.initial_receive_window
+        if body.missing_bytes:
+            self.missing_bytes[stream_id] = body.missing_bytes
+        else:
+            self.missing_bytes.pop(stream_id, None)
+        stream.unconsumed_bytes = len(body.data)
+        self._count_buffers(stream)
+
+    def _drop_body(self, stream_id: int, stream: Stream) -> None:
+        stream.body = None
+        stream.unconsumed_bytes = 0
+        self.missing_bytes.pop(stream_id, None)
+        self._count_buffers(stream)
 
     def on_reset(self, stream_id: int) -> None:
         """Handle RST_STREAM.

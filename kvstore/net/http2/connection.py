@@ -1,4 +1,4 @@
-"""The server side of one connection: the subset of HTTP/2 (RFC 9113) that gRPC needs, without I/O or a clock.
+"""The server side of one connection: the subset of HTTP/2 (RFC 9113) that kvstore needs, without I/O or a clock.
 
 The caller passes incoming bytes to `receive`, handles the returned events, responds through `calls` in any order, and
 writes the result of `take_output` to the socket.
@@ -72,7 +72,11 @@ class ServerConnection:
     """The protocol state of one client connection. The arguments are passed on to `Calls`."""
 
     def __init__(
-        self, *, message_bytes_max: int, starts_early: Callable[[RequestHeaders], bool] = lambda _headers: False
+        self,
+        *,
+        message_bytes_max: int,
+        body_bytes_max: int = 0,
+        starts_early: Callable[[RequestHeaders], bool] = lambda _headers: False,
     ) -> None:
         self.has_unread_frames = False
         """Whether `receive` stopped early, and should be called again even without new bytes."""
@@ -82,7 +86,9 @@ class ServerConnection:
         self._sender = Sender()
         self.take_output = self._sender.take_output
         self._header_reader = HeaderReader()
-        self.calls = Calls(self._sender, message_bytes_max=message_bytes_max, starts_early=starts_early)
+        self.calls = Calls(
+            self._sender, message_bytes_max=message_bytes_max, body_bytes_max=body_bytes_max, starts_early=starts_early
+        )
         self._receive_window = _RECEIVE_WINDOW_BYTES
         self._unparsed = b""
         self._received_bytes = 0
@@ -199,6 +205,18 @@ class ServerConnection:
             parts.add(("headers", self._partial_headers.stream_id))
         return parts
 
+    def partly_received_bodies(self) -> set[tuple[int, int]]:
+        """Identify the incomplete requests that are not gRPC, as `partly_received` does for messages.
+
+        Returns:
+            For each request, its stream id and how many times `UPLOAD_PROGRESS_BYTES` of its body have arrived.
+        """
+        return {
+            (stream_id, len(stream.body.data) // UPLOAD_PROGRESS_BYTES)
+            for stream_id, stream in self.calls.streams.items()
+            if stream.body is not None
+        }
+
     @property
     def has_output(self) -> bool:
         """Whether `take_output` would return any bytes."""
@@ -272,7 +290,7 @@ class ServerConnection:
         stream = self.calls.streams.get(stream_id)
         if stream is None or not stream.awaits_first_message:
             return False
-        if stream.reader is not None:  # an earlier frame had the start of a message
+        if stream.reader is not None or not stream.headers.is_grpc:  # with a reader, a message has already begun
             return False
         message_begin = begin + MESSAGE_PREFIX_BYTES
         if end < message_begin or data[begin]:  # the first byte says whether the message is compressed

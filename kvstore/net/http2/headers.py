@@ -65,13 +65,17 @@ _encoder: Final = Encoder()
 
 
 class RequestHeaders(NamedTuple):
-    """The parsed headers of a call. `http_status` is 200 for a gRPC request, and otherwise the HTTP error to return."""
+    """The parsed headers of a call.
+
+    If the request is not gRPC, `metadata` also has a `host`, which is taken from `:authority`.
+    """
 
     path: str
     timeout_s: float = math.inf
     encoding: str = "identity"
     metadata: tuple[tuple[str, str], ...] = ()
-    http_status: int = 200
+    method: str = "POST"
+    is_grpc: bool = True
 
     @property
     def size(self) -> int:
@@ -101,18 +105,19 @@ def parse_headers(fields: Iterable[tuple[bytes, bytes]]) -> RequestHeaders:
             raise _malformed(name)
 
     values_by_name = dict(regular_headers)
-    http_status = 200
-    if pseudo_headers[b":method"] != b"POST":
-        http_status = 405
-    elif not re.fullmatch(r"application/grpc([+;].*)?", values_by_name.get("content-type", "")):
-        http_status = 415
+    method = pseudo_headers[b":method"].decode("latin-1")
+    has_grpc_type = re.fullmatch(r"application/grpc([+;].*)?", values_by_name.get("content-type", "")) is not None
+    is_grpc = method == "POST" and has_grpc_type
+    if not is_grpc and b":authority" in pseudo_headers:
+        regular_headers.append(("host", pseudo_headers[b":authority"].decode("latin-1")))
     metadata = tuple((name, value) for name, value in regular_headers if name not in _RESERVED_HEADERS)
     return RequestHeaders(
         path=pseudo_headers[b":path"].decode("latin-1"),
         timeout_s=_timeout_s(values_by_name.get("grpc-timeout")),
         encoding=values_by_name.get("grpc-encoding", "identity"),
         metadata=metadata,  # the values of `-bin` headers stay base64-encoded
-        http_status=http_status,
+        method=method,
+        is_grpc=is_grpc,
     )
 
 
@@ -121,11 +126,11 @@ def _malformed(name: bytes) -> Http2StreamError:
 
 
 def _timeout_s(text: str | None) -> float:
-    """Parse `grpc-timeout`, rounding down to two significant digits. An absent header means infinity.
+    """Parse `grpc-timeout`, rounding up to two significant digits. An absent header means infinity.
 
     Clients send the remaining time in microseconds, so calls with the same timeout have slightly different values, such
     as `4999871u` and `4999902u`. After rounding, their headers are equal, which lets the server handle those calls as
-    one batch.
+    one batch. Rounding down would end a call before its deadline.
 
     Raises:
         Http2StreamError: If the value is malformed.
@@ -135,9 +140,9 @@ def _timeout_s(text: str | None) -> float:
     if not re.fullmatch(r"[0-9]{1,8}[HMSmun]", text):
         raise _malformed(b"grpc-timeout")
     unit = text[-1]
-    digits = str(int(text[:-1]))  # without leading zeros
-    rounded = digits[:2].ljust(len(digits), "0")
-    return int(rounded) * _SECONDS_PER_TIMEOUT_UNIT[unit]
+    count = int(text[:-1])
+    step: int = 10 ** max(0, len(str(count)) - 2)
+    return math.ceil(count / step) * step * _SECONDS_PER_TIMEOUT_UNIT[unit]
 
 
 class _Table(HeaderTable):
@@ -202,7 +207,7 @@ class HeaderReader:
             self._interned[key] = headers
 
         has_changed_table = self._table.insertions != insertions or _resizes_table(block)
-        if headers.http_status == 200 and not has_changed_table:
+        if headers.is_grpc and not has_changed_table:
             size = len(block) + headers.size
             if self.cache_bytes + size > _CACHE_BYTES_MAX:
                 self._clear_cache()

@@ -32,7 +32,6 @@ from kvstore.net.http2.frames import (
 from kvstore.net.http2.headers import (
     DISABLE_DYNAMIC_TABLE,
     RESPONSE_HEADERS,
-    status_block,
     trailers_block,
 )
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, ResponseData, Stream
@@ -172,13 +171,13 @@ class Sender:
             is_large = sum(map(len, message)) > _COPY_BYTES_MAX
             if not is_large:
                 parts = [b"".join(parts)]  # so that the messages share frames
-            return self._enqueue(stream_id, stream, parts)
+            return self.enqueue(stream_id, stream, parts)
 
         if isinstance(message, list) or len(message) > _COPY_BYTES_MAX:
             parts = message if isinstance(message, list) else [message]
             message_bytes = sum(map(len, parts))
             prefix = _NOT_COMPRESSED + message_bytes.to_bytes(4, "big")
-            return self._enqueue(stream_id, stream, [prefix, *parts])
+            return self.enqueue(stream_id, stream, [prefix, *parts])
 
         size = len(message) + MESSAGE_PREFIX_BYTES
         prefix = _NOT_COMPRESSED + len(message).to_bytes(4, "big")
@@ -192,9 +191,9 @@ class Sender:
             header = size.to_bytes(3, "big") + _DATA_TYPE_AND_FLAGS + stream_id.to_bytes(4, "big")
             self.parts += (header + prefix, memoryview(message))
             return True
-        return self._enqueue(stream_id, stream, [prefix + message])
+        return self.enqueue(stream_id, stream, [prefix + message])
 
-    def _enqueue(self, stream_id: int, stream: Stream, parts: list[bytes]) -> bool:
+    def enqueue(self, stream_id: int, stream: Stream, parts: list[bytes]) -> bool:
         """Queue `parts` on the stream and send as much as possible. Return whether everything was sent."""
         if stream.send_queue is None:
             stream.send_queue = deque()
@@ -210,11 +209,14 @@ class Sender:
             stream.trailers = RESPONSE_HEADERS + stream.trailers
         return self._end_if_drained(stream_id, stream)
 
-    def send_http_error(self, stream_id: int, stream: Stream, http_status: int) -> None:
-        """Reject a request that is not gRPC."""
-        stream.headers_sent = True
-        stream.trailers = status_block(http_status)
-        self._end_if_drained(stream_id, stream)
+    def send_http_headers(self, stream_id: int, block: bytes) -> None:
+        """Send the header block of a response that is not gRPC."""
+        self._write_headers(stream_id, block, END_HEADERS)
+
+    def end_http_response(self, stream_id: int, stream: Stream, block: bytes = b"") -> bool:
+        """End a response that is not gRPC, with a header block if one is given. Return False if the end has to wait."""
+        stream.trailers = block
+        return self._end_if_drained(stream_id, stream)
 
     def discard_send_queue(self, stream_id: int, stream: Stream) -> None:
         """Discard the queued data of a cancelled stream."""
@@ -321,7 +323,10 @@ class Sender:
         """Send the trailers if the call has ended and has no queued data. Return whether they were sent."""
         if stream.trailers is None or stream.send_queue:
             return False
-        self._write_headers(stream_id, stream.trailers, END_HEADERS | END_STREAM)
+        if stream.trailers:
+            self._write_headers(stream_id, stream.trailers, END_HEADERS | END_STREAM)
+        else:
+            self.write_frame(frame(DATA, END_STREAM, stream_id))
         if not stream.half_closed:
             # Stop the client from sending the rest of its request (RFC 9113, section 8.1).
             self.write_frame(frame(RST_STREAM, 0, stream_id, ErrorCode.NO_ERROR.to_bytes(4, "big")))

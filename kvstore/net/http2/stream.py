@@ -4,12 +4,14 @@ A gRPC message is prefixed by a one-byte compression flag and a four-byte length
 DATA frame boundaries. Each gRPC call is one HTTP/2 stream; the class `Calls` holds one connection's streams.
 """
 
+import re
 import zlib
 from collections import deque
 from typing import Final, NamedTuple, TypeAlias
 
 from kvproto.status import Code
 
+from kvstore.net.http2.frames import ErrorCode, Http2StreamError
 from kvstore.net.http2.headers import RequestHeaders
 
 MESSAGE_PREFIX_BYTES: Final = 5
@@ -22,6 +24,8 @@ Once the list is this long, its items are joined into one, to bound Python's ove
 
 # The approximate memory of a piece, apart from its data.
 _PIECE_OVERHEAD_BYTES: Final = 56
+
+_SMALL_BODY_BYTES: Final = 64 << 10  # see `BodyReader.missing_bytes`
 
 # zlib's `wbits` argument for each supported `grpc-encoding`. Adding 16 selects the gzip format.
 _WINDOW_BITS: Final = {"gzip": zlib.MAX_WBITS | 16, "deflate": zlib.MAX_WBITS}
@@ -145,6 +149,44 @@ class MessageReader:
         return messages
 
 
+class BodyReader:
+    """Collects the body of a request that is not gRPC.
+
+    Args:
+        content_length: The value of that header, if the request has it.
+
+    Raises:
+        Http2StreamError: If `content_length` is not a number.
+    """
+
+    __slots__ = ("_bytes_max", "_length", "data")
+
+    def __init__(self, content_length: str | None, *, bytes_max: int) -> None:
+        if content_length is not None and not re.fullmatch(r"[0-9]{1,20}", content_length):
+            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "malformed content-length")
+        self._length = None if content_length is None else int(content_length)
+        self._bytes_max = bytes_max
+        self.data = bytearray()
+
+    @property
+    def is_too_large(self) -> bool:
+        """Whether more than the allowed size has arrived."""
+        return len(self.data) > self._bytes_max
+
+    @property
+    def missing_bytes(self) -> int:
+        """How much has yet to arrive. A body of unknown length that is already large may reach the allowed size."""
+        if self._length is not None:
+            return max(0, min(self._length, self._bytes_max) - len(self.data))
+        return self._bytes_max - len(self.data) if len(self.data) > _SMALL_BODY_BYTES else 0
+
+    def finish(self) -> bytes:
+        """Return the body, or raise `Http2StreamError` if it does not have the announced length."""
+        if self._length not in (None, len(self.data)):
+            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "the body does not match its content-length")
+        return bytes(self.data)
+
+
 class Stream:
     """The state of one call. Defaults are class attributes, which keeps creating a stream cheap."""
 
@@ -154,9 +196,11 @@ class Stream:
     half_closed = False
     """The client has sent END_STREAM."""
     reader: MessageReader | None = None
+    body: BodyReader | None = None
+    """Takes the place of `reader` if the request is not gRPC, until the request is complete."""
     messages_received = 0
     receive_window = 0
-    """Bytes that the client may still send. Initialized together with `reader`."""
+    """Bytes that the client may still send. Initialized together with `reader` or `body`."""
     unconsumed_bytes = 0
     """Size of the messages, with their prefixes, that the application has not yet passed to `Calls.consume`."""
     header_bytes = 0
@@ -169,7 +213,7 @@ class Stream:
     send_queue: deque[memoryview] | None = None
     """Data that is blocked by flow control."""
     trailers: bytes | None = None
-    """The header block to send once `send_queue` is empty."""
+    """The header block to send once `send_queue` is empty. If it is empty, the stream ends without trailers."""
 
     def __init__(self, headers: RequestHeaders, send_window: int) -> None:
         self.headers = headers
@@ -209,6 +253,14 @@ class UnaryCallReceived(NamedTuple):
     message: bytes
 
 
+class HttpRequestReceived(NamedTuple):
+    """A complete request that is not gRPC. `body` is None if it is too large, and the rest of it is then discarded."""
+
+    stream_id: int
+    headers: RequestHeaders
+    body: bytes | None
+
+
 class Cancelled(NamedTuple):
     """The call was aborted, and responses to it are discarded."""
 
@@ -221,7 +273,9 @@ class Drained(NamedTuple):
     stream_id: int
 
 
-Event: TypeAlias = CallStarted | MessageReceived | HalfClosed | UnaryCallReceived | Cancelled | Drained
+Event: TypeAlias = (
+    CallStarted | MessageReceived | HalfClosed | UnaryCallReceived | HttpRequestReceived | Cancelled | Drained
+)
 
 make_event: Final = tuple.__new__
 """Builds an event from its class and a tuple of its fields, in half the time of the constructor."""

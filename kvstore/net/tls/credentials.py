@@ -329,9 +329,8 @@ def _context(config: TlsConfig, *, is_server: bool) -> ssl.SSLContext:
 
     if is_server:
         context.num_tickets = 0
-        # Prefer HTTP/1.1. Clients that offer both protocols, such as curl, want JSON, which needs HTTP/1.1. gRPC
-        # clients offer only h2.
-        context.set_alpn_protocols(["http/1.1", "h2"])
+        # Prefer HTTP/2. A proxy may offer both protocols and then forward gRPC, which needs HTTP/2.
+        context.set_alpn_protocols(["h2", "http/1.1"])
         if config.trusted_ca_file is not None:
             context.verify_mode = ssl.CERT_REQUIRED if config.require_certificate else ssl.CERT_OPTIONAL
     else:

@@ -17,8 +17,10 @@ from contextlib import contextmanager
 from logging.handlers import BufferingHandler
 
 from kvproto.etcd.rpc_pb2 import LeaseKeepAliveRequest, WatchCreateRequest, WatchRequest
+from prometheus_client import CollectorRegistry
 
 from kvstore.api.frontend.admission import Dispatcher
+from kvstore.api.frontend.gateway import Gateway, Probes
 from kvstore.api.frontend.grpc_connection import GrpcConnection
 from kvstore.api.frontend.unary import CallBatch
 from kvstore.api.metrics import RequestMetrics
@@ -102,7 +104,7 @@ class _Socket(asyncio.Transport):
 
 class _Client:
     def __init__(self, dispatcher: Dispatcher, scheduler: Scheduler) -> None:
-        self.server = GrpcConnection(dispatcher, lambda: None)
+        self.server = GrpcConnection(Gateway(dispatcher, Probes(dispatcher.find, CollectorRegistry())), lambda: None)
         self._account = scheduler.open(scheduler.pool("client port"), "127.0.0.1")
         self._socket = _Socket()
         self._transport = ScheduledTransport(self._account, self.server, ("127.0.0.1", 1))

@@ -59,9 +59,10 @@ def version(port: int, client_tls: ssl.SSLContext) -> str:
 
 
 @pytest.mark.parametrize(
-    ("offered", "selected"), [(["h2"], "h2"), (["http/1.1"], "http/1.1"), (["h2", "http/1.1"], "http/1.1")]
+    ("offered", "selected"),
+    [(["h2"], "h2"), (["http/1.1"], "http/1.1"), (["h2", "http/1.1"], "h2"), (["http/1.1", "h2"], "h2")],
 )
-async def test_alpn_prefers_http1(authority, tls, offered, selected):
+async def test_alpn_prefers_http2(authority, tls, offered, selected):
     async with serve(tls=tls) as server:
         client_tls = client_context(authority)
         client_tls.set_alpn_protocols(offered)
@@ -84,7 +85,7 @@ async def test_curl_gets_json_by_default_and_grpc_over_http2(authority, tls, tmp
         address = f"https://localhost:{server.port}"
         output = await asyncio.to_thread(curl, "--data", '{"key": "YQ=="}', f"{address}/v3/kv/range")
         head, _, response = output.partition("\r\n\r\n")
-        assert head.startswith("HTTP/1.1 200")
+        assert head.startswith("HTTP/2 200")
         assert json.loads(response)["header"]["cluster_id"] == str(CLUSTER_ID)
 
         grpc_headers = ("--header", "content-type: application/grpc", "--header", "te: trailers")

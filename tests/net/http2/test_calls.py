@@ -82,7 +82,7 @@ def test_timeout_and_metadata_are_parsed():
     pair.call(b"")
     pair.exchange()
     parsed = [event.headers for event in pair.events]
-    assert parsed[0].timeout_s == 0.25  # 259 ms, rounded down to two significant digits
+    assert parsed[0].timeout_s == 0.26  # 259 ms, rounded up to two significant digits
     assert parsed[0].metadata == (
         ("hasleader", "true"),
         ("some-bin", "AAH/"),
@@ -99,7 +99,7 @@ def test_similar_timeouts_share_one_headers_object():
     pair.exchange()
     first, second, later = (event.headers for event in pair.events)
     assert first is second
-    assert first.timeout_s == pytest.approx(4.9)
+    assert first.timeout_s == pytest.approx(5)
     assert later.timeout_s == pytest.approx(4.1)
 
 

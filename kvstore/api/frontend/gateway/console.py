@@ -9,7 +9,7 @@ from functools import cache
 from importlib.resources import files
 from typing import Final
 
-from kvstore.api.frontend.gateway.probes import HttpResponse
+from kvstore.api.frontend.gateway.messages import HttpResponse
 
 _CONTENT_TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 # The console shows keys and values, which are untrusted, so its scripts must never insert a string into the page as

@@ -4,25 +4,33 @@ Output uses the `.proto` field names, strings for 64-bit integers, base64 for by
 omitted, and clients rely on that: they would take `"TTL": "0"` to mean that a lease still exists.
 
 Input may use any form of the proto3 JSON mapping, and unknown fields are ignored. Unknown enum names and invalid base64
-are rejected, because protobuf's parser would drop them silently. For example, a comparison with the typo `"GREATR"`
-would then test for equality.
+are rejected, although protobuf's `json_format` drops them silently. For example, a comparison with the typo `"GREATR"`
+would otherwise test for equality.
 
-Protobuf's JSON mapping is pure Python and can take seconds, so large messages are converted one part at a time. The
-`_in_steps` functions are generators that yield between parts, so that `HttpConnection` can let other work run.
+`json_format` inspects a field's descriptor for every value, which makes it several times slower than this module. Here
+each field gets its converter once. The tests compare the results with those of `json_format`.
+
+A large message can still take a long time. The `_in_steps` functions are generators that yield between its parts, so
+that their caller can let other work run.
 """
 
 import json
 import re
-from collections.abc import Iterable
-from functools import cache
-from typing import Any, Final
+import reprlib
+from binascii import a2b_base64, b2a_base64
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import cache, partial
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from google.protobuf import json_format
+import orjson
+from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
-from kvproto.etcd.rpc_pb2 import RangeResponse
+from kvproto.etcd.rpc_pb2 import KeyValue, RangeResponse
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Method
+from kvstore.api.frontend.admission import is_flat
 from kvstore.api.frontend.item_count import is_repeated
 from kvstore.callers import Reservation
 from kvstore.state.resumable import Resumable
@@ -51,16 +59,75 @@ _SCALARS_MAX: Final = 1024  # the most scalars in one array; requests have only 
 _DEPTH_MAX: Final = 100  # as in protobuf
 
 _PIECE_BYTES: Final = 64  # approximate memory of a piece of the output, without its text
-_LARGE_BYTES: Final = 4 << 10  # a smaller message is encoded in one step
+ONE_STEP_BYTES: Final = 4 << 10  # a smaller message is encoded in one step
+_STEP_TEXT_BYTES: Final = 64 << 10  # how much text one step produces from a list of flat messages
 
 _NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
 _BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)  # standard or URL-safe; etcd allows line breaks
 _decoder: Final = json.JSONDecoder()
+_ENUM_NUMBER: Final = re.compile(r"-?[0-9]+")
+_INT64_MIN: Final = -(2**63)
+
+
+# Encoding
 
 
 def encode_message(message: Message) -> bytes:
     """Encode a message as one line of JSON, without a trailing newline."""
-    return _dump(json_format.MessageToDict(message, preserving_proto_field_name=True))
+    return b"{%b}" % b",".join([_field_encoder(field)(value) for field, value in message.ListFields()])
+
+
+def _encode_key_value(pair: KeyValue) -> bytes:
+    """Encode like `encode_message`, in half the time. A range spends most of its time here."""
+    key = pair.key
+    create_revision = pair.create_revision
+    mod_revision = pair.mod_revision
+    version = pair.version
+    if not (key and create_revision and mod_revision and version):  # as in the event of a deletion
+        return encode_message(pair)
+    value = pair.value
+    lease = pair.lease
+    return b'{"key":"%b","create_revision":"%d","mod_revision":"%d","version":"%d"%b%b}' % (
+        b2a_base64(key, newline=False),
+        create_revision,
+        mod_revision,
+        version,
+        b',"value":"%b"' % b2a_base64(value, newline=False) if value else b"",
+        b',"lease":"%d"' % lease if lease else b"",
+    )
+
+
+@cache
+def _field_encoder(field: Any) -> Callable[[Any], bytes]:
+    """Return a function that turns the field's value into `"name":value`."""
+    name = b'"%b":' % field.name.encode()
+    encode = _value_encoder(field)
+    if is_repeated(field):
+        return lambda values: b"%b[%b]" % (name, b",".join(map(encode, values)))
+    if field.cpp_type in (field.CPPTYPE_INT64, field.CPPTYPE_UINT64):
+        return (name + b'"%d"').__mod__  # most fields are of this kind, and this form needs no Python frame
+    return lambda value: name + encode(value)
+
+
+def _value_encoder(field: Any) -> Callable[[Any], bytes]:
+    """Return a function that encodes one value of the field's type."""
+    if field.message_type is not None:
+        return _encode_key_value if field.message_type is KeyValue.DESCRIPTOR else encode_message
+    if field.enum_type is not None:
+        names = {value.number: value.name for value in field.enum_type.values}
+        return lambda number: orjson.dumps(names.get(number, number))
+    if field.type == field.TYPE_BYTES:
+        return lambda data: b'"%b"' % b2a_base64(data, newline=False)
+    if field.cpp_type in (field.CPPTYPE_INT64, field.CPPTYPE_UINT64):
+        return lambda number: b'"%d"' % number
+    return orjson.dumps
+
+
+def encoded_size(response: Message | bytes | list[bytes]) -> int:
+    """Return the size of a response in protobuf's encoding."""
+    if isinstance(response, list):
+        return sum(map(len, response))
+    return len(response) if isinstance(response, bytes) else response.ByteSize()
 
 
 def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -> Resumable[list[bytes]]:
@@ -69,7 +136,7 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
     If `response` is a list, it holds the serialized parts of a range response. Each part is removed once encoded.
     """
     pieces: list[bytes] = []
-    size = sum(map(len, response)) if isinstance(response, list) else response.ByteSize()
+    size = encoded_size(response)
     # Reserve memory for the JSON text before producing it. Otherwise the encoding of many responses could begin while
     # memory still seems free, and their texts together could exceed the memory limit.
     text_bytes = size * 4 // 3  # base64 takes 4 bytes for every 3
@@ -83,7 +150,7 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
         while response:
             part = response.pop()
             reservation.add(-len(part))
-            yield from _encode_items(RangeResponse.FromString(part).kvs, pieces, reservation)
+            yield from _encode_flat_items(RangeResponse.FromString(part).kvs, _encode_key_value, pieces, reservation)
         pieces[-1] = b"]}"  # replaces the last comma
     else:
         yield from _encode(response, pieces, reservation)
@@ -93,39 +160,70 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
 
 def _encode(message: Any, pieces: list[bytes], reservation: Reservation) -> Resumable[None]:
     """Append a message's JSON to `pieces`: a small message as one piece, and a large message field by field."""
-    is_small = message.ByteSize() < _LARGE_BYTES
-    if is_small or not any(field.message_type for field in message.DESCRIPTOR.fields):
-        pieces.append(encode_message(message))
-        reservation.add(len(pieces[-1]) + _PIECE_BYTES)
+    if message.ByteSize() < ONE_STEP_BYTES or is_flat(message.DESCRIPTOR):
+        _append(encode_message(message), pieces, reservation)
         yield 1
         return
 
     pieces.append(b"{")
     for field, value in message.ListFields():
         if field.message_type is None:
-            pieces.append(_encode_scalar_field(type(message), field.name, value))
-        elif is_repeated(field):
-            pieces.append(b'"%b":[' % field.name.encode())
-            yield from _encode_items(value, pieces, reservation)
-            pieces[-1] = b"]"
-        else:
+            _append(_field_encoder(field)(value), pieces, reservation)
+        elif not is_repeated(field):
             pieces.append(b'"%b":' % field.name.encode())
             yield from _encode(value, pieces, reservation)
+        else:
+            pieces.append(b'"%b":[' % field.name.encode())
+            if is_flat(field.message_type):
+                yield from _encode_flat_items(value, _value_encoder(field), pieces, reservation)
+            else:
+                for item in value:
+                    yield from _encode(item, pieces, reservation)
+                    pieces.append(b",")
+            pieces[-1] = b"]"  # replaces the last comma
         pieces.append(b",")
     pieces[-1] = b"}"  # replaces the last comma
 
 
-def _encode_scalar_field(message_class: type[Message], name: str, value: object) -> bytes:
-    """Return `"name":value`, by encoding a message that has only this field and removing the braces."""
-    message = message_class(**{name: value})
-    return encode_message(message)[1:-1]
-
-
-def _encode_items(messages: Iterable[Message], pieces: list[bytes], reservation: Reservation) -> Resumable[None]:
-    """Append each message and a comma. The caller replaces the last comma."""
-    for message in messages:
-        yield from _encode(message, pieces, reservation)
+def _encode_flat_items(
+    messages: Iterable[Message], encode: Callable[[Any], bytes], pieces: list[bytes], reservation: Reservation
+) -> Resumable[None]:
+    """Append messages that have only scalar fields, with a comma after each. The caller replaces the last comma."""
+    remaining = map(encode, messages)
+    while True:
+        texts = []
+        size = 0
+        for text in remaining:
+            texts.append(text)
+            size += len(text)
+            if size >= _STEP_TEXT_BYTES:
+                break
+        if not texts:
+            return
+        _append(b",".join(texts), pieces, reservation)
         pieces.append(b",")
+        yield len(texts)
+
+
+def _append(text: bytes, pieces: list[bytes], reservation: Reservation) -> None:
+    pieces.append(text)
+    reservation.add(len(text) + _PIECE_BYTES)
+
+
+# Decoding
+
+_PendingLists: TypeAlias = deque[tuple[Any, list[object], int]]
+"""The lists of messages that have yet to be decoded: the repeated field, its JSON array, and the depth of its items."""
+
+
+def count_items(body: bytes) -> int:
+    """Return an upper bound on the number of objects, arrays and their members in `body`."""
+    return body.count(b",") + body.count(b"{") + body.count(b"[")
+
+
+def decoded_bytes(body: bytes, items: int) -> int:
+    """Estimate the memory that decoding `body` takes. `items` is the result of `count_items`."""
+    return 3 * len(body) + _ITEM_BYTES * items
 
 
 def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Resumable[list[Message]]:
@@ -137,104 +235,182 @@ def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Re
     Raises:
         ApiError: If the body is invalid or has more than `REQUESTS_PER_BODY_MAX` values.
     """
-    items = body.count(b",") + body.count(b"{") + body.count(b"[")
+    items = count_items(body)
     if items > JSON_ITEMS_MAX:
         raise ApiError(Code.INVALID_ARGUMENT, f"the body has {items} JSON items; the limit is {JSON_ITEMS_MAX}")
-    reservation.add(3 * len(body) + _ITEM_BYTES * items)
-
+    reservation.add(decoded_bytes(body, items))
     requests: list[Message] = []
+    yield from _decode(body, method.request_class, requests)
+    return requests
+
+
+def decode_request(body: bytes, method: Method) -> Message:
+    """Decode the small body of a unary call in one step, or raise `ApiError`."""
+    requests: list[Message] = []
+    for _ in _decode(body, method.request_class, requests):
+        pass
+    return only_request(requests)
+
+
+def only_request(requests: list[Message]) -> Message:
+    """Return the request of a unary call, or raise `ApiError` if its body had several."""
+    if len(requests) != 1:
+        raise ApiError(Code.INVALID_ARGUMENT, f"expected one JSON value in the body, got {len(requests)}")
+    return requests[0]
+
+
+def _decode(body: bytes, request_class: type[Message], requests: list[Message]) -> Resumable[None]:
+    """Append the requests in `body` to `requests`. Each item of a list of messages takes a step."""
+    pending: _PendingLists = deque()
     try:
-        text = body.decode("utf-8")
-        position = 0
-        while (start := _NON_WHITESPACE.search(text, position)) is not None:
-            if len(requests) == REQUESTS_PER_BODY_MAX:
-                raise ApiError(Code.INVALID_ARGUMENT, f"more than {REQUESTS_PER_BODY_MAX} values in the body")
-            value, position = _decoder.raw_decode(text, start.start())
-            request = method.request_class()
+        for value in _parse(body):
+            request = request_class()
             requests.append(request)
-            yield from _decode(value, request, depth=1)
-    except (json_format.ParseError, AttributeError, TypeError, ValueError, RecursionError) as error:
-        name = method.request_class.__name__
-        raise ApiError(Code.INVALID_ARGUMENT, f"invalid JSON for {name}: {error}") from None
-    return requests or [method.request_class()]
+            _fill(request, value, 1, pending)
+            yield 1
+            while pending:
+                messages, items, depth = pending.popleft()
+                for item in items:
+                    _fill(messages.add(), item, depth, pending)
+                    yield 1
+    except (ValueError, RecursionError) as error:
+        raise ApiError(Code.INVALID_ARGUMENT, f"invalid JSON for {request_class.__name__}: {error}") from None
 
 
-def _decode(value: object, message: Any, *, depth: int) -> Resumable[None]:
-    """Merge `value` into `message`.
+def _parse(body: bytes) -> list[object]:
+    """Return the JSON values in `body`, or one empty object if there are none."""
+    try:
+        return [orjson.loads(body)]
+    except orjson.JSONDecodeError:
+        pass  # orjson reads exactly one value, and only the standard library can tell where a value ends
 
-    Protobuf's parser is called for one JSON object at a time. Nested objects are replaced by empty objects for that
-    call, and are decoded afterwards.
-    """
-    if not isinstance(value, dict):
+    values: list[object] = []
+    text = body.decode("utf-8")
+    position = 0
+    while (start := _NON_WHITESPACE.search(text, position)) is not None:
+        if len(values) == REQUESTS_PER_BODY_MAX:
+            raise ApiError(Code.INVALID_ARGUMENT, f"more than {REQUESTS_PER_BODY_MAX} values in the body")
+        value, position = _decoder.raw_decode(text, start.start())
+        values.append(value)
+    return values or [{}]
+
+
+def _fill(message: Any, value: object, depth: int, pending: _PendingLists) -> None:
+    """Set the fields of `message` from a JSON object. Add its lists of messages to `pending` instead."""
+    if type(value) is not dict:
         raise ValueError("an object is expected")
     if depth > _DEPTH_MAX:
         raise ValueError(f"objects are nested more than {_DEPTH_MAX} deep")
 
-    fields = _fields(message.DESCRIPTOR)
-    flat = {}  # the part of `value` that protobuf's parser gets now
-    nested = []  # (field, JSON value) for each nested message or list of messages, to be decoded afterwards
-    for name, field in fields.items():  # unknown fields are ignored
-        item = value.get(name)
-        if item is None:
+    fields = _fields(type(message))
+    for key, item in value.items():
+        field = fields.get(key)
+        if field is None or item is None:
             continue
-        if field.message_type is None:
-            flat[name] = _check_and_normalize(field, item)
-        elif not is_repeated(field):
-            flat[name] = {}
-            nested.append((field, item))
-        elif isinstance(item, list):
-            nested.append((field, item))
-        else:
+        name, convert, is_list, oneof = field
+        if oneof and message.WhichOneof(oneof):
+            raise ValueError(f"{message.WhichOneof(oneof)} and {name} exclude each other")
+        if is_list and type(item) is not list:
             raise ValueError(f"{name} must be an array")
-    json_format.ParseDict(flat, message, ignore_unknown_fields=True)
-    yield 1
 
-    for field, item in nested:
-        target = getattr(message, field.name)
-        if is_repeated(field):
-            for part in item:
-                yield from _decode(part, target.add(), depth=depth + 1)
+        if convert is None and is_list:
+            pending.append((getattr(message, name), item, depth + 1))
+        elif convert is None:
+            child = getattr(message, name)
+            child.SetInParent()
+            _fill(child, item, depth + 1, pending)
+        elif is_list and len(item) > _SCALARS_MAX:
+            raise ValueError(f"{name} has more than {_SCALARS_MAX} items")
         else:
-            yield from _decode(item, target, depth=depth + 1)
+            try:
+                if is_list:
+                    getattr(message, name)[:] = [convert(part) for part in item]
+                else:
+                    setattr(message, name, convert(item))
+            except (TypeError, ValueError):  # protobuf raises these too, as for a number that is out of range
+                raise ValueError(f"{name} cannot be {reprlib.repr(item)}") from None
 
 
-def _check_and_normalize(field: Any, value: object) -> object:
-    """Check the JSON value of a field, and return it in the form to pass to protobuf's parser.
+class _Field(NamedTuple):
+    """How to decode a field. `convert` turns one JSON value into the field's type, and is None for a message."""
 
-    Base64 text is converted to the URL-safe alphabet. Protobuf uses Python's URL-safe decoder, and Python 3.15
-    deprecates "+" and "/" in that decoder's input.
+    name: str
+    convert: Callable[[Any], object] | None
+    is_list: bool
+    oneof: str
 
-    Raises:
-        ValueError: If a list has too many items, or if the value of an enum or bytes field is invalid. Protobuf's
-            parser would silently drop an unknown enum name or invalid base64 text.
-    """
-    items = value if isinstance(value, list) else [value]
-    if len(items) > _SCALARS_MAX:
-        raise ValueError(f"{field.name} has more than {_SCALARS_MAX} items")
-    pattern = _pattern(field)
-    if pattern is not None:
-        for item in items:
-            if isinstance(item, str) and not pattern.fullmatch(item):
-                raise ValueError(f"{field.name} cannot be {item[:40]!r}")
-            if isinstance(item, bool | float):
-                raise ValueError(f"{field.name} cannot be {item}")
-    if pattern is _BASE64 and isinstance(value, str):
-        return value.replace("+", "-").replace("/", "_")
+
+@cache
+def _fields(message_class: Any) -> dict[str, _Field]:
+    """Map the proto name and the camelCase name of each field to the field."""
+    fields = {}
+    for field in message_class.DESCRIPTOR.fields:
+        oneof = field.containing_oneof.name if field.containing_oneof else ""
+        fields[field.name] = fields[field.json_name] = _Field(field.name, _converter(field), is_repeated(field), oneof)
+    return fields
+
+
+def _converter(field: Any) -> Callable[[Any], object] | None:
+    if field.message_type is not None:
+        return None
+    if field.enum_type is not None:
+        return partial(_to_enum, {value.name: value.number for value in field.enum_type.values})
+    return _SCALAR_CONVERTERS[field.type]
+
+
+def _require(kind: type, value: object) -> object:
+    if type(value) is not kind:
+        raise TypeError
     return value
 
 
-@cache
-def _pattern(field: Any) -> re.Pattern[str] | None:
-    """Return the pattern that a string must match in an enum or bytes field, or None for any other field."""
-    if field.enum_type is not None:
-        return re.compile("|".join([*field.enum_type.values_by_name, r"-?[0-9]+"]))
-    return _BASE64 if field.type == field.TYPE_BYTES else None
+def _to_integer(value: Any) -> int:
+    """Convert a whole number in any notation, such as `1000`, `"1000"`, `1e3` or `"1000.0"`."""
+    if type(value) is int:
+        return value
+    if type(value) is str and " " not in value:
+        try:
+            return int(value)
+        except ValueError:
+            value = float(value)
+    # orjson reads an integer that is too small for 64 bits as a float, and may round it up to `_INT64_MIN`.
+    if type(value) is not float or not value.is_integer() or value <= _INT64_MIN:
+        raise ValueError
+    return int(value)
 
 
-@cache
-def _fields(descriptor: Any) -> dict[str, Any]:
-    """Map the proto name and the camelCase name of each field to the field."""
-    return {name: field for field in descriptor.fields for name in (field.name, field.json_name)}
+def _to_enum(numbers: dict[str, int], value: Any) -> int:
+    if type(value) is int:
+        return value
+    if value in numbers:
+        return numbers[value]
+    if not _ENUM_NUMBER.fullmatch(value):
+        raise ValueError
+    return int(value)
+
+
+def _to_bytes(text: Any) -> bytes:
+    try:
+        return a2b_base64(text, strict_mode=True)
+    except ValueError:
+        if not _BASE64.fullmatch(text):
+            raise
+    # The text is URL-safe, lacks its padding or has line breaks. The lenient mode ignores excess padding.
+    return a2b_base64(text.replace("-", "+").replace("_", "/") + "==")
+
+
+_SCALAR_CONVERTERS: Final[dict[int, Callable[[Any], object]]] = {
+    FieldDescriptor.TYPE_BOOL: partial(_require, bool),
+    FieldDescriptor.TYPE_STRING: partial(_require, str),
+    FieldDescriptor.TYPE_BYTES: _to_bytes,
+    FieldDescriptor.TYPE_INT32: _to_integer,
+    FieldDescriptor.TYPE_INT64: _to_integer,
+    FieldDescriptor.TYPE_UINT32: _to_integer,
+    FieldDescriptor.TYPE_UINT64: _to_integer,
+}
+
+
+# Errors
 
 
 def http_status(api_error: ApiError) -> int:

@@ -3,7 +3,7 @@
 Checks, query parameters and response bodies follow etcd 3.6. For example, `/readyz` runs all readiness checks,
 `/readyz/non_learner` runs only that check, and `/readyz?exclude=non_learner` runs all the others.
 
-`HttpConnection` passes GET requests to `Probes.get`. The checks call the same handlers as clients do. They never write
+`Gateway` passes GET requests to `Probes.get`. The checks call the same handlers as clients do. They never write
 to the log, and take alarms from the local state.
 """
 
@@ -11,28 +11,28 @@ import json
 import re
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from urllib.parse import parse_qs
 
 from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import MemberListRequest, RangeRequest, StatusRequest
 from kvproto.methods import PATHS
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
+from prometheus_client import CollectorRegistry
+from prometheus_client.exposition import choose_encoder
 
 from kvstore.api import ApiError, Context, Method
 from kvstore.api.errors import STEPPED_ASIDE, STEPPED_ASIDE_TAG, NoLeader, NotReady, Quarantined
+from kvstore.api.frontend.gateway.messages import JSON, TEXT, HttpRequest, HttpResponse
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 
 PUBLIC_PATHS: Final = ("health", "livez", "readyz", "version", "metrics")
 """The first segment of each endpoint's path. The endpoints need no login, so they must reveal no keys or values."""
 
-# If a connection's first request is for one of these paths, `HttpConnection` serves it without waiting for a turn.
-HEALTH_PATHS: Final = (b"/health", b"/livez", b"/readyz")
+# If a connection's first request is for one of these paths, `Gateway` serves it without waiting for a turn.
+HEALTH_PATHS: Final = ("/health", "/livez", "/readyz")
 
 _PROBE_TIMEOUT_S: Final = 2.0
-_JSON: Final = "application/json"
-_TEXT: Final = "text/plain; charset=utf-8"
 _ALARM: Final = re.compile(r"(?:memberID:(\d+) )?alarm:(\w+)")
 """How etcd's `StatusResponse.errors` reports an alarm."""
 
@@ -42,15 +42,6 @@ _Check = Callable[[], Awaitable[None]]
 
 class _CheckFailed(Exception):
     """A check found a problem. The message appears in the probe's response."""
-
-
-class HttpResponse(NamedTuple):
-    """An HTTP response."""
-
-    status: int
-    content_type: str
-    body: bytes
-    headers: tuple[tuple[str, str], ...] = ()
 
 
 class Probes:
@@ -75,18 +66,19 @@ class Probes:
             },
         }
 
-    async def get(self, path: str, query: str) -> HttpResponse | None:
-        """Return the response for `path`, or None if there is no such endpoint."""
-        parameters = parse_qs(query, keep_blank_values=True)
+    async def get(self, request: HttpRequest) -> HttpResponse | None:
+        """Return the response to `request`, or None if there is no such endpoint."""
+        parameters = parse_qs(request.query, keep_blank_values=True)
         excluded = parameters.get("exclude", [])
         verbose = "verbose" in parameters
-        match path.split("/"):
+        match request.path.split("/"):
             case ["", first, *_] if first not in PUBLIC_PATHS:
                 return None
             case ["", "version"]:
                 return _json_response(200, dict.fromkeys(("etcdserver", "etcdcluster", "storage"), ETCD_API_VERSION))
             case ["", "metrics"]:
-                return HttpResponse(200, CONTENT_TYPE_LATEST, generate_latest(self._metrics))
+                encode, content_type = choose_encoder(request.headers.get("accept", ""))
+                return HttpResponse(200, content_type, encode(self._metrics))
             case ["", "health"]:
                 serializable = parameters.get("serializable", [""])[0] == "true"
                 reason = await self._health(excluded, serializable=serializable)
@@ -187,9 +179,9 @@ async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpRes
     if errors:
         is_starting = any(isinstance(failure, NotReady) and failure.is_starting for failure in errors)
         headers = (("Retry-After", "1"),) if is_starting else ()
-        return HttpResponse(503, _TEXT, report.encode(), headers)
+        return HttpResponse(503, TEXT, report.encode(), headers)
     body = f"{report}ok\n" if verbose else "ok\n"
-    return HttpResponse(200, _TEXT, body.encode())
+    return HttpResponse(200, TEXT, body.encode())
 
 
 def _alarms(status: Any) -> list[tuple[int, str]]:
@@ -204,4 +196,4 @@ def _alarms(status: Any) -> list[tuple[int, str]]:
 
 
 def _json_response(status: int, value: object) -> HttpResponse:
-    return HttpResponse(status, _JSON, json.dumps(value, separators=(",", ":")).encode())
+    return HttpResponse(status, JSON, json.dumps(value, separators=(",", ":")).encode())

@@ -12,8 +12,7 @@ from kvproto.etcd.rpc_pb2 import RangeResponse, RequestOp, TxnRequest
 from kvproto.status import Code
 
 from kvstore.api import ApiError
-from kvstore.api.frontend.gateway import connection as gateway
-from kvstore.api.frontend.gateway import json_codec
+from kvstore.api.frontend.gateway import http1, json_codec
 from kvstore.api.frontend.gateway.routes import PREFIXES, ROUTES
 from kvstore.callers import UNMETERED, Reservation, Scheduler
 from kvstore.state.resumable import finish
@@ -256,7 +255,7 @@ async def test_ambiguous_or_oversized_request_closes_connection(sent, status):
 async def test_unterminated_head_is_rejected_at_limit():
     async with serve() as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
-        writer.write(b"GET /" + b"a" * gateway.HEAD_BYTES_MAX)
+        writer.write(b"GET /" + b"a" * http1.HEAD_BYTES_MAX)
         assert (await reader.readline()).startswith(b"HTTP/1.1 431 ")
         writer.close()
 

@@ -29,7 +29,7 @@ def haproxy(cluster: ProcessCluster, directory: Path, *, mode: str) -> Iterator[
     if mode == "http":
         protocol = " proto h2"
         config = config.replace("mode tcp", "mode http")
-        config = config.replace(" on-marked-down shutdown-sessions", "\n    http-check connect proto h1")
+        config = config.replace(" on-marked-down shutdown-sessions", "")
     for node_id in cluster.node_ids:
         config = config.replace(f"10.0.0.{node_id}:2379", cluster.endpoint(node_id) + protocol)
 

@@ -19,8 +19,9 @@ import re
 import reprlib
 from binascii import a2b_base64, b2a_base64
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
+from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import orjson
@@ -102,11 +103,21 @@ def _field_encoder(field: Any) -> Callable[[Any], bytes]:
     """Return a function that turns the field's value into `"name":value`."""
     name = b'"%b":' % field.name.encode()
     encode = _value_encoder(field)
+    if is_repeated(field) and field.message_type and not is_flat(field.message_type):
+        return lambda values: b"%b[%b]" % (name, b",".join(_encode_runs(values)))
     if is_repeated(field):
         return lambda values: b"%b[%b]" % (name, b",".join(map(encode, values)))
     if field.cpp_type in (field.CPPTYPE_INT64, field.CPPTYPE_UINT64):
         return (name + b'"%d"').__mod__  # most fields are of this kind, and this form needs no Python frame
     return lambda value: name + encode(value)
+
+
+def _encode_runs(messages: Iterable[Message]) -> Iterator[bytes]:
+    """Encode each message, but a run of equal messages only once. The puts of a transaction have equal responses."""
+    for message, run in groupby(messages):
+        text = encode_message(message)
+        for _ in run:
+            yield text
 
 
 def _value_encoder(field: Any) -> Callable[[Any], bytes]:

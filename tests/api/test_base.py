@@ -18,7 +18,8 @@ from kvstore.api.errors import ClusterIdMismatch, NoLeader, TimedOut
 from kvstore.api.kv import KvService
 from kvstore.api.waits import Deadlines
 from kvstore.api.watch import WatchService
-from kvstore.callers.accounts import SLICE_S, Scheduler
+from kvstore.callers import Scheduler
+from kvstore.callers.tree import SLICE_S
 from kvstore.state.mvcc import ranges
 from kvstore.state.resumable import BYTES_PER_WORK_UNIT
 from tests.api.fake_replica import FakeReplica, kv_handler

@@ -11,10 +11,11 @@ from kvstore.api.auth.interceptor import AuthInterceptor
 from kvstore.api.base import Service
 from kvstore.api.cluster import ClusterService
 from kvstore.api.pipeline.read_path import ReadPath
+from kvstore.api.pipeline.write_admission import WriteAdmission
 from kvstore.api.pipeline.write_path import WritePath
 from kvstore.api.session import SessionService
 from kvstore.api.waits import ConsensusWaits
-from kvstore.api.watch.hub import WatchStream
+from kvstore.api.watch.stream import WatchStream
 from kvstore.replica.storage.quota import Quota
 from kvstore.state.apply import Executor
 from kvstore.state.auth.access_control import Auth
@@ -49,7 +50,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a denied write take the room of others",
-        Edit(WritePath._dry_run, "await self.waits.catch_up(context)", "pass"),
+        Edit(WriteAdmission._dry_run, "await self._waits.catch_up(context)", "pass"),
         _NODE_PERMITS_ALL,
         _LEADER_COUNTS_ALL,
         test=f"{_NON_INTERFERENCE}::test_small_denied_transaction_neither_compacts_nor_raises_nospace[1h]",

@@ -9,7 +9,6 @@ request decompressed and parsed, because a small request can take far more memor
 import asyncio
 import ipaddress
 import logging
-import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import cache
 from typing import Any, Final
@@ -21,13 +20,14 @@ from prometheus_client.registry import Collector
 
 from kvstore.api import ApiError, Caller, Context, Method, StreamHandler
 from kvstore.api.errors import NotReady, Quarantined
-from kvstore.api.frontend.item_count import has_more_items, is_repeated
+from kvstore.api.frontend.item_count import is_repeated
+from kvstore.api.frontend.parsed_size import PARSED_PER_BYTE_MAX, estimate_parsed_bytes
 from kvstore.api.method import READ_ONLY_PATHS, Authenticator
 from kvstore.api.metrics import Measurement, RequestMetrics
 from kvstore.callers import Account, drop_tracebacks
 from kvstore.net.http2 import CallRejected, Compressed, RequestHeaders
 from kvstore.net.unix import host_and_port
-from kvstore.state.errors import RequestTooLarge, StateCorrupt, TooManyOperations
+from kvstore.state.errors import RequestTooLarge, StateCorrupt
 from kvstore.state.limits.state_limits import REQUEST_BYTES_MAX, SMALL_COMMAND_BYTES, TXN_TOTAL_OPERATIONS_MAX
 
 logger = logging.getLogger(__name__)
@@ -44,10 +44,6 @@ _TINY_BYTES: Final = 64  # a request up to this size is parsed without counting 
 # detailed error from validation.
 _ITEMS_MAX: Final = TXN_TOTAL_OPERATIONS_MAX * 5 // 4
 _ITEM_BYTES_MIN: Final = 5  # the smallest encoding of a compare or an operation that has a key
-
-# Two bounds from which `Dispatcher.parse` estimates the memory of a parsed request.
-_PARSED_BYTES_PER_S: Final = 12 << 30  # the parser's highest rate of allocation; a fast processor reached 8 GB/s
-_PARSED_PER_BYTE_MAX: Final = 100  # the most bytes of memory that one encoded byte takes after parsing
 
 MESSAGE_BYTES_MAX: Final = REQUEST_BYTES_MAX + 512 * 1024
 """The largest gRPC message that is accepted by default.
@@ -157,22 +153,8 @@ class Dispatcher:
                 return method.request_class.FromString(data), size, 0
             # A message of the session stream holds many requests, so its limit on items grows with its size.
             items_max = max(_ITEMS_MAX, size // _ITEM_BYTES_MIN) if method.is_multiplexed else _ITEMS_MAX
-            if has_more_items(method.request_class.DESCRIPTOR, data, items_max):
-                raise TooManyOperations
-
-            # Estimate the memory of the parsed request. It can be far larger than the encoding: two encoded bytes can
-            # become an object of 150 bytes. Protobuf does not report its allocations, and counting the objects would
-            # take far longer than parsing them. So time the parser instead. It allocates at most `_PARSED_BYTES_PER_S`,
-            # which makes the parsing time an upper bound on the memory.
-            started_at = time.thread_time()
-            request = method.request_class.FromString(data)
-            parse_s = time.thread_time() - started_at
-            # On a slow or busy processor, that bound is far too high. The estimate is therefore capped at the memory of
-            # `items_max` items of two bytes each. No ordinary request takes more. A crafted request can take about
-            # twice as much, which `MemoryGauge` then finds by measuring the process.
-            bytes_max = _PARSED_PER_BYTE_MAX * min(size, 2 * items_max)
-            parsed_bytes = min(int(parse_s * _PARSED_BYTES_PER_S), bytes_max)
-            return request, size, parsed_bytes
+            parsed_bytes = estimate_parsed_bytes(method.request_class.DESCRIPTOR, data, items_max)
+            return method.request_class.FromString(data), size, parsed_bytes
         except DecodeError as error:
             raise malformed(error) from error
 
@@ -241,7 +223,7 @@ def must_wait_to_parse(method: Method, data: bytes, encoding: str, account: Acco
             data = data.inflate(encoding, bytes_max=ANONYMOUS_MESSAGE_BYTES_MAX)
         except CallRejected:  # the request decompresses to more than that limit, or is invalid
             return True
-    expansion = REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else _PARSED_PER_BYTE_MAX
+    expansion = REQUEST_COPIES if is_flat(method.request_class.DESCRIPTOR) else PARSED_PER_BYTE_MAX
     parsed_bytes = expansion * len(data)
     return parsed_bytes > SMALL_COMMAND_BYTES and not account.is_within_share(parsed_bytes)
 

@@ -1,4 +1,4 @@
-"""Counts the items of an encoded request, so that `Dispatcher.parse` can refuse a request with too many items.
+"""Counts the items of an encoded request, to estimate its memory and to refuse it if it has too many items.
 
 An *item* is a message in a list, such as one compare or operation of a transaction.
 
@@ -9,6 +9,7 @@ example, the compares of a transaction are its field 1. So a transaction with th
 field `f1` has three byte strings. The next level is split only if the count is still within the limit.
 """
 
+from functools import cache
 from typing import Any, Final
 
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
@@ -44,38 +45,49 @@ def is_repeated(field: Any) -> bool:
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
 
 
-def has_more_items(descriptor: Any, data: bytes, items_max: int) -> bool:
-    """Return whether the encoded message `data` has more than about `items_max` items.
+def count_items(descriptor: Any, data: bytes, items_max: int) -> tuple[int, int, int] | None:
+    """Count the contents of the encoded message `data`, at all levels of nesting.
 
-    An *item* is an element of a repeated field of messages, such as one operation of a transaction. The items at all
-    levels of nesting are added up.
+    Returns:
+        The number of messages, the number of strings in lists, and an upper bound on the number of integers in lists.
+        None if there are more than about `items_max` items, or if the messages are nested too deeply.
 
     Raises:
         DecodeError: If `data` is malformed.
     """
-    if len(data) <= 2 * items_max:  # an item takes at least two bytes
-        return False
-
     items = 0
+    messages, strings, numbers = 1, 0, 0
     pending = [(descriptor, data, 1, 0)]  # (message type, concatenated messages, number of messages, depth)
     while pending:
         descriptor, data, parent_count, depth = pending.pop()
-        parts = _Splitter.FromString(data)
-        for field in descriptor.fields:
-            if field.message_type is None:
+        fields = _countable_fields(descriptor)
+        for part, values in _Splitter.FromString(data).ListFields():
+            if part.number not in fields:
                 continue
-            values = getattr(parts, f"f{field.number}")
-            if not values:
+            field, is_list = fields[part.number]
+            if field.type in (field.TYPE_BYTES, field.TYPE_STRING):
+                strings += len(values)
+                continue
+            if field.message_type is None:
+                numbers += sum(map(len, values))  # the integers are packed into strings, and take at least a byte each
                 continue
             # Every value of a `repeated` field counts as an item. Any other field normally occurs at most once in each
             # parent message, and those occurrences do not count. But the wire format allows such a field to occur any
             # number of times. The parser may create a new object for each extra occurrence, so the extra occurrences
             # count as items.
-            counted_with_parents = 0 if is_repeated(field) else parent_count
+            counted_with_parents = 0 if is_list else parent_count
             items += _SPLIT_ITEMS + max(0, len(values) - counted_with_parents)
             if items > items_max or depth == _DEPTH_MAX:
-                return True
-            if any(child.message_type for child in field.message_type.fields):
+                return None
+            messages += len(values)
+            if _countable_fields(field.message_type):
                 # Concatenated messages parse as a single message that has all their items.
                 pending.append((field.message_type, b"".join(values), len(values), depth + 1))
-    return False
+    return messages, strings, numbers
+
+
+@cache
+def _countable_fields(descriptor: Any) -> dict[int, tuple[Any, bool]]:
+    """Return the fields of a message type that are messages or lists, by number, and whether each is a list."""
+    fields = [field for field in descriptor.fields if field.message_type or is_repeated(field)]
+    return {field.number: (field, is_repeated(field)) for field in fields}

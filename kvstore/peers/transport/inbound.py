@@ -26,6 +26,7 @@ from kvstore.net.http2 import (
     Compressed,
     Drained,
     HalfClosed,
+    HttpRequestReceived,
     MessageReceived,
     ServerConnection,
     UnaryCallReceived,
@@ -191,6 +192,8 @@ class InboundConnection(Http2Socket[ReplyStream]):
                     reply = self._streams.get(stream_id)
                     if reply is not None:  # the call may have ended meanwhile
                         reply.resume()
+                case HttpRequestReceived():
+                    raise AssertionError("a connection without `body_bytes_max` refuses every request that is not gRPC")
                 case _:
                     assert_never(event)
 

@@ -25,7 +25,6 @@ from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import orjson
-from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from kvproto.etcd.rpc_pb2 import KeyValue, RangeResponse
 from kvproto.status import Code
@@ -313,7 +312,7 @@ def _fill(message: Any, value: object, depth: int, pending: _PendingLists) -> No
     if depth > _DEPTH_MAX:
         raise ValueError(f"objects are nested more than {_DEPTH_MAX} deep")
 
-    fields = _fields(type(message))
+    fields = _fields(message.__class__)
     for key, item in value.items():
         field = fields.get(key)
         if field is None or item is None:
@@ -366,7 +365,14 @@ def _converter(field: Any) -> Callable[[Any], object] | None:
         return None
     if field.enum_type is not None:
         return partial(_to_enum, {value.name: value.number for value in field.enum_type.values})
-    return _SCALAR_CONVERTERS[field.type]
+    if field.type == field.TYPE_BYTES:
+        return _to_bytes
+    if field.type == field.TYPE_STRING:
+        return partial(_require, str)
+    if field.type == field.TYPE_BOOL:
+        return partial(_require, bool)
+    assert field.type not in (field.TYPE_FLOAT, field.TYPE_DOUBLE), f"{field.full_name} needs a new converter"
+    return _to_integer
 
 
 def _require(kind: type, value: object) -> object:
@@ -408,17 +414,6 @@ def _to_bytes(text: Any) -> bytes:
             raise
     # The text is URL-safe, lacks its padding or has line breaks. The lenient mode ignores excess padding.
     return a2b_base64(text.replace("-", "+").replace("_", "/") + "==")
-
-
-_SCALAR_CONVERTERS: Final[dict[int, Callable[[Any], object]]] = {
-    FieldDescriptor.TYPE_BOOL: partial(_require, bool),
-    FieldDescriptor.TYPE_STRING: partial(_require, str),
-    FieldDescriptor.TYPE_BYTES: _to_bytes,
-    FieldDescriptor.TYPE_INT32: _to_integer,
-    FieldDescriptor.TYPE_INT64: _to_integer,
-    FieldDescriptor.TYPE_UINT32: _to_integer,
-    FieldDescriptor.TYPE_UINT64: _to_integer,
-}
 
 
 # Errors

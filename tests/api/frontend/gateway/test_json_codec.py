@@ -3,6 +3,7 @@
 import base64
 import json
 import random
+from contextlib import suppress
 
 import pytest
 from google.protobuf import json_format
@@ -98,11 +99,11 @@ def scalar(rng: random.Random, field):
     if field.type == field.TYPE_BOOL:
         return rng.random() < 0.5
     low, high = {
-        field.TYPE_INT32: (-(2**31), 2**31),
-        field.TYPE_UINT32: (0, 2**32),
-        field.TYPE_INT64: (-(2**63), 2**63),
-        field.TYPE_UINT64: (0, 2**64),
-    }[field.type]
+        field.CPPTYPE_INT32: (-(2**31), 2**31),
+        field.CPPTYPE_UINT32: (0, 2**32),
+        field.CPPTYPE_INT64: (-(2**63), 2**63),
+        field.CPPTYPE_UINT64: (0, 2**64),
+    }[field.cpp_type]
     return rng.choice([number for number in INTEGERS if low <= number < high])
 
 
@@ -152,7 +153,7 @@ def paths(descriptor, seen):
 
 
 def is_misread_by_json_format(field, value) -> bool:
-    """Return whether `json_format` would accept an invalid value, by dropping it or a part of it."""
+    """Return whether `json_format` mishandles an invalid value, mostly by dropping it or a part of it."""
     if is_repeated(field) and isinstance(value, list):
         return any(is_misread_by_json_format(field, item) for item in value)
     if field.message_type:
@@ -174,12 +175,10 @@ def test_any_value_in_any_field_is_read_or_rejected_as_by_json_format(methods):
                 fields = {field.name: value, "unknown": value}
                 for parent in reversed(parents):
                     fields = {parent.name: [fields] if is_repeated(parent) else fields}
-                try:
-                    expected = json_format.ParseDict(fields, method.request_class(), ignore_unknown_fields=True)
-                except json_format.ParseError:
-                    expected = Code.INVALID_ARGUMENT
-                if is_misread_by_json_format(field, value):
-                    expected = Code.INVALID_ARGUMENT
+                expected = Code.INVALID_ARGUMENT
+                if not is_misread_by_json_format(field, value):
+                    with suppress(json_format.ParseError):
+                        expected = json_format.ParseDict(fields, method.request_class(), ignore_unknown_fields=True)
                 try:
                     actual = json_codec.decode_request(json.dumps(fields).encode(), method)
                 except ApiError as error:

@@ -145,6 +145,8 @@ def _add_suite_command(suite: Suite) -> None:
                 console.print(f"{name} ({time.monotonic() - start:.0f} s): {values}")
         if results:
             console.print(Markdown(report.format_table(suite, results)))
+            if suite.groups:
+                console.print(Markdown(report.format_means(suite, results)))
             if not quick:
                 report.update_docs()
         sys.exit(len(results) < len(names))

@@ -1,5 +1,6 @@
 """Building blocks of a benchmark: the harness that runs its processes, and its result rows."""
 
+import dataclasses
 import importlib.metadata
 import math
 import re
@@ -22,7 +23,7 @@ from benchmarks.load.loops import ClientWorkload
 from benchmarks.settings import Settings
 
 MB: Final = 1e6
-_PROGRAMS: Final = ("etcd", "kube-apiserver", "redis-server", "strace")
+_PROGRAMS: Final = ("etcd", "etcdctl", "kube-apiserver", "redis-server", "strace")
 
 Rounds = dict[str, list[Json]]
 """One result per round for each of the variants being compared."""
@@ -184,11 +185,17 @@ class Benchmark:
 
 @dataclass(frozen=True, slots=True)
 class Suite:
-    """A group of benchmarks, keyed by the names of their result files."""
+    """Benchmarks that run together.
+
+    Attributes:
+        benchmarks: Keyed by the names of their result files.
+        groups: The names of the benchmarks that are summed up in one geometric mean, by the mean's label.
+    """
 
     name: str
     description: str
     benchmarks: Mapping[str, Benchmark]
+    groups: Mapping[str, Sequence[str]] = dataclasses.field(default_factory=dict)
 
 
 def find_version(name: str, settings: Settings) -> str | None:
@@ -197,7 +204,8 @@ def find_version(name: str, settings: Settings) -> str | None:
         program = settings.etcd if name == "etcd" else name
         if shutil.which(program) is None:
             return None
-        output = subprocess.check_output([program, "--version"], stderr=subprocess.DEVNULL, text=True, timeout=60)
+        argument = "version" if name == "etcdctl" else "--version"
+        output = subprocess.check_output([program, argument], stderr=subprocess.DEVNULL, text=True, timeout=60)
         version = re.search(r"\d+(\.\d+)+", output)
         return version[0] if version else "unknown"
     try:

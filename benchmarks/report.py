@@ -11,12 +11,13 @@ import platform
 import re
 import sqlite3
 import subprocess
+import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
 from itertools import product
 from pathlib import Path
-from statistics import median
+from statistics import geometric_mean, median
 from typing import Any, Final
 
 import psutil
@@ -24,7 +25,7 @@ import psutil
 from benchmarks import ROOT, BenchmarkError, Json
 from benchmarks.harness import Benchmark, Row, Suite, find_version
 from benchmarks.settings import Settings
-from benchmarks.suites import SUITES, compare, connections, keys, size, sustained, zones
+from benchmarks.suites import SUITES, compare, connections, interfaces, keys, size, sustained, zones
 
 RESULTS_DIR: Final = ROOT / "benchmarks" / "results"
 TABLES: Final = RESULTS_DIR / "README.md"
@@ -67,6 +68,8 @@ def describe_run(settings: Settings, requirements: Iterable[str]) -> Json:
             "memory": f"{psutil.virtual_memory().total // 1024} kB",
             "kernel": platform.release(),
         },
+        # This includes the build's date and compiler, because two builds of one version can differ by a sixth.
+        "interpreter": f"{platform.python_implementation()} {sys.version}",
         "versions": {
             "python": platform.python_version(),
             "sqlite": sqlite3.sqlite_version,
@@ -117,6 +120,7 @@ def render_page(page: str, results: Mapping[str, Json]) -> str:
     """Return `page` with the text between each pair of markers replaced by its table."""
     page = _replace_generated(page, "rates", _format_planned_rates(results))
     page = _replace_generated(page, "sustained", format_table(sustained.SUITE, results, is_detailed=False))
+    page = _replace_generated(page, "interface means", format_means(interfaces.SUITE, results, is_detailed=False))
     page = _replace_generated(page, "events", _format_planned_events(results))
     page = _replace_generated(page, "reasons for etcd", _format_reasons_for_etcd(results))
     return _replace_generated(page, "size", format_table(size.SUITE, results, is_detailed=False))
@@ -124,6 +128,7 @@ def render_page(page: str, results: Mapping[str, Json]) -> str:
 
 def render_tables(page: str, results: Mapping[str, Json]) -> str:
     """Return `page` with the table of each suite replaced."""
+    page = _replace_generated(page, "interface means", format_means(interfaces.SUITE, results, is_detailed=False))
     for suite in SUITES:
         page = _replace_generated(page, suite.name, format_table(suite, results, is_detailed=False))
     return page
@@ -219,9 +224,41 @@ def format_table(suite: Suite, results: Mapping[str, Json], *, is_detailed: bool
             for index, row in enumerate(benchmark.summarize(result["data"])):
                 ratio = against_baseline[index] if against_baseline else ""
                 table.append(["" if index else name, row.label, row.value, row.cpu if is_detailed else "", ratio])
-    columns = [column for column in zip(*table, strict=True) if any(column[1:])]  # keep those with data
-    text = _format_with_circumstances(list(zip(*columns, strict=True)), suite.benchmarks, results)
+    text = _format_with_circumstances(_drop_empty_columns(table), suite.benchmarks, results)
     return text + "".join(sorted(baselines))
+
+
+def format_means(suite: Suite, results: Mapping[str, Json], *, is_detailed: bool = True) -> str:
+    """Return a Markdown table with a row for each of the suite's groups that has results.
+
+    A row gives the geometric mean of kvstore's times divided by the other store's, and the job with the highest ratio.
+
+    Args:
+        is_detailed: Add the comparison with a baseline.
+    """
+    table = [["Interface", "Jobs", "Geometric mean", "Highest ratio", "Against the baseline"]]
+    for label, names in suite.groups.items():
+        rows, baseline_rows = [], []
+        for name in filter(results.__contains__, names):
+            summarize, data = suite.benchmarks[name].summarize, results[name]["data"]
+            rows += summarize(data)
+            if is_detailed and "baseline" in data:
+                baseline_rows += summarize(_replace_etcd_with_baseline(data))
+        if rows:
+            worst = min(rows, key=lambda row: row.times_better)
+            count = str(len(rows)) if len(rows) == len(names) else f"{len(rows)} of {len(names)}"
+            highest = f"{worst.label}: {1 / worst.times_better:.2f}×"
+            table.append([label, count, _format_mean(rows), highest, _format_mean(baseline_rows)])
+    return _format_with_circumstances(_drop_empty_columns(table), suite.benchmarks, results)
+
+
+def _format_mean(rows: Sequence[Row]) -> str:
+    return f"{1 / geometric_mean(row.times_better for row in rows):.2f}×" if rows else ""
+
+
+def _drop_empty_columns(table: Sequence[Sequence[str]]) -> list[Sequence[str]]:
+    columns = [column for column in zip(*table, strict=True) if any(column[1:])]
+    return list(zip(*columns, strict=True))
 
 
 def _format_with_circumstances(
@@ -244,8 +281,11 @@ def _format_with_circumstances(
         etcds = sorted(
             {f", with etcd {version}" for each in group.values() if (version := each["versions"].get("etcd"))}
         )
+        # Name the interpreter only if every result in the group records it.
+        pythons = {result.get("interpreter", "").partition(" (")[0] for result in group.values()}
+        python = f", under {' and '.join(sorted(pythons))}" if all(pythons) else ""
         subject = f"Exceptions: {', '.join(group)}, measured" if notes else "Measured"
-        notes.append(f"{subject} on {' and '.join(dates)}, on {processor}{''.join(etcds)}.")
+        notes.append(f"{subject} on {' and '.join(dates)}, on {processor}{''.join(etcds)}{python}.")
     return "\n".join([*lines, "", " ".join(notes)])
 
 

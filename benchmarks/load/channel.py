@@ -34,7 +34,10 @@ class _Call:
 
 
 class Channel(asyncio.Protocol):
-    """One connection. Methods are named as in "KV/Put", and a failed call raises `BenchmarkError`."""
+    """One connection. A failed call raises `BenchmarkError`.
+
+    Methods are named as in "KV/Put" or, outside the package etcdserverpb, as in "v3lockpb.Lock/Lock".
+    """
 
     def __init__(self, metadata: Sequence[tuple[str, str]] = ()) -> None:
         self._metadata = metadata
@@ -175,7 +178,8 @@ class Channel(asyncio.Protocol):
     def _encode_headers(self, method: str) -> bytes:
         if block := self._request_headers.get(method):
             return block
-        fields = [(":method", "POST"), (":scheme", "http"), (":path", f"/etcdserverpb.{method}"), (":authority", "kv")]
+        path = f"/{method}" if "." in method else f"/etcdserverpb.{method}"
+        fields = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "kv")]
         fields += [("content-type", "application/grpc"), ("te", "trailers"), *self._metadata]
         block = self._encoder.encode(fields)
         if len(block) == len(fields):  # One byte per field means that none had to be added to the dynamic table.

@@ -1,6 +1,6 @@
 """Constructors of the Python client libraries. All clients have `put`, `get` and `close`.
 
-Libraries are imported on first use: most are optional, and aetcd and kvclient register conflicting protobuf modules.
+Libraries are imported on first use, because aetcd is optional.
 """
 
 # ruff: noqa: PLC0415

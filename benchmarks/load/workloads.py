@@ -116,7 +116,7 @@ class Runner(ExitStack):
                     put = request.success.add().request_put
                     put.key, put.value = key, data.value(key)
                 response = rpc.TxnResponse.FromString(await channel.call("KV/Txn", request))
-                _check(response.succeeded and len(response.responses) == len(batch), "a batch of puts")
+                check(response.succeeded and len(response.responses) == len(batch), "a batch of puts")
 
         await asyncio.gather(*map(write_batches, self.channels * 2))
         return len(indexes)
@@ -178,7 +178,8 @@ class Runner(ExitStack):
         return await self.measure(run_for(self.settings.seconds)) | summarize_latencies(latencies_s)
 
 
-def _check(is_correct: object, request: str) -> None:
+def check(is_correct: object, request: str) -> None:
+    """Fail the benchmark unless the response to `request` is correct."""
     if not is_correct:
         raise BenchmarkError(f"wrong response to {request}")
 
@@ -209,13 +210,13 @@ async def over_all_nodes(workload: Callable[[Runner], Awaitable[T]], runner: Run
 async def _put(channel: Channel, data: Dataset, lease: int = 0) -> None:
     key = data.key()
     response = await channel.call("KV/Put", rpc.PutRequest(key=key, value=data.value(key), lease=lease))
-    _check(rpc.PutResponse.FromString(response).header.revision > 1, "a put")
+    check(rpc.PutResponse.FromString(response).header.revision > 1, "a put")
 
 
 async def _grant(channel: Channel) -> int:
     encoded = await channel.call("Lease/LeaseGrant", rpc.LeaseGrantRequest(TTL=_LEASE_TTL_S))
     response = rpc.LeaseGrantResponse.FromString(encoded)
-    _check(response.ID and response.TTL == _LEASE_TTL_S, "a lease grant")
+    check(response.ID and response.TTL == _LEASE_TTL_S, "a lease grant")
     return response.ID
 
 
@@ -232,7 +233,7 @@ async def _prepare_updates(runner: Runner, data: Dataset) -> Callable[[Channel],
         txn.success.add(request_put=rpc.PutRequest(key=key, value=data.value(key)))
         txn.failure.add().request_range.key = key
         response = rpc.TxnResponse.FromString(await channel.call("KV/Txn", txn))
-        _check(response.succeeded and response.header.revision > revision, "a compare-and-put")
+        check(response.succeeded and response.header.revision > revision, "a compare-and-put")
         idle.append((key, response.header.revision))
 
     return update
@@ -284,7 +285,7 @@ async def sustained_writes(
             start = time.perf_counter()
             if random.random() < delete_share:
                 response = await channel.call("KV/DeleteRange", rpc.DeleteRangeRequest(key=data.key()))
-                _check(rpc.DeleteRangeResponse.FromString(response).deleted <= 1, "a delete")
+                check(rpc.DeleteRangeResponse.FromString(response).deleted <= 1, "a delete")
             else:
                 await _put(channel, data)
             latencies_s.append(time.perf_counter() - start)
@@ -333,7 +334,7 @@ async def range_delete(runner: Runner) -> Json:
     async def delete() -> int:
         request = rpc.DeleteRangeRequest(key=data.key(0), range_end=data.key(data.count))
         response = rpc.DeleteRangeResponse.FromString(await runner.channels[0].call("KV/DeleteRange", request))
-        _check(response.deleted == data.count, "a range delete")
+        check(response.deleted == data.count, "a range delete")
         return data.count
 
     return await runner.measure(delete())
@@ -349,7 +350,7 @@ async def _range(channel: Channel, request: rpc.RangeRequest) -> rpc.RangeRespon
 async def _get(channel: Channel, data: Dataset) -> None:
     key = data.key()
     kvs = (await _range(channel, rpc.RangeRequest(key=key))).kvs
-    _check(kvs and kvs[0].value == data.value(key), "a get")
+    check(kvs and kvs[0].value == data.value(key), "a get")
 
 
 async def _list(channel: Channel, data: Dataset, indexes: range, *, limit: int = 0, revision: int = 0) -> None:
@@ -357,11 +358,11 @@ async def _list(channel: Channel, data: Dataset, indexes: range, *, limit: int =
     start, end = data.key(indexes.start), data.key(indexes.stop)
     response = await _range(channel, rpc.RangeRequest(key=start, range_end=end, limit=limit, revision=revision))
     expected = indexes[: limit or None]
-    _check((response.count, len(response.kvs)) == (len(indexes), len(expected)), "a range")
+    check((response.count, len(response.kvs)) == (len(indexes), len(expected)), "a range")
     for position in (0, random.randrange(len(expected)), -1):
         kv = response.kvs[position]
-        _check(kv.value == data.value(data.key(expected[position])), "a range")
-        _check(kv.mod_revision <= (revision or response.header.revision), "a range at a revision")
+        check(kv.value == data.value(data.key(expected[position])), "a range")
+        check(kv.mod_revision <= (revision or response.header.revision), "a range at a revision")
 
 
 async def _page(channel: Channel, data: Dataset, revision: int = 0) -> None:
@@ -417,7 +418,7 @@ async def counts(runner: Runner) -> Json:
     async def count(channel: Channel) -> None:
         first = random.randrange(100)
         request = rpc.RangeRequest(key=data.key(first), range_end=data.key(data.count), count_only=True)
-        _check((await _range(channel, request)).count == data.count - first, "a count")
+        check((await _range(channel, request)).count == data.count - first, "a count")
 
     return await runner.repeat(count, in_flight=4)
 
@@ -448,7 +449,7 @@ class _WatchStream:
                 self._call.result()
             self._changed.clear()
             await self._changed.wait()
-        _check(self._events == events * self._watches, "a watch: too many events")
+        check(self._events == events * self._watches, "a watch: too many events")
         return self._events
 
     def _on_response(self, encoded: bytes) -> None:
@@ -456,13 +457,13 @@ class _WatchStream:
         if events := response.events:
             last, watch_id = events[-1], response.watch_id
             kv = last.kv
-            _check(kv.mod_revision > self._last_revisions[watch_id] and kv.value == self._data.value(kv.key), "a watch")
+            check(kv.mod_revision > self._last_revisions[watch_id] and kv.value == self._data.value(kv.key), "a watch")
             if self._prev_kv:
-                _check(last.prev_kv.version == kv.version - 1, "a watch with prev_kv")
+                check(last.prev_kv.version == kv.version - 1, "a watch with prev_kv")
             self._last_revisions[watch_id] = kv.mod_revision
             self._events += len(events)
         else:
-            _check(response.created and not response.canceled, f"a watch: {response.cancel_reason}")
+            check(response.created and not response.canceled, f"a watch: {response.cancel_reason}")
             self._last_revisions[response.watch_id] = 0
         self._changed.set()
 

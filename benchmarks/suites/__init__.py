@@ -7,6 +7,7 @@ from benchmarks.suites import (
     connections,
     embedded,
     fleet,
+    interfaces,
     isolation,
     keys,
     kubernetes,
@@ -20,6 +21,7 @@ from benchmarks.suites import (
 SUITES: Final = (
     compare.SUITE,
     connections.SUITE,
+    interfaces.SUITE,
     sustained.SUITE,
     zones.SUITE,
     fleet.SUITE,

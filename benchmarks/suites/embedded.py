@@ -6,18 +6,21 @@ import sqlite3
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from itertools import count
+from itertools import count, starmap
 from multiprocessing.synchronize import Event
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from kvclient import Put
+
 import kvstore
 from benchmarks import BenchmarkError, Json
 from benchmarks.harness import Benchmark, Harness, Row, Suite, compare_rounds, compare_samples
+from benchmarks.load.workloads import check
 from benchmarks.settings import Settings
 
 Operation = Callable[[Any], object]
@@ -26,6 +29,9 @@ Operation = Callable[[Any], object]
 _KEY: Final = "key"
 _VALUE: Final = bytes(256)
 _TTL_S: Final = 600  # nothing expires during a run
+_ONE_KEY: Final = {_KEY: _VALUE}
+_MANY_KEYS: Final = {f"key/{number}": _VALUE for number in range(100)}
+_LARGE_VALUE: Final = bytes(100_000)
 
 
 def _start_redis(harness: Harness, directory: Path) -> Any:
@@ -52,12 +58,22 @@ def _time_calls(operation: Operation, client: object, settings: Settings) -> Jso
     return {"mean_ms": 1e3 * elapsed_s / calls, "client_cpu_us": 1e6 * (time.process_time() - start_cpu) / calls}
 
 
-def _compare(label: str, *, ours: Operation, theirs: Operation) -> Benchmark:
+def _compare(
+    label: str,
+    *,
+    ours: Operation,
+    theirs: Operation,
+    stored: Mapping[str, bytes] = _ONE_KEY,
+    returns: object = True,
+) -> Benchmark:
+    """Return a benchmark of one call, on stores that hold `stored`. The call must return `returns` in both."""
+
     def measure(harness: Harness) -> Json:
         directory = Path(harness.enter_context(tempfile.TemporaryDirectory(dir=harness.scratch)))
         store, redis = harness.enter_context(kvstore.open(directory / "store")), _start_redis(harness, directory)
-        store.put(_KEY, _VALUE)
-        redis.set(_KEY, _VALUE)
+        store.put_many(stored)
+        redis.mset(stored)
+        check(ours(store) == returns and theirs(redis) == returns, label)
         timed = partial(_time_calls, settings=harness.settings)
         return harness.run_alternating({"kvstore": partial(timed, ours, store), "redis": partial(timed, theirs, redis)})
 
@@ -67,9 +83,50 @@ def _compare(label: str, *, ours: Operation, theirs: Operation) -> Benchmark:
     return Benchmark(measure, summarize, requires=("redis-server", "redis"), takes_baseline=False)
 
 
-def _lock_and_unlock(client: Any) -> None:
-    with client.lock("lock", _TTL_S):
-        pass
+def _lock_and_unlock(client: Any) -> bool:
+    with client.lock("lock", _TTL_S):  # both libraries raise if the lock is not held at the end
+        return True
+
+
+def _compare_puts(label: str, value: bytes, ttl_s: int | None = None) -> Benchmark:
+    return _compare(
+        label,
+        ours=lambda store: store.put(_KEY, value, ttl=ttl_s).revision > 1,
+        theirs=lambda redis: redis.set(_KEY, value, ex=ttl_s),
+    )
+
+
+def _compare_gets(label: str, value: bytes) -> Benchmark:
+    return _compare(
+        label,
+        ours=lambda store: store.get(_KEY).value,
+        theirs=lambda redis: redis.get(_KEY),
+        stored={_KEY: value},
+        returns=value,
+    )
+
+
+JOBS: Final = {
+    "get": _compare_gets("Get", _VALUE),
+    "get-100kb": _compare_gets("Get of 100 kB", _LARGE_VALUE),
+    "txn-gets": _compare(
+        "Get of 100 keys",
+        ours=lambda store: [kv.value for kv in store.get_many(_MANY_KEYS)],
+        theirs=lambda redis: redis.mget(list(_MANY_KEYS)),
+        stored=_MANY_KEYS,
+        returns=list(_MANY_KEYS.values()),
+    ),
+    "put": _compare_puts("Put", _VALUE),
+    "put-100kb": _compare_puts("Put of 100 kB", _LARGE_VALUE),
+    "txn-puts": _compare(
+        "Transaction of 100 puts",
+        ours=lambda store: store.txn().then(*starmap(Put, _MANY_KEYS.items())).commit().succeeded,
+        theirs=lambda redis: redis.mset(_MANY_KEYS),
+    ),
+    "ttl": _compare_puts("Put with a TTL", _VALUE, _TTL_S),
+    "lock": _compare("Lock and unlock", ours=_lock_and_unlock, theirs=_lock_and_unlock),
+}
+"""The embedded store's part of the suite `interfaces`."""
 
 
 # Gets
@@ -165,16 +222,6 @@ SUITE: Final = Suite(
         "embedded-gets": Benchmark(
             _measure_gets, _summarize_gets, requires=("redis-server", "redis", "diskcache"), takes_baseline=False
         ),
-        "embedded-put": _compare(
-            "Put",
-            ours=lambda store: store.put(_KEY, _VALUE),
-            theirs=lambda redis: redis.set(_KEY, _VALUE),
-        ),
-        "embedded-ttl": _compare(
-            "Put with a TTL",
-            ours=lambda store: store.put(_KEY, _VALUE, ttl=_TTL_S),
-            theirs=lambda redis: redis.set(_KEY, _VALUE, ex=_TTL_S),
-        ),
-        "embedded-lock": _compare("Lock and unlock", ours=_lock_and_unlock, theirs=_lock_and_unlock),
+        **{f"embedded-{name}": JOBS[name] for name in ("put", "ttl", "lock")},
     },
 )

@@ -41,6 +41,7 @@ from kvstore.state.retry_sessions import RetrySessions
 from kvstore.state.slots.state_hash import StateHash
 from kvstore.state.slots.timeline import Timeline
 from kvstore.state.slots.unlogged import load_unlogged
+from kvstore.state.transactions.gets import keys_of_plain_gets, read_plain_gets
 from kvstore.state.transactions.txn import execute_txn, plan_txn, read_bytes_bound, scanned_keys_bound
 from kvstore.state.transactions.validation import ParsedTxn, check_range
 
@@ -299,6 +300,8 @@ class StoreReader:
             RequestRejected: In the same cases as `range_in_steps`.
         """
         assert footprint.is_read_only, "a transaction that may write must be decided first"
+        if keys := keys_of_plain_gets(self._keyspace, footprint.txn):
+            return (yield from self._read(read_plain_gets(self._keyspace, keys)))
         revision = self.revision
         budget = CostBudget(self._keyspace)
         with self.pin(revision):

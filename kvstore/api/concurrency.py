@@ -244,12 +244,16 @@ class WaitQueues(Service):
         """
         entry = await self._with_deadline(self._enqueue_or_undo(name, lease, value, context), context)
         try:
+            # This node has just applied the put, so its state is newer than the call, and a read of it is linearizable
+            # without a read index. Only the common case relies on that: the first read of a call that created its key.
+            needs_read_index = entry.version > 1
             while True:
-                header, predecessor = await self._find_predecessor(entry.leader_key, context)
+                header, predecessor = await self._find_predecessor(entry.leader_key, needs_read_index, context)
                 await self.authorize(PutRequest(key=entry.leader_key.key), context)
                 if predecessor is None:
                     return entry.leader_key, header
                 await self._wait_for_delete(predecessor, entry.leader_key.key, after=header.revision, context=context)
+                needs_read_index = True
         except BaseException:
             dequeue = self._clean_up(self._dequeue(entry, context.account), context.account, _NAME_COPIES * len(name))
             # Wait for the deletion, unless this node cannot apply the log. Such a node still forwards the deletion to
@@ -289,13 +293,15 @@ class WaitQueues(Service):
         leader_key = LeaderKey(name=name, key=kv.key, rev=kv.create_revision, lease=lease)
         return _QueueEntry(leader_key, kv.mod_revision, kv.version)
 
-    async def _find_predecessor(self, entry: LeaderKey, context: Context) -> tuple[ResponseHeader, bytes | None]:
-        """Return the header of a linearizable read, and the key just ahead of `entry` in the queue.
+    async def _find_predecessor(
+        self, entry: LeaderKey, needs_read_index: bool, context: Context
+    ) -> tuple[ResponseHeader, bytes | None]:
+        """Return the header of a read, and the key just ahead of `entry` in the queue.
 
         The returned key is None if `entry` is the oldest key in the queue.
 
         Raises:
-            KeyDeleted: If the same read finds that the key of `entry` was deleted, even if it has been created again.
+            KeyDeleted: If the key of `entry` was deleted, even if it has been created again.
         """
         query = _queue_range(entry.name)
         query.max_create_revision = entry.rev - 1
@@ -303,9 +309,13 @@ class WaitQueues(Service):
         query.sort_target = RangeRequest.CREATE
         query.limit = 1
         query.keys_only = True
-        result = await self._kv.txn(TxnRequest(success=[_range(RangeRequest(key=entry.key)), _range(query)]), context)
-        own_kvs, older = (response.response_range.kvs for response in result.responses)
-        if not own_kvs or own_kvs[0].create_revision != entry.rev:
+        query.serializable = not needs_read_index
+        result = await self._kv.range(query, context)
+        older = result.kvs
+        # If the key still exists now, it also existed at the revision of `result`. A transaction with both reads would
+        # scan the queue twice, because a transaction's cost is measured before it runs.
+        own = await self._kv.range(RangeRequest(key=entry.key, keys_only=True, serializable=True), context)
+        if not own.kvs or own.kvs[0].create_revision != entry.rev:
             raise KeyDeleted(entry.key)
         predecessor = older[0].key if older else None
         return result.header, predecessor

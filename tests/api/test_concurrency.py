@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
+from unittest.mock import patch
 
 import pytest
 from google.protobuf.message import Message
@@ -47,11 +48,12 @@ class Node(FakeReplica):
     async def enqueue(self, call: Coroutine) -> asyncio.Task:
         """Start a Lock or Campaign call, and wait until it has proposed the put of its key.
 
-        If there is a quorum, also wait until the call has begun the linearizable read that follows the put.
+        If there is a quorum, also wait until the call has made the read that follows the put.
         """
-        proposed, reads = len(self.proposed), self.read_index_requests
-        task = asyncio.create_task(call)
-        await until(lambda: self.read_index_requests > reads if self.quorum.is_set() else len(self.proposed) > proposed)
+        proposed = len(self.proposed)
+        with patch.object(self.store, "encoded_range_in_steps", wraps=self.store.encoded_range_in_steps) as read:
+            task = asyncio.create_task(call)
+            await until(lambda: read.called if self.quorum.is_set() else len(self.proposed) > proposed)
         return task
 
     async def election(self, method: str, request: Message) -> Message:
@@ -82,6 +84,17 @@ async def test_lock_is_fifo_with_increasing_fencing_tokens():
     assert (first.key, middle.key, last.key) == (b"x/a", b"x/b", b"x/c")
     assert first.header.revision < unlock.header.revision <= middle.header.revision < last.header.revision
     assert first.header.cluster_id == CLUSTER_ID
+
+
+async def test_new_call_asks_for_a_read_index_only_after_waiting():
+    node = Node()
+    await node.lock(0xA)
+    waiter = await node.enqueue(node.lock(0xB))
+    assert node.read_index_requests == 0
+
+    node.apply(Entry(delete_range=delete(b"x/a")))
+    await waiter
+    assert node.read_index_requests == 1
 
 
 async def test_locks_with_different_names_are_independent():

@@ -239,7 +239,12 @@ def _format_pair(values: Iterable[float], unit: str) -> str:
 def compare_rounds(label: str, rounds: list[Json], baseline: list[Json], field: str = "per_second") -> Row:
     """Return a row that compares a rate or a time in milliseconds."""
     samples, base_samples = ([result[field] for result in results] for results in (rounds, baseline))
-    row = compare_samples(label, samples, base_samples, "/s" if field == "per_second" else " ms")
+    if field == "per_second":
+        row = compare_samples(label, samples, base_samples, "/s")
+    elif median(samples) < 0.1:  # two decimals would be too few
+        row = compare_samples(label, [1000 * ms for ms in samples], [1000 * ms for ms in base_samples], " µs")
+    else:
+        row = compare_samples(label, samples, base_samples, " ms")
     if "server_cpu_us" not in rounds[0]:
         return row
     cpu_us = (median(result["server_cpu_us"] for result in results) for results in (rounds, baseline))

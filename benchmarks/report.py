@@ -238,7 +238,8 @@ def format_means(suite: Suite, results: Mapping[str, Json], *, is_detailed: bool
     """
     table = [["Interface", "Jobs", "Geometric mean", "Highest ratio", "Against the baseline"]]
     for label, names in suite.groups.items():
-        rows, baseline_rows = [], []
+        rows: list[Row] = []
+        baseline_rows: list[Row] = []
         for name in filter(results.__contains__, names):
             summarize, data = suite.benchmarks[name].summarize, results[name]["data"]
             rows += summarize(data)

@@ -184,6 +184,9 @@ class Backend(StateBackend, Protocol):
         The callback runs before responses are sent and before compacted rows are deleted. It must not block.
         """
 
+    def report_watches(self, *, has_watches: bool) -> None:
+        """Say whether anyone watches on this node. While someone does, the leader tells it of each decision at once."""
+
     async def move_leader(self, target: int) -> None:
         """Transfer leadership from this node to the voter `target`, and wait until `target` is the leader."""
 

@@ -99,6 +99,10 @@ class ClientRequests:
 
         self._may_have_write_capacity = asyncio.Event()  # makes `submit_writes` try again
 
+    def report_watches(self, *, has_watches: bool) -> None:
+        """Say whether anyone watches on this node."""
+        self.replica.watching.report(has_watches=has_watches)
+
     # Writes from clients that have no session, such as etcdctl
 
     async def write(self, entry: Entry) -> Response:

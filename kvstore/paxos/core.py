@@ -69,11 +69,14 @@ class Paxos:
         context: Opaque bytes that this node includes in its heartbeats and heartbeat replies. The driver may set them
             at any time, for example to report the node's health. On the leader, `progress` returns the latest context
             of each member.
+        awaiting_followers: The followers that `propose` adds to the `awaited_by` of every value. The driver may set
+            them at any time.
     """
 
     def __init__(self, config: PaxosConfig, recovered: RecoveredState, *, rng: Random, now: float) -> None:
         self.config = config
         self.context = b""
+        self.awaiting_followers: tuple[AcceptorId, ...] = ()
         self._acceptor_id = config.acceptor_id
         self._now = now
         # The barrier collects log records, and holds back the messages that depend on them until they are durable.
@@ -161,7 +164,7 @@ class Paxos:
         """
         self._advance_clock(now)
         value = Payload(value) if isinstance(value, bytes) else value
-        proposal_id = self._proposer.propose(value, self._now, awaited_by)
+        proposal_id = self._proposer.propose(value, self._now, awaited_by + self.awaiting_followers)
         self._make_progress()
         return proposal_id
 

@@ -98,6 +98,7 @@ from kvstore.replica.storage.log_queue import LogQueue
 from kvstore.replica.storage.log_truncation import LogRetention
 from kvstore.replica.storage.maintainer import Maintainer
 from kvstore.replica.storage.quota import Quota
+from kvstore.replica.watching import Watching
 from kvstore.state.errors import StateCorrupt
 from kvstore.state.store import Store
 
@@ -119,6 +120,7 @@ class Replica:
     # submits its reads of the log here.
     log_queue: LogQueue
     health: Health  # the driver reports the impairments that it finds to this object
+    watching: Watching  # the driver reports to this object whether the node has watches
     _messages: list[Envelope[Message | ReplicaMessage]]  # for the next `Send` step
     _check_health_at: float  # when `check_health` is next due; -inf forces an immediate iteration
     # The loop uses the store only through these three parts. `quarantine` replaces them all with a `Quarantine`.
@@ -138,6 +140,7 @@ class Replica:
         if now >= self._check_health_at:
             self._check_health_at = now + self._paxos.config.heartbeat_s / 2
             self.check_health(now)
+            self.watching.refresh()
         try:
             # 1. Propose or forward requests. Skip this if the leader has changed: stage 4 is about to requeue all
             #    unanswered requests, so a request that was sent now would be sent twice.
@@ -291,11 +294,14 @@ class Replica:
 
     # Inputs from peers
 
-    def receive(self, sender: AcceptorId, message: Message | ReplicaMessage, now: float) -> None:
+    def receive(self, sender: AcceptorId, message: Message | ReplicaMessage, now: float) -> None:  # noqa: C901
         """Handle a peer's message. Messages may be reordered or duplicated."""
         match message:
-            case Accepted() | HeartbeatReply():  # the most frequent cases come first
+            case Accepted():  # the most frequent cases come first
                 self._paxos.receive(sender, message, now)
+            case HeartbeatReply():
+                self._paxos.receive(sender, message, now)
+                self.watching.on_heartbeat_reply(sender, message)
             case Heartbeat():
                 if -inf < self._check_health_at < now - self._paxos.config.election_timeout_s:
                     # The last health check is more than an election timeout old, so this process must have been paused.
@@ -639,6 +645,7 @@ class Replica:
 
         self._handover = Handover(paxos, priority=config.leader_priority)
         self.health = Health(paxos)
+        self.watching = Watching(paxos)
         self._check_health_at = -inf
         self._messages = []
 

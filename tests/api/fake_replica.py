@@ -139,6 +139,9 @@ class FakeReplica:
         self.apply_listeners.append(callback)
         return lambda: self.apply_listeners.remove(callback)
 
+    def report_watches(self, *, has_watches: bool) -> None:
+        pass
+
     async def keep_alive(self, lease_ids: Sequence[int], **_options: bool) -> dict[int, int]:
         await self._wait_for_quorum()
         self.renewed_lease_ids += lease_ids

@@ -5,9 +5,12 @@ from typing import Final
 from kvstore.paxos.proposer import Proposer
 from kvstore.paxos.read_index import PendingReads
 from kvstore.paxos.shared_votes import SharedVoteCounter, share_votes
+from kvstore.peers.transport.thrifty import ThriftySender
+from kvstore.replica.watching import Watching
 from tests.mutants.mutant import Edit, Mutant
 
 _TESTS: Final = "tests/paxos/test_shared_votes.py"
+_WATCHING_TESTS: Final = "tests/replica/test_watching.py"
 
 MUTANTS: Final = (
     Mutant(
@@ -33,6 +36,26 @@ MUTANTS: Final = (
         "delays an announcement that a follower's clients wait for",
         Edit(Proposer.decide_chosen, "proposal.awaited_by or ", ""),
         test=f"{_TESTS}::test_decision_is_announced_at_once_to_a_follower_that_is_no_quorum_with_the_leader",
+    ),
+    Mutant(
+        "delays the decisions that a follower's watches wait for",
+        Edit(Watching.refresh, "MemberState.decode(report.context).has_watches", "False"),
+        test=f"{_WATCHING_TESTS}::test_follower_with_watches_applies_each_write_at_once",
+    ),
+    Mutant(
+        "hurries decisions to a follower that has no watches",
+        Edit(Watching.refresh, "MemberState.decode(report.context).has_watches", "True"),
+        test=f"{_WATCHING_TESTS}::test_follower_without_watches_costs_no_message",
+    ),
+    Mutant(
+        "hurries decisions to a dead follower that had watches",
+        Edit(Watching.refresh, "member in progress.alive", "True"),
+        test=f"{_WATCHING_TESTS}::test_dead_follower_costs_no_message",
+    ),
+    Mutant(
+        "delays the Accepts that a follower's watches wait for",
+        Edit(ThriftySender._can_wait, " or self._has_watches.get(to)", ""),
+        test="tests/peers/transport/test_thrifty.py::test_follower_with_watches_gets_every_accept_at_once",
     ),
     Mutant(
         "relies on a shared vote although the follower lacks an earlier decision",

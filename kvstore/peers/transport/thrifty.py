@@ -13,6 +13,8 @@ A follower that has just forwarded a request gets the next Accept at once, becau
 follower will vote promptly anyway, it becomes a *stand-in*: it takes the place of one of the fastest voters, whose
 Accept can then be delayed. A follower that has not yet answered an earlier Accept cannot be a stand-in.
 
+A follower that has watches gets every Accept at once, because its events wait for its own vote to be durable.
+
 This module only delays and drops messages, as any network may, so it cannot affect safety. In particular, delaying a
 heartbeat cannot cause a stale read. The reply confirms leadership as of the time when the heartbeat was built, however
 late the heartbeat is delivered.
@@ -28,6 +30,7 @@ from typing import Final, TypeAlias
 from kvstore.paxos.messages import Accept, Accepted, Envelope, Heartbeat, HeartbeatReply
 from kvstore.paxos.types import AcceptorId, Ballot
 from kvstore.peers.transport.codec import PeerMessage
+from kvstore.replica.leadership.member_state import MemberState
 from kvstore.replica.messages import Forward, ReadIndex
 
 DELAY_MAX_S: Final = 0.02
@@ -97,6 +100,7 @@ class ThriftySender:
         self._sent_end: dict[AcceptorId, _Position] = {}  # one past the slot of that Accept
         # An ordered set of the followers that have forwarded a client's request since the last Accept.
         self._with_clients: dict[AcceptorId, None] = {}
+        self._has_watches: dict[AcceptorId, bool] = {}  # as each follower last reported it
 
     def on_received(self, sender: AcceptorId, message: PeerMessage, voters: Collection[AcceptorId]) -> None:
         """Learn from an incoming message.
@@ -109,6 +113,7 @@ class ThriftySender:
             self._write_majority.on_reply(sender, (message.ballot, message.end), voters)
         elif type(message) is HeartbeatReply:
             self._read_majority.on_reply(sender, (message.ballot, message.heartbeat_number), voters)
+            self._has_watches[sender] = MemberState.decode(message.context).has_watches
         elif type(message) in (Forward, ReadIndex):
             self._with_clients[sender] = None
 
@@ -171,11 +176,11 @@ class ThriftySender:
         - Within the last `DELAY_MAX_S`, a message of the same type went to that peer without being delayed. So nothing
           is delayed in a quiet cluster, and every voter regularly gets a chance to show that it is among the fastest.
 
-        Even then, two kinds of message are sent at once: an Accept for a follower that has just forwarded a client's
-        request, and a heartbeat that announces a new ballot or newly decided slots.
+        Even then, two kinds of message are sent at once: an Accept for a follower that has watches or has just
+        forwarded a client's request, and a heartbeat that announces a new ballot or newly decided slots.
         """
         if type(message) is Accept and self._write_majority.excludes(to, preferred=stand_ins):
-            if to in self._with_clients:
+            if to in self._with_clients or self._has_watches.get(to):
                 return False
             return now < self._last_accept_at.get(to, -inf) + DELAY_MAX_S
 

@@ -50,6 +50,7 @@ class MemberState(NamedTuple):
             the leader reports.
         finalizes_upgrades: Whether the member lets the leader raise the cluster version without a request.
         sync_ms: How long the last sync of the member's log took.
+        has_watches: Whether anyone watches on the member (see `kvstore.replica.watching`).
     """
 
     durable_epoch: int = 0
@@ -59,6 +60,7 @@ class MemberState(NamedTuple):
     lacks_healthy_quorum: bool = False
     finalizes_upgrades: bool = False
     sync_ms: int = 0
+    has_watches: bool = False
 
     @staticmethod
     @lru_cache(maxsize=16)  # a member's heartbeats mostly repeat the same context
@@ -80,6 +82,7 @@ class MemberState(NamedTuple):
             message.lacks_healthy_quorum,
             message.finalizes_upgrades,
             message.sync_ms,
+            message.has_watches,
         )
 
 

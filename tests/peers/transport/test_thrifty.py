@@ -9,6 +9,7 @@ from math import inf
 
 import pytest
 from kvproto.command_pb2 import CommandBatch
+from kvproto.paxos_pb2 import MemberState
 
 from kvstore.paxos.messages import Accept, Accepted, Envelope, Heartbeat, HeartbeatReply
 from kvstore.paxos.types import ZERO_BALLOT, Ballot, Noop
@@ -118,3 +119,15 @@ def test_follower_that_owes_a_vote_stands_in_for_nobody(after_write: ThriftySend
 def test_learner_stands_in_for_nobody(after_write: ThriftySender) -> None:
     after_write.on_received(LEARNER, Forward(1, CommandBatch()), VOTERS)
     assert recipients(after_write, accept(11)) == [2, 3, LEARNER]
+
+
+def test_follower_with_watches_gets_every_accept_at_once() -> None:
+    thrifty = ThriftySender()
+    assert recipients(thrifty, Accept(BALLOT, 10, Noop(), decided_end=10)) == PEERS
+    for sender in (3, 5):
+        thrifty.on_received(sender, Accepted(BALLOT, 10, 11), VOTERS)
+
+    for slot, has_watches, expected in ((11, True, [2, 3, 5]), (12, False, [3, 5])):
+        context = MemberState(has_watches=has_watches).SerializeToString()
+        thrifty.on_received(2, HeartbeatReply(BALLOT, slot, sent_at=0.0, decided_end=10, context=context), VOTERS)
+        assert recipients(thrifty, Accept(BALLOT, slot, Noop(), decided_end=10)) == expected

@@ -28,14 +28,24 @@ from kvclient._connection.session.pending import PendingCall
 from kvclient.api.auth import AsyncAuth
 from kvclient.api.changes import AsyncChanges
 from kvclient.api.cluster import AsyncCluster
-from kvclient.api.history import Diff, History, Moment, parse_moment, to_revision
-from kvclient.api.lease import DEFAULT_TTL_S, AsyncLease, list_call, time_to_live_call
+from kvclient.api.history import Diff, History, parse_moment, to_revision
+from kvclient.api.lease import AsyncLease, list_call, time_to_live_call
 from kvclient.api.maintenance import AsyncMaintenance
 from kvclient.api.plan import KeyReader, Plan, decode_plan, put_many
 from kvclient.api.renewal import renew_once
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, InvalidArgument, OutOfRange
-from kvclient.model.arguments import Duration, LeaseRef, to_lease_id, to_lease_ttl_s, to_seconds, to_ttl_s
+from kvclient.model.arguments import (
+    CHECK_INTERVAL_S,
+    DEFAULT_TTL_S,
+    Duration,
+    LeaseRef,
+    Moment,
+    to_lease_id,
+    to_lease_ttl_s,
+    to_seconds,
+    to_ttl_s,
+)
 from kvclient.model.keys import KeyRange, Text, bounded_range, key_or_prefix, prefix_range, to_bytes, to_printable
 from kvclient.model.results import (
     DeleteResult,
@@ -69,7 +79,7 @@ from kvclient.recipes._swap import swap_call
 from kvclient.recipes._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
 from kvclient.recipes.group import AsyncGroup
 from kvclient.recipes.locks import AsyncElection, AsyncLock
-from kvclient.recipes.mirror import CHECK_INTERVAL_S, AsyncMirror, MirrorUpdater
+from kvclient.recipes.mirror import AsyncMirror, MirrorUpdater
 from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
 from kvclient.shared.clock import monotonic
 from kvclient.shared.credentials import Credentials

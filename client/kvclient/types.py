@@ -4,14 +4,17 @@ from kvclient._connection.calls import RangeOptions
 from kvclient.api.auth import AsyncAuth, AuthStatus, Permission
 from kvclient.api.changes import AsyncChanges
 from kvclient.api.cluster import AsyncCluster
-from kvclient.api.history import Change, Diff, Moment
+from kvclient.api.history import Change, Diff
 from kvclient.api.lease import AsyncLease
 from kvclient.api.maintenance import AsyncMaintenance
 from kvclient.api.plan import Difference, Plan
 from kvclient.api.watch import AsyncWatch
 from kvclient.async_client import AsyncNamespace, AsyncTransaction
-from kvclient.blocking.api import Auth, Changes, Cluster, Lease, Maintenance, Watch
+from kvclient.blocking.api import Changes, Lease, Watch
+from kvclient.blocking.auth import Auth
 from kvclient.blocking.client import Namespace, Transaction
+from kvclient.blocking.cluster import Cluster
+from kvclient.blocking.maintenance import Maintenance
 from kvclient.blocking.recipes import (
     Election,
     Group,
@@ -23,7 +26,7 @@ from kvclient.blocking.recipes import (
     ReadWriteLock,
     Semaphore,
 )
-from kvclient.model.arguments import Duration, LeaseRef
+from kvclient.model.arguments import Duration, LeaseRef, Moment
 from kvclient.model.results import (
     Alarm,
     CallerUsage,

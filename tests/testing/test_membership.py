@@ -2,7 +2,7 @@
 
 import pytest
 from kvclient import Client, Unavailable
-from kvclient.blocking.api import Cluster
+from kvclient.blocking.cluster import Cluster
 
 from kvstore.testing.cluster import ClusterError
 from kvstore.testing.devcluster.base import next_node_id

@@ -3,7 +3,8 @@
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from kvclient._connection.manager import Dispatcher
-from kvclient.api.history import Change, History, Moment
+from kvclient.api.history import Change, History
+from kvclient.model.arguments import Moment
 from kvclient.model.results import V
 
 __all__ = ["AsyncChanges"]

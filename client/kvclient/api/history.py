@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta, timezone
 from functools import partial
 from itertools import groupby
-from typing import Final, Generic, NamedTuple, TypeAlias
+from typing import Final, Generic, NamedTuple
 
 from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
 from kvproto.methods import PATHS
@@ -50,25 +50,16 @@ from kvclient.errors import (
     PlanConflict,
     Unsupported,
 )
-from kvclient.model.arguments import Duration
+from kvclient.model.arguments import Duration, Moment
 from kvclient.model.keys import Text, key_or_prefix, single_key, to_bytes, to_printable
 from kvclient.model.results import Event, KeyValue, V
 from kvclient.model.values import BYTES, Codec, decode_entry
 from kvclient.shared.clock import monotonic
 
-__all__ = ["Change", "Diff", "Moment", "format_time", "parse_moment"]
+__all__ = ["Change", "Diff", "format_time", "parse_moment"]
 
 logger = logging.getLogger(__name__)
 
-Moment: TypeAlias = int | datetime | timedelta | str
-"""A point in the store's history, in one of four forms.
-
-- An `int` is a revision.
-- A `datetime` is a point in time. Without a time zone, it is taken as local time. If daylight saving repeats that local
-  time, `fold` selects the first or the second occurrence, as in `datetime.now()`. A skipped time raises `ValueError`.
-- A `timedelta` is the time that lies this far in the past, according to the cluster's clock.
-- A `str` is any of these as text, such as `"42"`, `"2025-01-31T12:00Z"` or `"15m"`. See `parse_moment`.
-"""
 
 _PROGRESS_POLL_S: Final = 0.02
 _NOTICE_INTERVAL_S: Final = 3.0  # the time between log lines that report on a long replay

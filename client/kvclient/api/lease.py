@@ -11,7 +11,7 @@ import os
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
-from typing import Final, Literal, NoReturn, Self
+from typing import Literal, NoReturn, Self
 
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
@@ -33,8 +33,6 @@ from kvclient.errors import (
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import LeaseStatus
-
-DEFAULT_TTL_S: Final = 10  # longer than a leader election, but short enough to free a crashed holder's lock quickly
 
 
 def time_to_live_call(lease_id: int, *, keys: bool) -> Call[LeaseStatus | None]:

@@ -28,9 +28,9 @@ from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import Failure, leaves_write_in_doubt, to_error
-from kvclient.api.history import Moment, to_revision
+from kvclient.api.history import to_revision
 from kvclient.errors import Code, Compacted, FutureRevision, NoLeader, UnknownOutcome
-from kvclient.model.arguments import Duration
+from kvclient.model.arguments import Duration, Moment
 from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
 from kvclient.shared.clock import monotonic

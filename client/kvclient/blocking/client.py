@@ -13,14 +13,16 @@ from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvclient._connection.bridge.dispatcher import BlockingDispatcher
 from kvclient._connection.calls import RangeOptions
-from kvclient.api.history import Diff, Moment
-from kvclient.api.lease import DEFAULT_TTL_S
+from kvclient.api.history import Diff
 from kvclient.api.plan import Plan
 from kvclient.async_client import AsyncClient, describe_client
 from kvclient.blocking._base import Blocking, Runner, iterate_inline, run_inline, started
-from kvclient.blocking.api import Auth, Changes, Cluster, Lease, Maintenance, Watch
+from kvclient.blocking.api import Changes, Lease, Watch
+from kvclient.blocking.auth import Auth
+from kvclient.blocking.cluster import Cluster
+from kvclient.blocking.maintenance import Maintenance
 from kvclient.blocking.recipes import Election, Group, Lock, Mirror, ReadWriteLock, Semaphore
-from kvclient.model.arguments import Duration, LeaseRef
+from kvclient.model.arguments import CHECK_INTERVAL_S, DEFAULT_TTL_S, Duration, LeaseRef, Moment
 from kvclient.model.keys import Text
 from kvclient.model.results import (
     DeleteResult,
@@ -37,7 +39,6 @@ from kvclient.model.transaction import ClientTransaction
 from kvclient.model.values import Codec, check_codec
 from kvclient.options import ClientOptions, parse_environment, parse_url
 from kvclient.recipes._update import Updater
-from kvclient.recipes.mirror import CHECK_INTERVAL_S
 
 W = TypeVar("W")
 

@@ -12,11 +12,10 @@ from functools import partial
 from types import EllipsisType
 from typing import Generic, Self, TypeVar
 
-from kvclient.api.history import Moment
 from kvclient.blocking._base import Blocking, BlockingIterator, Runner
 from kvclient.blocking.api import LeaseHolder
 from kvclient.errors import ClientClosed
-from kvclient.model.arguments import Duration, to_wait_s
+from kvclient.model.arguments import Duration, Moment, to_wait_s
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import KeyValue, V
 from kvclient.recipes.group import AsyncGroup, AsyncGroupMember

@@ -12,15 +12,16 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, Final, NoReturn, TextIO, TypeVar
+from typing import Any, BinaryIO, Final, NoReturn, TextIO, TypeVar
 
 import click
 from kvcommon.key_text import cut_at_key_text
+from kvcommon.limits import InputTooLarge, read_limited
 from kvcommon.shell import join, quote
 
 from kvclient._connection.calls import Call
 from kvclient._connection.retry import MESSAGE_TOO_LARGE, PERMISSION_DENIED
-from kvclient.api.history import Moment, parse_moment
+from kvclient.api.history import parse_moment
 from kvclient.blocking._base import run_inline
 from kvclient.blocking.client import Client
 from kvclient.cli import denials, diagnosis
@@ -39,7 +40,9 @@ from kvclient.errors import (
     Unavailable,
     UnknownOutcome,
 )
+from kvclient.model.arguments import Moment
 from kvclient.model.keys import to_printable
+from kvclient.model.values import VALUE_BYTES_MAX
 from kvclient.shared.contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
 from kvclient.shared.endpoints import absolute_urls
 
@@ -612,6 +615,23 @@ def preview(raw: bytes) -> str:
     """Format a key or value for an error message, truncating it if it is long."""
     text = to_printable(raw[:PREVIEW_BYTES_MAX])
     return text if len(raw) <= PREVIEW_BYTES_MAX else f"{text}... ({len(raw)} bytes)"
+
+
+def describe_missing(key: bytes) -> str:
+    """Return the message that `key` does not exist."""
+    return f"key not found: {show_outer_spaces(preview(key))}"
+
+
+def read_input(file: BinaryIO | None) -> bytes:
+    """Read all of a file or of standard input, which is None if it is closed. Exit if the input is too large."""
+    if file is None:
+        raise click.UsageError("standard input is closed")
+    try:
+        return read_limited(file, limit_bytes=VALUE_BYTES_MAX, subject="the input")
+    except InputTooLarge as error:
+        fail(ExitCode.USAGE, f"{error}, so nothing was written")
+    except OSError as error:
+        raise click.UsageError(f"cannot read the input: {error.strerror}") from None
 
 
 @contextmanager

@@ -31,11 +31,14 @@ from kvclient.shared.endpoints import DEFAULT_ENDPOINT, parse_endpoints
             "export": "export import",
             "groups": "group",
             "history": "history diff rollback",
-            "keys": "put get del cas txn watch incr",
-            "leases": "lock elect lease",
+            "holding": "lock elect",
+            "keys": "put get del cas incr",
+            "leases": "lease",
             "listing": "ls",
             "locks": "locks",
             "maintenance": "usage compaction alarm hashkv move-leader",
+            "txn": "txn",
+            "watch": "watch",
         }
     ),
     sections={

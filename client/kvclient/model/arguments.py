@@ -1,10 +1,13 @@
 """Validates the durations and leases that users pass to the client, and converts them to seconds and lease ids."""
 
 import math
-from datetime import timedelta
-from typing import Protocol, TypeAlias, overload
+from datetime import datetime, timedelta
+from typing import Final, Protocol, TypeAlias, overload
 
-__all__ = ["Duration", "LeaseRef"]
+__all__ = ["Duration", "LeaseRef", "Moment"]
+
+DEFAULT_TTL_S: Final = 10  # longer than a leader election, but short enough to free a crashed holder's lock quickly
+CHECK_INTERVAL_S: Final = 5.0  # the default `check_interval` of a mirror
 
 
 class _HasLeaseId(Protocol):
@@ -17,6 +20,16 @@ Duration: TypeAlias = float | timedelta
 
 LeaseRef: TypeAlias = int | _HasLeaseId
 """A lease id, or an object with a `lease_id`: a `Lease`, a held `Lock`, or the result of `Client.grant_lease`."""
+
+Moment: TypeAlias = int | datetime | timedelta | str
+"""A point in the store's history, in one of four forms.
+
+- An `int` is a revision.
+- A `datetime` is a point in time. Without a time zone, it is taken as local time. If daylight saving repeats that local
+  time, `fold` selects the first or the second occurrence, as in `datetime.now()`. A skipped time raises `ValueError`.
+- A `timedelta` is the time that lies this far in the past, according to the cluster's clock.
+- A `str` is any of these as text, such as `"42"`, `"2025-01-31T12:00Z"` or `"15m"`. See `parse_moment`.
+"""
 
 
 @overload

@@ -23,10 +23,10 @@ from kvclient._connection.backoff import (
 )
 from kvclient._connection.context import RevisionRead
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.history import Moment, to_revision
+from kvclient.api.history import to_revision
 from kvclient.api.keep_alive import clock
 from kvclient.errors import ClientClosed, Code, DeadlineExceeded, KvError, Unavailable
-from kvclient.model.arguments import Duration, to_wait_s
+from kvclient.model.arguments import Duration, Moment, to_wait_s
 from kvclient.model.keys import Text, prefix_range, single_key
 from kvclient.model.results import KeyValue, V
 from kvclient.model.values import Codec, UndecodableValue, decode_value
@@ -34,7 +34,6 @@ from kvclient.recipes._slash import explain_mirror_miss
 from kvclient.recipes.informer import Entries, Informer, request_timeout_s, to_name
 from kvclient.shared.process import reset_clients_if_forked
 
-CHECK_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.005  # how often `wait_for` looks at the snapshot
 _PROGRESS_INTERVAL_S: Final = 0.1  # the pause between requests for a progress notification
 _WATCH_STALL_TIMEOUT_S: Final = 2.0  # a watch that is behind and silent for this long is replaced

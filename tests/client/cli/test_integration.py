@@ -278,8 +278,8 @@ def test_failing_hints_do_not_fail_the_command(cli, client, monkeypatch):
     releasing = threading.Thread(target=first.release)
     monkeypatch.setattr("kvclient.recipes.locks._find_holder", fail)
     monkeypatch.setattr("kvclient.recipes.locks._format_holders", fail)
-    monkeypatch.setattr("kvclient.cli.commands.leases._UNATTENDED_QUIET_S", 0.1)
-    monkeypatch.setattr("kvclient.cli.commands.leases.print_warning", release_first)
+    monkeypatch.setattr("kvclient.cli.commands.holding._UNATTENDED_QUIET_S", 0.1)
+    monkeypatch.setattr("kvclient.cli.commands.holding.print_warning", release_first)
     assert cli("lock", "door/", "--", "sh", "-c", "exit 7").code == 7
     releasing.join()
 
@@ -296,7 +296,7 @@ def test_standby_retries_only_an_outage_after_it_has_queued_or_within_its_wait(c
 
     campaign = Election.campaign
     monkeypatch.setattr(Election, "campaign", campaign_after_failures)
-    monkeypatch.setattr("kvclient.cli.commands.leases.restart_delay_s", lambda _rng: 0)
+    monkeypatch.setattr("kvclient.cli.commands.holding.restart_delay_s", lambda _rng: 0)
     cases = [
         ([], [LeaseLost, Unavailable, UnknownOutcome, LeaseLost], 7),
         ([], [Unavailable], ExitCode.FAILED),

@@ -4,7 +4,7 @@ from functools import partial
 
 import click
 
-from kvclient.cli.commands.leases import NAME_ARGUMENT, TTL_OPTION
+from kvclient.cli.commands.holding import NAME_ARGUMENT, TTL_OPTION
 from kvclient.cli.common import (
     COMMAND_ARGUMENT,
     KEEP_ORDER_OPTION,

@@ -5,7 +5,7 @@ from typing import Final
 
 import click
 
-from kvclient.api.history import Moment, parse_moment
+from kvclient.api.history import parse_moment
 from kvclient.cli.common import (
     BYTES,
     FOLDER_AS_OPTION,
@@ -21,6 +21,7 @@ from kvclient.cli.common import (
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
 from kvclient.errors import DeadlineExceeded, KvError
+from kvclient.model.arguments import Moment
 
 # The maximum number of times that `hashkv` asks for the hashes. If a compaction happens between the answers of two
 # nodes, their hashes cannot be compared, and `hashkv` must ask again. That can happen repeatedly, because a busy store

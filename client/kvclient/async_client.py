@@ -18,6 +18,7 @@ from os import PathLike
 from types import EllipsisType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
+from kvclient import _deferred, types
 from kvclient._connection import calls
 from kvclient._connection.calls import Call, RangeOptions, Scan, grant_call, revoke_call
 from kvclient._connection.context import ClientContext, remaining_s
@@ -25,15 +26,6 @@ from kvclient._connection.manager import ConnectionManager, Dispatcher
 from kvclient._connection.retry import validate_timeout
 from kvclient._connection.session.driver import StreamUnsupported
 from kvclient._connection.session.pending import PendingCall
-from kvclient.api.auth import AsyncAuth
-from kvclient.api.changes import AsyncChanges
-from kvclient.api.cluster import AsyncCluster
-from kvclient.api.history import Diff, History, parse_moment, to_revision
-from kvclient.api.lease import AsyncLease, list_call, time_to_live_call
-from kvclient.api.maintenance import AsyncMaintenance
-from kvclient.api.plan import KeyReader, Plan, decode_plan, put_many
-from kvclient.api.renewal import renew_once
-from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, InvalidArgument, OutOfRange
 from kvclient.model.arguments import (
     CHECK_INTERVAL_S,
@@ -77,10 +69,6 @@ from kvclient.options import ClientOptions, parse_environment, parse_url, refuse
 from kvclient.recipes import _counter
 from kvclient.recipes._swap import swap_call
 from kvclient.recipes._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
-from kvclient.recipes.group import AsyncGroup
-from kvclient.recipes.locks import AsyncElection, AsyncLock
-from kvclient.recipes.mirror import AsyncMirror, MirrorUpdater
-from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore
 from kvclient.shared.clock import monotonic
 from kvclient.shared.credentials import Credentials
 
@@ -493,7 +481,7 @@ class AsyncClient(Generic[V]):
         prev_kv: bool = False,
         puts: bool = True,
         deletes: bool = True,
-    ) -> AsyncWatch[V]:
+    ) -> "types.AsyncWatch[V]":
         """Start watching a key or prefix. With asyncio, start the watch with `async with`, `async for` or `await`.
 
         Args:
@@ -502,16 +490,16 @@ class AsyncClient(Generic[V]):
                 With 0, only the changes made after the watch starts are delivered.
             prev_kv: Include the key's previous state in each event.
         """
-        start = parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
+        start = _deferred.history.parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
         if isinstance(start, int):
             _check_revision(start)
             revision = start
             look_up_start = None
         else:
             revision = 0
-            look_up_start = partial(to_revision, self._connections, start, None)
+            look_up_start = partial(_deferred.history.to_revision, self._connections, start, None)
 
-        cursor = WatchCursor(
+        cursor = _deferred.watch.WatchCursor(
             self._keys(key, prefix=prefix),
             start_revision=revision,
             look_up_start=look_up_start,
@@ -520,7 +508,7 @@ class AsyncClient(Generic[V]):
             deletes=deletes,
             namespace=self.prefix,
         )
-        watch = AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout_s, values=self._values)
+        watch = types.AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout_s, values=self._values)
         if start == 0:
             watch._require_prompt_start()
         return watch
@@ -532,7 +520,7 @@ class AsyncClient(Generic[V]):
         check_interval: Duration = CHECK_INTERVAL_S,
         serializable: bool = False,
         timeout: Duration | None = None,
-    ) -> AsyncMirror[V]:
+    ) -> "types.AsyncMirror[V]":
         """Create a local, read-only mapping of the keys under a prefix, which a watch keeps up to date.
 
         Args:
@@ -545,7 +533,7 @@ class AsyncClient(Generic[V]):
             timeout: Time limit for loading the keys, in seconds.
         """
         timeout_s = self._context.timeout_or_default(timeout)
-        updater = MirrorUpdater(
+        updater = _deferred.mirror.MirrorUpdater(
             self._connections,
             self._key(prefix),
             interval_s=to_seconds(check_interval),
@@ -553,7 +541,7 @@ class AsyncClient(Generic[V]):
             values=self._values,
             serializable=serializable,
         )
-        return AsyncMirror(updater)
+        return types.AsyncMirror(updater)
 
     # Writes
 
@@ -604,7 +592,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "types.Plan[V]":
         """Atomically set many keys, as `kv-client import` does.
 
         A key is not written if it has a lease, or if it already has the given value.
@@ -621,16 +609,18 @@ class AsyncClient(Generic[V]):
         Raises:
             ValueError: If `values` is empty, or has a key that does not begin with `prune`.
         """
-        reader = KeyReader(self._connections, self.prefix, self._context.timeout_or_default(timeout))
+        reader = _deferred.plan.KeyReader(self._connections, self.prefix, self._context.timeout_or_default(timeout))
         raw_values = {to_bytes(key): encode_value(self._values, value) for key, value in values.items()}
         prune_prefix = None if prune is None else to_bytes(prune)
         base = None
         if unchanged_since is not None:
             base, _ = await self._resolve(unchanged_since, timeout)
 
-        work = put_many(reader, raw_values, prune=prune_prefix, unchanged_since=base, dry_run=dry_run, atomic=atomic)
+        work = _deferred.plan.put_many(
+            reader, raw_values, prune=prune_prefix, unchanged_since=base, dry_run=dry_run, atomic=atomic
+        )
         plan = await self._dispatcher.run_on_loop(work)
-        return decode_plan(self._values, plan)
+        return _deferred.plan.decode_plan(self._values, plan)
 
     async def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
         """Delete one key. With `prefix=True`, atomically delete all keys that start with `key`.
@@ -816,7 +806,7 @@ class AsyncClient(Generic[V]):
 
     def history(
         self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
-    ) -> AsyncChanges[V]:
+    ) -> "types.AsyncChanges[V]":
         """Iterate over the past changes of a key or prefix, oldest first, fetching them in pages.
 
         The iteration stops at the revision that was current when the iteration began.
@@ -834,7 +824,7 @@ class AsyncClient(Generic[V]):
             OutOfRange: If `since` is in the future, or a compaction discards changes that the iteration has not read
                 yet.
         """
-        return AsyncChanges(self._dispatcher, self._history(key, timeout, prefix=prefix), since)
+        return types.AsyncChanges(self._dispatcher, self._history(key, timeout, prefix=prefix), since)
 
     async def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
         """Return the revision that was current at a point in time, such as `"15m"` for 15 minutes ago.
@@ -856,7 +846,7 @@ class AsyncClient(Generic[V]):
         *,
         prefix: bool = False,
         timeout: Duration | None = None,
-    ) -> Diff[V]:
+    ) -> "types.Diff[V]":
         """Compare a key or prefix at two revisions or points in time.
 
         A key that was changed and then changed back to the same value is not reported.
@@ -884,7 +874,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "types.Plan[V]":
         """Atomically restore a key or prefix to its earlier values.
 
         The rollback is a new write, so watchers see it and it can be rolled back too.
@@ -934,11 +924,11 @@ class AsyncClient(Generic[V]):
         else:
             raise ValueError("pass either `to` or `changes`, not both")
         plan = await self._dispatcher.run_on_loop(work)
-        return decode_plan(self._values, plan)
+        return _deferred.plan.decode_plan(self._values, plan)
 
     # Leases and coordination
 
-    def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> AsyncLease:
+    def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> "types.AsyncLease":
         """Create a lease that is renewed automatically until it is released.
 
         The lease is not granted until you enter it with `with` or call `acquire`. If you only want a key to expire,
@@ -948,7 +938,7 @@ class AsyncClient(Generic[V]):
             ttl: Time to live in seconds, at least 1.
             timeout: Time limit for granting or revoking the lease, in seconds.
         """
-        return AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout_or_default(timeout))
+        return types.AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout_or_default(timeout))
 
     async def grant_lease(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
         """Create a lease that is not renewed automatically. For automatic renewal, use `lease`.
@@ -970,7 +960,9 @@ class AsyncClient(Generic[V]):
     async def renew_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Renew a lease once, and return its new TTL in seconds, or 0 if it does not exist."""
         timeout_s = self._context.timeout_or_default(timeout)
-        renewal = renew_once(self._connections, to_lease_id(lease), timeout_s, cluster_id=self._context.cluster.id)
+        renewal = _deferred.renewal.renew_once(
+            self._connections, to_lease_id(lease), timeout_s, cluster_id=self._context.cluster.id
+        )
         return await self._dispatcher.run_on_loop(renewal)
 
     async def revoke_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
@@ -988,11 +980,11 @@ class AsyncClient(Generic[V]):
 
         If `keys` is set, the result lists the keys that are attached to the lease.
         """
-        return await self._run_unary(time_to_live_call(to_lease_id(lease), keys=keys), timeout)
+        return await self._run_unary(_deferred.lease.time_to_live_call(to_lease_id(lease), keys=keys), timeout)
 
     async def list_leases(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
         """Return the ids of all leases."""
-        return await self._run_unary(list_call(), timeout)
+        return await self._run_unary(_deferred.lease.list_call(), timeout)
 
     def lock(
         self,
@@ -1001,7 +993,7 @@ class AsyncClient(Generic[V]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> AsyncLock:
+    ) -> "types.AsyncLock":
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
@@ -1014,16 +1006,16 @@ class AsyncClient(Generic[V]):
                 console. It is truncated to 200 bytes. The default is the host name and the process id, as they are when
                 the lock is acquired. With None or "", no description is stored.
         """
-        return AsyncLock(self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix)
+        return types.AsyncLock(self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix)
 
-    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> AsyncElection[V]:
+    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "types.AsyncElection[V]":
         """Create a handle for campaigning in or observing a leader election.
 
         Args:
             name: The non-empty election name, as for `lock`.
             ttl: Seconds until the leadership ends if the leader dies, at least 1.
         """
-        return AsyncElection(self._connections, name, ttl_s=ttl, namespace=self.prefix, values=self._values)
+        return types.AsyncElection(self._connections, name, ttl_s=ttl, namespace=self.prefix, values=self._values)
 
     def semaphore(
         self,
@@ -1033,7 +1025,7 @@ class AsyncClient(Generic[V]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> AsyncSemaphore:
+    ) -> "types.AsyncSemaphore":
         """Create a distributed semaphore. The other arguments are the same as for `lock`.
 
         Args:
@@ -1041,7 +1033,7 @@ class AsyncClient(Generic[V]):
                 queue, including the current holders. The cluster does not enforce a common limit: if callers pass
                 different values, each caller waits according to its own `limit`.
         """
-        return AsyncSemaphore(
+        return types.AsyncSemaphore(
             self._connections, name, limit, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
         )
 
@@ -1052,13 +1044,13 @@ class AsyncClient(Generic[V]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> AsyncReadWriteLock:
+    ) -> "types.AsyncReadWriteLock":
         """Create a distributed lock for many readers or one writer. The arguments are the same as for `lock`."""
-        return AsyncReadWriteLock(
+        return types.AsyncReadWriteLock(
             self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
         )
 
-    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> AsyncGroup[V]:
+    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "types.AsyncGroup[V]":
         """Create a handle for joining or observing a group of live members.
 
         Args:
@@ -1066,7 +1058,7 @@ class AsyncClient(Generic[V]):
                 members' keys are there. Nested names are independent: `app/web` is a separate group from `app`.
             ttl: Seconds until a member that has died is dropped.
         """
-        return AsyncGroup(
+        return types.AsyncGroup(
             self._connections, name, ttl_s=to_lease_ttl_s(ttl), namespace=self.prefix, values=self._values
         )
 
@@ -1090,19 +1082,19 @@ class AsyncClient(Generic[V]):
         return await self._run_unary(calls.members(serializable=serializable), timeout)
 
     @property
-    def cluster(self) -> AsyncCluster:
+    def cluster(self) -> "types.AsyncCluster":
         """The API that adds, promotes and removes members, and changes their peer addresses."""
-        return AsyncCluster(self._connections)
+        return types.AsyncCluster(self._connections)
 
     @property
-    def auth(self) -> AsyncAuth:
+    def auth(self) -> "types.AsyncAuth":
         """The API that manages users, roles and permissions."""
-        return AsyncAuth(self._connections)
+        return types.AsyncAuth(self._connections)
 
     @property
-    def maintenance(self) -> AsyncMaintenance:
+    def maintenance(self) -> "types.AsyncMaintenance":
         """The maintenance API: compaction, snapshots, alarms and leadership transfer."""
-        return AsyncMaintenance(self._connections)
+        return types.AsyncMaintenance(self._connections)
 
     # Helpers
 
@@ -1120,7 +1112,7 @@ class AsyncClient(Generic[V]):
             _check_revision(moment)
             return moment, timeout
         deadline = monotonic() + self._context.timeout_or_default(timeout)
-        revision = await self._dispatcher.run_on_loop(to_revision(self._connections, moment, timeout))
+        revision = await self._dispatcher.run_on_loop(_deferred.history.to_revision(self._connections, moment, timeout))
         return revision, remaining_s(deadline, monotonic())
 
     async def _commit(self, txn: ClientTransaction[V], timeout: Duration | None) -> TxnResult[V]:
@@ -1136,8 +1128,8 @@ class AsyncClient(Generic[V]):
         result = await self._run(call, timeout)
         return decode_range(self._values, result, keys_only=options.get("keys_only", False))
 
-    def _history(self, key: Text, timeout: Duration | None, *, prefix: bool) -> History[V]:
-        return History(
+    def _history(self, key: Text, timeout: Duration | None, *, prefix: bool) -> "_deferred.history.History[V]":
+        return _deferred.history.History(
             self._connections, key, prefix=prefix, namespace=self.prefix, values=self._values, timeout=timeout
         )
 

@@ -23,16 +23,16 @@ from kvproto.history_pb2 import UsageRequest, UsageResponse
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.methods import PATHS
 
+from kvclient import _deferred
 from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_, status
 from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import Failure, leaves_write_in_doubt, to_error
-from kvclient.api.history import to_revision
 from kvclient.errors import Code, Compacted, FutureRevision, NoLeader, UnknownOutcome
 from kvclient.model.arguments import Duration, Moment
 from kvclient.model.keys import Text, single_key, to_bytes
-from kvclient.model.results import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
+from kvclient.model.reports import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
 from kvclient.shared.clock import monotonic
 from kvclient.shared.process import run_in_thread
 
@@ -203,7 +203,7 @@ class AsyncMaintenance:
             FutureRevision: If `revision` is newer than the current revision.
         """
         deadline = monotonic() + self._connections.context.timeout_or_default(timeout)
-        revision = await to_revision(self._connections, revision, timeout)
+        revision = await _deferred.history.to_revision(self._connections, revision, timeout)
         request = rpc.CompactionRequest(revision=revision, physical=physical)
         call = Call(PATHS["KV/Compact"], request, rpc.CompactionResponse, lambda _: None, is_read=False)
         await self._connections.run_unary(call, remaining_s(deadline, monotonic()))
@@ -236,7 +236,7 @@ class AsyncMaintenance:
         """
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = monotonic() + timeout_s
-        last_revision = await to_revision(self._connections, revision, timeout_s)
+        last_revision = await _deferred.history.to_revision(self._connections, revision, timeout_s)
         if not last_revision:
             last_revision = await self._current_revision(timeout_s)
 

@@ -11,17 +11,11 @@ from os import PathLike
 from types import EllipsisType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
+from kvclient import types
 from kvclient._connection.bridge.dispatcher import BlockingDispatcher
 from kvclient._connection.calls import RangeOptions
-from kvclient.api.history import Diff
-from kvclient.api.plan import Plan
 from kvclient.async_client import AsyncClient, describe_client
 from kvclient.blocking._base import Blocking, Runner, iterate_inline, run_inline, started
-from kvclient.blocking.api import Changes, Lease, Watch
-from kvclient.blocking.auth import Auth
-from kvclient.blocking.cluster import Cluster
-from kvclient.blocking.maintenance import Maintenance
-from kvclient.blocking.recipes import Election, Group, Lock, Mirror, ReadWriteLock, Semaphore
 from kvclient.model.arguments import CHECK_INTERVAL_S, DEFAULT_TTL_S, Duration, LeaseRef, Moment
 from kvclient.model.keys import Text
 from kvclient.model.results import (
@@ -410,7 +404,7 @@ class Client(Blocking[AsyncClient[V]]):
         prev_kv: bool = False,
         puts: bool = True,
         deletes: bool = True,
-    ) -> Watch[V]:
+    ) -> "types.Watch[V]":
         """Start watching a key or prefix. With asyncio, start the watch with `async with`, `async for` or `await`.
 
         Args:
@@ -422,7 +416,7 @@ class Client(Blocking[AsyncClient[V]]):
         watch = self._inner.watch(
             key, prefix=prefix, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes
         )
-        return started(Watch(watch, self._run))
+        return started(types.Watch(watch, self._run))
 
     def mirror(
         self,
@@ -431,7 +425,7 @@ class Client(Blocking[AsyncClient[V]]):
         check_interval: Duration = CHECK_INTERVAL_S,
         serializable: bool = False,
         timeout: Duration | None = None,
-    ) -> Mirror[V]:
+    ) -> "types.Mirror[V]":
         """Create a local, read-only mapping of the keys under a prefix, which a watch keeps up to date.
 
         Args:
@@ -444,7 +438,7 @@ class Client(Blocking[AsyncClient[V]]):
             timeout: Time limit for loading the keys, in seconds.
         """
         mirror = self._inner.mirror(prefix, check_interval=check_interval, serializable=serializable, timeout=timeout)
-        return Mirror(mirror, self._run)
+        return types.Mirror(mirror, self._run)
 
     # Writes
 
@@ -481,7 +475,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "types.Plan[V]":
         """Atomically set many keys, as `kv-client import` does.
 
         A key is not written if it has a lease, or if it already has the given value.
@@ -606,7 +600,7 @@ class Client(Blocking[AsyncClient[V]]):
 
     def history(
         self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
-    ) -> Changes[V]:
+    ) -> "types.Changes[V]":
         """Iterate over the past changes of a key or prefix, oldest first, fetching them in pages.
 
         The iteration stops at the revision that was current when the iteration began.
@@ -624,7 +618,7 @@ class Client(Blocking[AsyncClient[V]]):
             OutOfRange: If `since` is in the future, or a compaction discards changes that the iteration has not read
                 yet.
         """
-        return Changes(self._inner.history(key, prefix=prefix, since=since, timeout=timeout), self._run)
+        return types.Changes(self._inner.history(key, prefix=prefix, since=since, timeout=timeout), self._run)
 
     def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
         """Return the revision that was current at a point in time, such as `"15m"` for 15 minutes ago.
@@ -645,7 +639,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         prefix: bool = False,
         timeout: Duration | None = None,
-    ) -> Diff[V]:
+    ) -> "types.Diff[V]":
         """Compare a key or prefix at two revisions or points in time.
 
         A key that was changed and then changed back to the same value is not reported.
@@ -672,7 +666,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "types.Plan[V]":
         """Atomically restore a key or prefix to its earlier values.
 
         The rollback is a new write, so watchers see it and it can be rolled back too.
@@ -730,7 +724,7 @@ class Client(Blocking[AsyncClient[V]]):
 
     # Leases and coordination
 
-    def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> Lease:
+    def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> "types.Lease":
         """Create a lease that is renewed automatically until it is released.
 
         The lease is not granted until you enter it with `with` or call `acquire`. If you only want a key to expire,
@@ -740,7 +734,7 @@ class Client(Blocking[AsyncClient[V]]):
             ttl: Time to live in seconds, at least 1.
             timeout: Time limit for granting or revoking the lease, in seconds.
         """
-        return Lease(self._inner.lease(ttl, timeout=timeout), self._run)
+        return types.Lease(self._inner.lease(ttl, timeout=timeout), self._run)
 
     def grant_lease(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
         """Create a lease that is not renewed automatically. For automatic renewal, use `lease`.
@@ -784,7 +778,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> Lock:
+    ) -> "types.Lock":
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
@@ -797,16 +791,16 @@ class Client(Blocking[AsyncClient[V]]):
                 console. It is truncated to 200 bytes. The default is the host name and the process id, as they are when
                 the lock is acquired. With None or "", no description is stored.
         """
-        return Lock(self._inner.lock(name, ttl, timeout=timeout, holder=holder), self._run)
+        return types.Lock(self._inner.lock(name, ttl, timeout=timeout, holder=holder), self._run)
 
-    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> Election[V]:
+    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "types.Election[V]":
         """Create a handle for campaigning in or observing a leader election.
 
         Args:
             name: The non-empty election name, as for `lock`.
             ttl: Seconds until the leadership ends if the leader dies, at least 1.
         """
-        return Election(self._inner.election(name, ttl), self._run)
+        return types.Election(self._inner.election(name, ttl), self._run)
 
     def semaphore(
         self,
@@ -816,7 +810,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> Semaphore:
+    ) -> "types.Semaphore":
         """Create a distributed semaphore. The other arguments are the same as for `lock`.
 
         Args:
@@ -824,7 +818,7 @@ class Client(Blocking[AsyncClient[V]]):
                 queue, including the current holders. The cluster does not enforce a common limit: if callers pass
                 different values, each caller waits according to its own `limit`.
         """
-        return Semaphore(self._inner.semaphore(name, limit, ttl, timeout=timeout, holder=holder), self._run)
+        return types.Semaphore(self._inner.semaphore(name, limit, ttl, timeout=timeout, holder=holder), self._run)
 
     def rwlock(
         self,
@@ -833,11 +827,11 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> ReadWriteLock:
+    ) -> "types.ReadWriteLock":
         """Create a distributed lock for many readers or one writer. The arguments are the same as for `lock`."""
-        return ReadWriteLock(self._inner.rwlock(name, ttl, timeout=timeout, holder=holder), self._run)
+        return types.ReadWriteLock(self._inner.rwlock(name, ttl, timeout=timeout, holder=holder), self._run)
 
-    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> Group[V]:
+    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "types.Group[V]":
         """Create a handle for joining or observing a group of live members.
 
         Args:
@@ -845,7 +839,7 @@ class Client(Blocking[AsyncClient[V]]):
                 members' keys are there. Nested names are independent: `app/web` is a separate group from `app`.
             ttl: Seconds until a member that has died is dropped.
         """
-        return Group(self._inner.group(name, ttl), self._run)
+        return types.Group(self._inner.group(name, ttl), self._run)
 
     # Cluster
 
@@ -866,19 +860,19 @@ class Client(Blocking[AsyncClient[V]]):
         return run_inline(partial(self._inner.members, serializable=serializable, timeout=timeout))
 
     @property
-    def cluster(self) -> Cluster:
+    def cluster(self) -> "types.Cluster":
         """The API that adds, promotes and removes members, and changes their peer addresses."""
-        return Cluster(self._inner.cluster, self._run)
+        return types.Cluster(self._inner.cluster, self._run)
 
     @property
-    def auth(self) -> Auth:
+    def auth(self) -> "types.Auth":
         """The API that manages users, roles and permissions."""
-        return Auth(self._inner.auth, self._run)
+        return types.Auth(self._inner.auth, self._run)
 
     @property
-    def maintenance(self) -> Maintenance:
+    def maintenance(self) -> "types.Maintenance":
         """The maintenance API: compaction, snapshots, alarms and leadership transfer."""
-        return Maintenance(self._inner.maintenance, self._run)
+        return types.Maintenance(self._inner.maintenance, self._run)
 
 
 class Namespace(Client[V]):

@@ -8,7 +8,7 @@ from kvclient.api.maintenance import AsyncMaintenance, Progress
 from kvclient.blocking._base import Blocking
 from kvclient.model.arguments import Duration, Moment
 from kvclient.model.keys import Text
-from kvclient.model.results import Alarm, EndpointCallers, EndpointHash, PrefixUsage
+from kvclient.model.reports import Alarm, EndpointCallers, EndpointHash, PrefixUsage
 
 
 class Maintenance(Blocking[AsyncMaintenance]):

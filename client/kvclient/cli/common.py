@@ -19,9 +19,9 @@ from kvcommon.key_text import cut_at_key_text
 from kvcommon.limits import InputTooLarge, read_limited
 from kvcommon.shell import join, quote
 
+from kvclient import _deferred
 from kvclient._connection.calls import Call
 from kvclient._connection.retry import MESSAGE_TOO_LARGE, PERMISSION_DENIED
-from kvclient.api.history import parse_moment
 from kvclient.blocking._base import run_inline
 from kvclient.blocking.client import Client
 from kvclient.cli import denials, diagnosis
@@ -600,11 +600,16 @@ def check_command(command: Sequence[bytes]) -> None:
         raise click.UsageError(f"cannot run {program}: No such file, or not executable", click.get_current_context())
 
 
+def to_moment(text: str) -> Moment:
+    """Parse a revision, a time or a duration (a click type). Only a command that is given one loads the parser."""
+    return _deferred.history.parse_moment(text)
+
+
 def revision_option(help_text: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds the `--rev` option, which is 0 unless given."""
 
     def parse(text: object) -> Moment:
-        return 0 if str(text) == "0" else parse_moment(str(text))
+        return 0 if str(text) == "0" else to_moment(str(text))
 
     help_text += " You can also give an ISO 8601 time, or a duration such as 15m for 15 minutes ago."
     help_text += " A time without a zone is local time."

@@ -4,7 +4,7 @@ from itertools import chain, repeat
 
 import pytest
 from kvclient.api.maintenance import AsyncMaintenance
-from kvclient.model.results import EndpointHash
+from kvclient.model.reports import EndpointHash
 
 from tests.client.cli.runner import CliRunner
 

@@ -20,7 +20,8 @@ import click
 
 from kvclient.async_client import AsyncClient
 from kvclient.cli.common import ExitCode, Settings, fail
-from kvclient.cli.output.render import print_table, progress_bars
+from kvclient.cli.output.render import progress_bars
+from kvclient.cli.output.tables import print_table
 from kvclient.errors import KvError
 from kvclient.model.transaction import Compare, Put
 

@@ -11,7 +11,7 @@ import click
 
 from kvclient.cli.common import Settings, fail_on_errors
 from kvclient.cli.output import render
-from kvclient.model.results import EndpointCallers
+from kvclient.model.reports import EndpointCallers
 
 
 @click.command()

@@ -5,7 +5,6 @@ from typing import Final
 
 import click
 
-from kvclient.api.history import parse_moment
 from kvclient.cli.common import (
     BYTES,
     FOLDER_AS_OPTION,
@@ -17,6 +16,7 @@ from kvclient.cli.common import (
     print_error,
     revision_option,
     run_writes,
+    to_moment,
 )
 from kvclient.cli.output import render
 from kvclient.cli.parsing.suggestions import SuggestingGroup
@@ -40,7 +40,7 @@ def _advise_on_timeout(settings: Settings, error: KvError | None) -> str:
 
 
 @click.command()
-@click.argument("revision", type=parse_moment)
+@click.argument("revision", type=to_moment)
 @click.option("--physical", is_flag=True, help="Wait until the old versions are deleted from the database.")
 @click.pass_obj
 def compaction(settings: Settings, revision: Moment, *, physical: bool) -> None:

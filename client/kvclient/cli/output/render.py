@@ -7,29 +7,25 @@ base64 is used only for bytes that are not UTF-8 (see `text_field`).
 
 import base64
 import json
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any, assert_never
 
 import click
 
-from kvclient.api.auth import AuthStatus, Permission
 from kvclient.api.cluster import describe_pending_upgrade
 from kvclient.cli.common import escape_unprintable, show_outer_spaces
 from kvclient.cli.lease_ids import format_lease_id
+from kvclient.cli.output.tables import print_table
 from kvclient.model.keys import prefix_range, to_bytes, to_printable
 from kvclient.model.results import (
-    Alarm,
     DeleteResult,
-    EndpointHash,
     EndpointStatus,
     Event,
     KeyValue,
     LeaseStatus,
     Member,
     OperationResult,
-    PrefixUsage,
     PutResult,
     RangeResult,
     TxnResult,
@@ -39,7 +35,8 @@ from kvclient.shared.contexts import Context
 if TYPE_CHECKING:
     from rich.progress import Progress
 
-PIPE_WIDTH = 10_000  # in characters; wide enough that piped tables are not wrapped
+    from kvclient.api.auth import AuthStatus, Permission
+    from kvclient.model.reports import Alarm, EndpointHash, PrefixUsage
 
 KEY_COLUMNS = ("key", "value", "version", "created", "modified", "lease")
 # "ballot", "decided" and "applied" correspond to etcdctl's raft term, raft index and raft applied index.
@@ -64,23 +61,6 @@ def progress_bars() -> "Iterator[Progress]":
     progress = Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
     with nullcontext() if progress.disable else progress:  # rich 13 prints an empty line even if disabled
         yield progress
-
-
-def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print a table on stdout, without interpreting rich markup or control characters in the cells."""
-    from rich.console import Console  # noqa: PLC0415
-    from rich.table import Table  # noqa: PLC0415
-    from rich.text import Text  # noqa: PLC0415
-
-    table = Table()
-    for column in columns:
-        table.add_column(column, overflow="fold")
-    for row in rows:
-        table.add_row(*(Text(show_outer_spaces(escape_unprintable(cell))) for cell in row))
-    console = Console(file=sys.stdout)
-    if not console.is_terminal:
-        console.width = PIPE_WIDTH
-    console.print(table)
 
 
 def print_number(field: str, value: int, output: str | None) -> None:
@@ -193,20 +173,20 @@ def print_names(kind: str, names: Sequence[str], output: str | None) -> None:
     _print_rows(output or "plain", {kind: names}, (kind,), rows)
 
 
-def print_permissions(permissions: Sequence[Permission], output: str | None) -> None:
+def print_permissions(permissions: "Sequence[Permission]", output: str | None) -> None:
     """Print one row per permission."""
     rows = [(item.access, _describe_keys(item)) for item in permissions]
     document = {"perm": [_permission_json(permission) for permission in permissions]}
     _print_rows(output or "plain", document, ("access", "keys"), rows)
 
 
-def _permission_json(permission: Permission) -> dict[str, str]:
+def _permission_json(permission: "Permission") -> dict[str, str]:
     key = text_field("key", permission.key)
     end = text_field("range_end", permission.range_end)
     return {"permType": permission.access.upper(), **key, **end}
 
 
-def _describe_keys(permission: Permission) -> str:
+def _describe_keys(permission: "Permission") -> str:
     """Describe the keys that a permission covers. As in etcd, a `range_end` of one zero byte means no upper bound."""
     key = show_outer_spaces(to_printable(permission.key))
     end = permission.range_end
@@ -219,7 +199,7 @@ def _describe_keys(permission: Permission) -> str:
     return f"range [{key}, {to_printable(end)})"
 
 
-def print_auth_status(status: AuthStatus, output: str | None) -> None:
+def print_auth_status(status: "AuthStatus", output: str | None) -> None:
     """Print whether authentication is enabled."""
     plain = b"enabled" if status.enabled else b"disabled"
     _print_result(output, {"enabled": status.enabled, "authRevision": status.revision}, plain)
@@ -278,21 +258,21 @@ def print_time_to_live(status: LeaseStatus, output: str | None) -> None:
     _print_result(output, _lease_json(status), b"\n".join([b"%d" % status.ttl_s, *status.keys]))
 
 
-def print_alarms(active: Sequence[Alarm], output: str | None) -> None:
+def print_alarms(active: "Sequence[Alarm]", output: str | None) -> None:
     """Print one row per alarm."""
     document = {"alarms": [{"memberID": alarm.member_id, "alarm": alarm.name} for alarm in active]}
     rows = [(str(alarm.member_id), alarm.name) for alarm in active]
     _print_rows(output or "plain", document, ALARM_COLUMNS, rows)
 
 
-def print_hashes(results: Sequence[EndpointHash], output: str | None) -> None:
+def print_hashes(results: "Sequence[EndpointHash]", output: str | None) -> None:
     """Print one hash row per endpoint, with dashes for an endpoint that failed."""
     documents = [_hash_json(result) for result in results]
     rows = [[str(document.get(field, "-")) for field in _HASH_FIELDS] for document in documents]
     _print_rows(output, documents, HASH_COLUMNS, rows)
 
 
-def print_usage(results: Sequence[PrefixUsage], output: str | None) -> None:
+def print_usage(results: "Sequence[PrefixUsage]", output: str | None) -> None:
     """Print one row per prefix."""
     format_size = str if output == "plain" else _format_size
     rows = []
@@ -391,12 +371,10 @@ def _member_row(member: Member) -> list[str]:
 
 
 def _format_size(size_bytes: int) -> str:
-    size = float(size_bytes)
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} TiB"
+    from rich.filesize import pick_unit_and_suffix  # noqa: PLC0415
+
+    unit, suffix = pick_unit_and_suffix(size_bytes, ["B", "KiB", "MiB", "GiB", "TiB"], 1024)
+    return f"{size_bytes} B" if unit == 1 else f"{size_bytes / unit:.1f} {suffix}"
 
 
 # JSON
@@ -512,7 +490,7 @@ def _lease_json(lease: LeaseStatus) -> dict[str, Any]:
     }
 
 
-def _hash_json(result: EndpointHash) -> dict[str, Any]:
+def _hash_json(result: "EndpointHash") -> dict[str, Any]:
     if result.error is not None:
         return {"endpoint": result.endpoint, "error": result.error.message or result.error.code.phrase}
     return {field: getattr(result, field) for field in _HASH_FIELDS}

@@ -18,8 +18,9 @@ from kvproto.etcd.rpc_pb2 import ResponseHeader, StatusResponse
 
 from kvclient._connection import calls
 from kvclient._connection.context import ClientContext
-from kvclient._connection.grpc import Connection, Metadata, Stream
+from kvclient._connection.grpc import Connection
 from kvclient._connection.retry import CONNECTION_FAILURES, Cause, Failure
+from kvclient._connection.stream import Metadata, Stream
 from kvclient.errors import Code
 from kvclient.model.keys import single_key
 from kvclient.shared.process import start_task

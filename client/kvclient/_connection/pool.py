@@ -28,7 +28,8 @@ from kvclient._connection.calls import REQUIRE_LEADER
 from kvclient._connection.cluster_check import ClusterChecks
 from kvclient._connection.context import CONNECT_TIMEOUT_MIN_S, ClientContext
 from kvclient._connection.failover import Failover
-from kvclient._connection.grpc import Connection, Metadata, Redirect, Stream
+from kvclient._connection.grpc import Connection
+from kvclient._connection.peer_hint import Redirect
 from kvclient._connection.retry import (
     AUTH_DISABLED,
     AUTH_FAILED,
@@ -39,6 +40,7 @@ from kvclient._connection.retry import (
     is_stale_token,
     to_error,
 )
+from kvclient._connection.stream import Metadata, Stream
 from kvclient.errors import ClientClosed, Code
 from kvclient.shared.clock import monotonic
 from kvclient.shared.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name, split_endpoint

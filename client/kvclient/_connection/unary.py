@@ -16,9 +16,10 @@ from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse, ResponseHeader
 from kvclient._connection.calls import REQUIRE_LEADER, Call
 from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
-from kvclient._connection.grpc import LIVENESS_TICK_S, Metadata, Stream
+from kvclient._connection.liveness import LIVENESS_TICK_S
 from kvclient._connection.pool import ConnectionPool, timeout_header, wait_in_ticks
 from kvclient._connection.retry import Failure, is_stale_token
+from kvclient._connection.stream import Metadata, Stream
 from kvclient.errors import Code
 from kvclient.shared.clock import monotonic
 

@@ -14,10 +14,10 @@ from kvproto.methods import PATHS
 
 from kvclient._connection.backoff import CALLER_PATIENCE_S
 from kvclient._connection.calls import Call
-from kvclient._connection.grpc import Metadata, Stream
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import Failure, more_informative_failure
+from kvclient._connection.stream import Metadata, Stream
 from kvclient._connection.unary import Answer, UnaryCall
 
 # A renewal divides its time among at least this many attempts, each on its own stream, even if the client has only one

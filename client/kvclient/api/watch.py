@@ -33,7 +33,7 @@ from kvclient._connection.backoff import (
 from kvclient._connection.calls import REQUIRE_LEADER, parse_key_value, range_, status
 from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
-from kvclient._connection.grpc import IDLE_PROBE_AFTER_S, Stream
+from kvclient._connection.liveness import IDLE_PROBE_AFTER_S
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import (
     COMPACTED,
@@ -42,6 +42,7 @@ from kvclient._connection.retry import (
     Cause,
     Failure,
 )
+from kvclient._connection.stream import Stream
 from kvclient.errors import ClientClosed, Code, Compacted, KvError, RequestRejected, TooExpensive
 from kvclient.model.arguments import Duration, to_wait_s
 from kvclient.model.keys import NO_END, KeyRange, single_key

@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, ExitStack
 import pytest
 from grpc import StatusCode
 from kvclient import AsyncClient, Client, KvError
-from kvclient._connection import grpc
+from kvclient._connection import grpc, liveness
 
 from benchmarks.tcp_proxy import TcpProxy
 from kvstore.api.frontend import Frontend
@@ -94,6 +94,7 @@ def test_interrupt_does_not_wait_for_an_unreachable_cluster_to_release_a_lock():
 @pytest.mark.kv_cluster(nodes=1)
 async def test_calls_and_watches_abandon_a_connection_that_drops_all_packets(virtual_cluster, monkeypatch):
     monkeypatch.setattr(grpc, "DEAD_AFTER_S", 10 * WAIT_S)  # recovery must not wait for the connection to time out
+    monkeypatch.setattr(liveness, "DEAD_AFTER_S", 10 * WAIT_S)
 
     proxy = TcpProxy(virtual_cluster.endpoint(1))
     async with (
@@ -237,7 +238,7 @@ def test_etcd_stream_limit_and_ping_policy(monkeypatch):
             assert not any(connection.failure for connection in connections)
 
     # Probe a silent server as often as possible, and give it ample time to answer.
-    monkeypatch.setattr(grpc, "PROBE_AFTER_S", 0)
-    monkeypatch.setattr(grpc, "PROBE_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr(liveness, "PROBE_AFTER_S", 0)
+    monkeypatch.setattr(liveness, "PROBE_TIMEOUT_S", WAIT_S)
     with etcd("--max-concurrent-streams=4", "--experimental-watch-progress-notify-interval=1h") as process:
         asyncio.run(scenario(process.endpoint(1)))

@@ -12,8 +12,10 @@ from contextlib import asynccontextmanager
 from unittest.mock import Mock
 
 import pytest
-from kvclient._connection import grpc
-from kvclient._connection.grpc import STREAM_WINDOW_BYTES, UPLOAD_PIECE_BYTES, Connection, Stream
+from kvclient._connection import grpc, liveness
+from kvclient._connection.grpc import Connection
+from kvclient._connection.liveness import UPLOAD_PIECE_BYTES
+from kvclient._connection.stream import STREAM_WINDOW_BYTES, Stream
 
 from kvstore.net.http2.frames import (
     ACK,
@@ -141,7 +143,7 @@ async def test_answer_to_a_probe_is_progress_only_within_an_upload(request_bytes
         await reader.readuntil(b"handled?")
 
     async with open_stream() as (stream, reader, writer):
-        await deliver(acknowledgement * grpc._PREFACE_MARKS)
+        await deliver(acknowledgement * liveness._PREFACE_MARKS)
         if is_window_wide:
             await deliver(wide_window)
         stream.send(b"x" * request_bytes)

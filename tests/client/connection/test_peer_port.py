@@ -53,13 +53,13 @@ async def test_client_port_of_another_process_is_not_used(virtual_cluster, monke
     """If a tunnel's source port happens to equal the client's, the hint leads to a server on the client's machine."""
 
     def decode_and_change_process(value: int, *, caller_port: int) -> int:
-        monkeypatch.setattr("kvclient._connection.grpc.decode_client_port", lambda *_, **__: 0)
+        monkeypatch.setattr("kvclient._connection.peer_hint.decode_client_port", lambda *_, **__: 0)
         monkeypatch.setattr(f"kvstore.net.http2_socket.{constant}", 0xF000)
         hints.append(decode_client_port(value, caller_port=caller_port))
         return hints[0]
 
     hints: list[int] = []
-    monkeypatch.setattr("kvclient._connection.grpc.decode_client_port", decode_and_change_process)
+    monkeypatch.setattr("kvclient._connection.peer_hint.decode_client_port", decode_and_change_process)
     async with AsyncClient(virtual_cluster.peer_address(1)) as client:
         with pytest.raises(Unavailable, match="peer port"):
             await client.put("key", "value")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from kvclient import AsyncClient, Compare, Get
-from kvclient._connection import grpc
+from kvclient._connection import grpc, liveness
 
 from benchmarks.tcp_proxy import TcpProxy
 from tests.virtual.cluster import VirtualCluster
@@ -119,7 +119,7 @@ async def test_upload_is_sent_once_wherever_its_last_probe_falls(tmp_path, monke
         client = cluster.client(cluster.leader, *cluster.followers, timeout=60, exactly_once=exactly_once)
         await client.put("key", "")
         links = [(cluster.network.outside, cluster.machine(node_id)) for node_id in cluster.node_ids]
-        with cluster.network.slowed(links, bytes_per_s=grpc.SLOW_LINK_BYTES_PER_S):
+        with cluster.network.slowed(links, bytes_per_s=liveness.SLOW_LINK_BYTES_PER_S):
             for size in sizes:
                 await client.txn().when(Compare.value("key") == bytes(size)).then(Get("key")).commit()
     assert [size // sizes.step for size in sent if size > sizes.start] == [size // sizes.step for size in sizes]
@@ -157,7 +157,8 @@ async def test_lease_is_renewed_beside_an_upload(virtual_cluster):
 @pytest.mark.parametrize("lists", [1, 24])
 async def test_small_calls_overtake_large_responses(virtual_cluster, monkeypatch, lists):
     """The client's windows are as large as grpcio's grow. Beside one such list, etcd takes 1.1 s for a small call."""
-    monkeypatch.setattr(grpc, "STREAM_WINDOW_BYTES", 32 * MB)
+    for module in ("grpc", "stream"):
+        monkeypatch.setattr(f"kvclient._connection.{module}.STREAM_WINDOW_BYTES", 32 * MB)
     await fill(virtual_cluster, 24 // lists)
     loop, waits_s = asyncio.get_running_loop(), []
     async with behind_slow_links(virtual_cluster, 2 * MB, timeout=40, exactly_once=False) as (client, proxies):

@@ -23,11 +23,11 @@ from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
 from kvclient._connection.context import ClientContext
 from kvclient._connection.failover import Request
-from kvclient._connection.grpc import Stream
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure
 from kvclient._connection.session.engine import DisconnectReason, SessionEngine
 from kvclient._connection.session.pending import PendingCall
+from kvclient._connection.stream import Stream
 from kvclient.errors import ClientClosed, Code, KvError, RequestRejected
 from kvclient.shared import isolation
 from kvclient.shared.clock import since_boot

@@ -34,7 +34,7 @@ from h2.settings import SettingCodes
 from kvclient._connection import frames
 from kvclient._connection.frames import FRAME_BYTES_MAX, STREAM_ID_MAX, FrameReader
 from kvclient._connection.liveness import DEAD_AFTER_S, LIVENESS_TICK_S, UPLOAD_PIECE_BYTES, Liveness
-from kvclient._connection.peer_hint import PEER_PORT_PROBLEM, PeerHint, Redirect
+from kvclient._connection.peer_hint import PEER_PORT_PROBLEM, PeerHint
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure
 from kvclient._connection.stream import STREAM_WINDOW_BYTES, Metadata, Stream, to_one_line
 from kvclient.errors import Code
@@ -73,6 +73,7 @@ class Connection(asyncio.BufferedProtocol):
     Attributes:
         handshake: Done once the server has sent its HTTP/2 settings or the connection has failed.
         failure: Why the connection ended; None until then.
+        peer_hint: Whether `address` turned out to be a peer port, and which client port the node has named.
         task: Runs until the socket is closed.
     """
 
@@ -86,7 +87,7 @@ class Connection(asyncio.BufferedProtocol):
         required_token: int | None = None,
     ) -> None:
         self._check = check
-        self._peer_hint = PeerHint(family, address, uses_tls=tls is not None, required_token=required_token)
+        self.peer_hint = PeerHint(family, address, uses_tls=tls is not None, required_token=required_token)
         self.endpoint = endpoint
         self.address = address
         self.loop = asyncio.get_running_loop()
@@ -113,11 +114,6 @@ class Connection(asyncio.BufferedProtocol):
         self._is_socket_full = False
         self._liveness = Liveness(self._streams, send_mark=self._send_mark, drain=self.drain)
         self.task = start_task(self._run())
-
-    @property
-    def redirect(self) -> Redirect | None:
-        """The client port of a node on this machine, if `address` turned out to be that node's peer port."""
-        return self._peer_hint.redirect
 
     @property
     def is_usable(self) -> bool:
@@ -161,7 +157,7 @@ class Connection(asyncio.BufferedProtocol):
             return
         code = Code.CANCELLED if cause is Cause.CLIENT_CLOSED else Code.UNAVAILABLE
         if cause is Cause.TLS_HANDSHAKE:
-            reason = f"TLS handshake failed: {reason}{self._peer_hint.suspicion if suspects_port else ''}"
+            reason = f"TLS handshake failed: {reason}{self.peer_hint.suspicion if suspects_port else ''}"
         self.failure = Failure(code, reason, self.endpoint, maybe_processed=False, cause=cause)
         self.is_draining = True
         for stream in list(self._streams.values()):
@@ -250,7 +246,7 @@ class Connection(asyncio.BufferedProtocol):
             self.close(f"connection lost: {_describe(exc)}" if exc else "the server closed the connection")
         elif self._tls is None:
             reason = "the server closed the connection at once; if it uses TLS, use https:// and its CA certificate"
-            self.close(reason + self._peer_hint.suspicion)
+            self.close(reason + self.peer_hint.suspicion)
         else:
             if isinstance(exc, ssl.SSLError):
                 reason = explain_tls_error(exc)
@@ -435,7 +431,7 @@ class Connection(asyncio.BufferedProtocol):
 
     def _on_settings(self, event: events.RemoteSettingsChanged) -> None:
         assert self._transport is not None
-        if self._peer_hint.refuses(event, own_address=self._transport.get_extra_info("sockname")):
+        if self.peer_hint.refuses(event, own_address=self._transport.get_extra_info("sockname")):
             self.close(PEER_PORT_PROBLEM)
             return
         if not self.handshake.done():

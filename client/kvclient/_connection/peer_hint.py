@@ -46,6 +46,11 @@ class PeerHint:
         is_client_port = self._family not in _IP_FAMILIES or self._address[1] == DEFAULT_PORT
         return "" if is_client_port else " (or this may be a peer port, not a client port)"
 
+    def take_redirect(self) -> Redirect | None:
+        """Return `redirect` and clear it, so that it is followed only once."""
+        redirect, self.redirect = self.redirect, None
+        return redirect
+
     def refuses(self, event: events.RemoteSettingsChanged, *, own_address: Any) -> bool:
         """Read the server's settings, and return whether they show that this is not the node's client port."""
         token = event.changed_settings.get(PROCESS_TOKEN_SETTING)

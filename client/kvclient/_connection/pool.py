@@ -201,7 +201,7 @@ class Channel:
         self._last_failure = failure
 
         is_unanswered = not all(connection.handshake.done() for connection in self.connections)
-        is_redirected = any(connection.redirect for connection in self.connections)
+        is_redirected = any(connection.peer_hint.redirect for connection in self.connections)
         if failure is None and is_unanswered and not is_redirected:
             self._last_failure = self._failure("timed out connecting", Cause.CONNECT_TIMEOUT)
         return failure
@@ -239,7 +239,7 @@ class Channel:
                 self._last_address = winner.address
                 self._abandon_handshakes()
                 return None
-            if any(attempt.redirect for attempt in attempts):
+            if any(attempt.peer_hint.redirect for attempt in attempts):
                 return None
 
         failures = [attempt.failure for attempt in attempts if attempt.failure]
@@ -264,10 +264,7 @@ class Channel:
         If a client connects to a node's peer port, the node redirects it to the client port. Each redirect is used only
         once, because a node's client port may change when the node restarts.
         """
-        redirects = [connection.redirect for connection in self.connections if connection.redirect]
-        for connection in self.connections:
-            connection.redirect = None
-        return redirects
+        return [redirect for connection in self.connections if (redirect := connection.peer_hint.take_redirect())]
 
     async def _resolve(self) -> list[tuple[int, Any]]:
         """Return the endpoint's (family, address) pairs, starting after the one that was used last."""

@@ -12,6 +12,7 @@ import threading
 from pathlib import Path
 
 import kvclient
+import psutil
 import pytest
 from kvclient import Client
 from kvclient.blocking.recipes import Election
@@ -234,6 +235,8 @@ def test_standby_that_loses_its_lease_still_takes_over(start_cli, client):
 def test_waiter_names_the_holder_once_and_outlasts_an_upgrade(endpoint, client, tmp_path, holder, upgrade):
     installation = tmp_path / "installation"
     shutil.copytree(Path(kvclient.__file__).parent, installation / "kvclient")
+    if upgrade == "removed":
+        shutil.copytree(Path(psutil.__file__).parent, installation / "psutil")
     (installation / "python").symlink_to(os.path.realpath(sys.executable))
     command = [installation / "python", *COMMAND[1:], "--endpoints", endpoint, *holder.split(), "--", "echo", "ran"]
     variables = os.environ | {"PYTHONPATH": os.pathsep.join([str(installation), *sys.path]), "KV_TIMEOUT": str(WAIT_S)}

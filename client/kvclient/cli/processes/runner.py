@@ -25,6 +25,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -112,6 +113,7 @@ def run_command(command: Sequence[bytes], environment: Mapping[str, bytes], *, s
         click.UsageError: If the command cannot be started.
         KeyboardInterrupt: If a signal told this process to end. The command has been stopped.
     """
+    supervisor.load_psutil()
     child = None
     try:
         with _reporting_failure_to_start(command):
@@ -477,6 +479,8 @@ class _Helpers(NamedTuple):
     python: str
     supervisor_source: bytes
     relay_source: bytes
+    psutil_directory: Path
+    psutil_files: dict[str, bytes]
 
 
 @cache
@@ -489,7 +493,25 @@ def load_helpers() -> _Helpers:
     # Resolve `sys.executable` now. It may be a symbolic link inside a virtual environment, and an upgrade during the
     # wait for the lock may delete that environment.
     python = os.path.realpath(sys.executable)
-    return _Helpers(python, Path(supervisor.__file__).read_bytes(), Path(relay.__file__).read_bytes())
+    psutil = Path(str(supervisor.load_psutil().__file__)).parent
+    psutil_files = {path.name: path.read_bytes() for path in psutil.iterdir() if path.is_file()}
+    return _Helpers(
+        python, Path(supervisor.__file__).read_bytes(), Path(relay.__file__).read_bytes(), psutil, psutil_files
+    )
+
+
+@contextmanager
+def _psutil_location() -> Iterator[str]:
+    """Yield the directory from which the supervisor imports psutil. It is a copy if an upgrade has deleted psutil."""
+    helpers = load_helpers()
+    if (helpers.psutil_directory / "__init__.py").exists():
+        yield str(helpers.psutil_directory.parent)
+        return
+    with tempfile.TemporaryDirectory(prefix="kv-client-") as location:
+        Path(location, "psutil").mkdir()
+        for name, content in helpers.psutil_files.items():
+            Path(location, "psutil", name).write_bytes(content)
+        yield location
 
 
 def _helper_command(name: str, source: bytes, descriptor: int) -> list[str]:
@@ -508,6 +530,7 @@ def _start_supervisor(
     """Start the supervisor and the relay. Leaving the block stops the command, if it is still running."""
     helpers = load_helpers()
     with ExitStack() as stack:
+        psutil_location = stack.enter_context(_psutil_location())
         # If the supervisor is killed, its children become children of this process, which can then kill them.
         supervisor.adopt_orphans(is_enabled=True)
         stack.callback(supervisor.adopt_orphans, is_enabled=False)
@@ -519,7 +542,7 @@ def _start_supervisor(
             mask = " ".join(map(str, original_mask))
             channel.send(helpers.supervisor_source)
             python = _helper_command("supervisor", helpers.supervisor_source, other_end.fileno())
-            arguments = [str(other_end.fileno()), str(notice_s), str(_GRACE_S), mask]
+            arguments = [str(other_end.fileno()), str(notice_s), str(_GRACE_S), mask, psutil_location]
             process = subprocess.Popen([*python, *arguments, *command], env=variables, close_fds=False)  # noqa: S603
             stack.enter_context(process)
             stack.callback(channel.shutdown, socket.SHUT_RDWR)  # makes the supervisor stop the command and exit

@@ -41,6 +41,11 @@ import sys
 import time
 from contextlib import suppress
 from enum import Enum, IntEnum, auto
+from types import ModuleType
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    import psutil
 
 # The messages from `kv-client`, which are told apart by their size.
 DEADLINE = struct.Struct("d")
@@ -103,30 +108,37 @@ class _Phase(Enum):
 
 
 class _Process:
-    """The status of a process at one point in time, parsed from proc_pid_stat(5)."""
+    """The status of a process at one point in time."""
 
-    def __init__(self, stat: bytes) -> None:
-        head, _, tail = stat.rpartition(b")")  # the process's name may itself contain parentheses
-        pid, _, name = head.partition(b" (")
-        fields = tail.split()
-        self.pid = int(pid)
-        self.name = name.decode(errors="replace")
-        self.is_suspended = fields[0] == b"T"
-        self.parent = int(fields[1])
-        self.group = int(fields[2])
-        self.session = int(fields[3])
-        self._ignored_signals = int(fields[30])  # a bit mask, whose lowest bit is signal 1
+    def __init__(self, process: "psutil.Process") -> None:
+        self.pid = process.pid
+        with process.oneshot():
+            self.name = os.fsencode(process.name()).decode(errors="replace")
+            self.is_suspended = process.status() == load_psutil().STATUS_STOPPED
+            self.parent = process.ppid()
+        self.group = os.getpgid(self.pid)
+        self.session = os.getsid(self.pid)
 
     def ignores(self, signal_number: int) -> bool:
-        return bool(self._ignored_signals & (1 << (signal_number - 1)))
+        return self._is_in_mask(b"SigIgn", signal_number)
 
     def has_deliverable(self, signal_number: int) -> bool:
-        """Return whether a signal is pending and not blocked. This reads the current state from proc_pid_status(5)."""
+        """Return whether a signal is pending and not blocked."""
+        return self._is_in_mask(b"ShdPnd", signal_number) and not self._is_in_mask(b"SigBlk", signal_number)
+
+    def _is_in_mask(self, mask: bytes, signal_number: int) -> bool:
+        """Read the current state of a signal mask from proc_pid_status(5), because psutil does not report signals."""
         with suppress(OSError, KeyError), open(f"/proc/{self.pid}/status", "rb") as status:
             fields = dict(line.split(b":", 1) for line in status)
-            deliverable_signals = int(fields[b"ShdPnd"], 16) & ~int(fields[b"SigBlk"], 16)
-            return bool(deliverable_signals & (1 << (signal_number - 1)))
+            return bool(int(fields[mask], 16) & (1 << (signal_number - 1)))
         return False
+
+
+def load_psutil() -> ModuleType:
+    """Import psutil. Call this before starting a command, so that an upgrade cannot leave it without supervision."""
+    import psutil  # noqa: PLC0415  # most commands of `kv-client` need not wait for this import
+
+    return psutil
 
 
 def adopt_orphans(*, is_enabled: bool) -> None:
@@ -196,8 +208,8 @@ def _may_signal(pid: int) -> bool:
 def _descendants() -> list[_Process]:
     """Return the descendants of this process, parents first."""
     children: dict[int, list[_Process]] = {}
-    pids = [int(name) for name in os.listdir("/proc") if name.isdecimal()]
-    for process in _look_up(pids):
+    # psutil's own `children` fails if /proc denies access to any process, as it does with the option `hidepid=1`.
+    for process in _look_up(load_psutil().pids()):
         children.setdefault(process.parent, []).append(process)
     descendants = children.pop(os.getpid(), [])
     for process in descendants:  # breadth first: the list grows during the loop
@@ -216,10 +228,11 @@ def is_suspended(pid: int) -> bool:
 
 def _look_up(pids: list[int]) -> list[_Process]:
     """Return the status of each process in `pids` that still exists."""
+    psutil = load_psutil()
     processes = []
     for pid in pids:
-        with suppress(OSError, ValueError), open(f"/proc/{pid}/stat", "rb") as stat:
-            processes.append(_Process(stat.read()))
+        with suppress(OSError, psutil.Error):
+            processes.append(_Process(psutil.Process(pid)))
     return processes
 
 
@@ -496,11 +509,15 @@ def restore_locale(pid: int) -> None:
     Python changes LC_CTYPE if it starts in the C locale (PEP 538), which happens under cron, for example. The command
     should not inherit that change.
     """
-    with suppress(OSError), open(f"/proc/{pid}/environ", "rb") as original:
-        os.unsetenv("LC_CTYPE")
-        for variable in original.read().split(b"\0"):
-            if variable.startswith(b"LC_CTYPE="):
-                os.putenv(*variable.split(b"=", 1))
+    if "LC_CTYPE" not in os.environ:  # Python has changed nothing
+        return
+    psutil = load_psutil()
+    with suppress(OSError, psutil.Error):
+        original = psutil.Process(pid).environ().get("LC_CTYPE")
+        if original is None:
+            os.unsetenv("LC_CTYPE")
+        else:
+            os.putenv("LC_CTYPE", original)
 
 
 def _report(channel: int, event: Event, value: int = 0, *, text: str = "") -> None:
@@ -559,7 +576,9 @@ def _main() -> None:
     notice_s = float(sys.argv[2])  # seconds between SIGTERM and SIGKILL when the job is stopped at the deadline
     grace_s = float(sys.argv[3])  # Seconds between SIGTERM and SIGKILL when orphans are stopped before the deadline.
     blocked = [int(number) for number in sys.argv[4].split()]  # the signal mask that the command starts with
-    command = sys.argv[5:]
+    sys.path.append(sys.argv[5])  # the directory that contains psutil
+    command = sys.argv[6:]
+    load_psutil()
 
     message = _receive(channel)
     # If `kv-client` is already dead, use a deadline in the past, so that the command is not started.

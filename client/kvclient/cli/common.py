@@ -10,7 +10,7 @@ import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from typing import Any, BinaryIO, Final, NoReturn, TextIO, TypeVar
 
@@ -26,7 +26,7 @@ from kvclient.blocking._base import run_inline
 from kvclient.blocking.client import Client
 from kvclient.cli import denials, diagnosis
 from kvclient.cli.parsing.credentials import CredentialOptions
-from kvclient.cli.parsing.dispatch import move_global_options_first
+from kvclient.cli.parsing.dispatch import split_global_options
 from kvclient.cli.parsing.sections import SectionedGroup
 from kvclient.errors import (
     Compacted,
@@ -62,6 +62,10 @@ _OTHER_NAMES_FOR_ENDPOINTS: Final = ("--server", "--servers", "--host", "--port"
 # A key of click's `Context.meta`, which all nested contexts share. `Settings.connect` sets it to True if the command
 # may write.
 _MAY_WRITE: Final = "kvclient.may_write"
+# Keys of `Context.meta` in `kv-client batch`: the number of the line that is running, and of the last line for which
+# `print_error` was called.
+BATCH_LINE: Final = "kvclient.batch_line"
+BATCH_LINE_REPORTED: Final = "kvclient.batch_line_reported"
 
 
 class ExitCode(enum.IntEnum):
@@ -98,6 +102,7 @@ class Settings:
     given_credentials: CredentialOptions
     has_default_endpoints: bool  # neither --endpoints nor KV_ENDPOINTS was given
     has_default_timeout: bool  # neither --timeout nor KV_TIMEOUT was given
+    shared_client: Client | None = None  # the client of the batch, if the command is a line of `kv-client batch`
 
     @cached_property
     def _cluster(self) -> tuple[str, CredentialOptions]:
@@ -136,14 +141,22 @@ class Settings:
         finished. That node deletes one finished session whenever it opens a new one. So if consecutive commands use the
         same node, their sessions do not pile up.
         """
-        timeout_s = None if self.has_default_timeout else self.timeout_s
-        client = self.credentials.connect(Client, self.endpoints, timeout=timeout_s, shuffle_endpoints=spreads)
-        client._inner._context.is_transient = True  # noqa: SLF001
         denials.note_command()
         ctx = click.get_current_context()
         if writes:
             ctx.meta[_MAY_WRITE] = True
+        if self.shared_client is not None:
+            return self.shared_client
+        timeout_s = None if self.has_default_timeout else self.timeout_s
+        client = self.credentials.connect(Client, self.endpoints, timeout=timeout_s, shuffle_endpoints=spreads)
+        client._inner._context.is_transient = True  # noqa: SLF001
         return ctx.with_resource(client)
+
+    def sharing(self, client: Client, *, output: str | None) -> "Settings":
+        """Return the settings for one command of a batch, whose `connect` returns `client`."""
+        settings = replace(self, output=output, shared_client=client)
+        vars(settings)["_cluster"] = self._cluster  # keeps the batch's context, and the password that was entered
+        return settings
 
     def connection_options(self) -> str:
         """Return the shell-quoted options with which another command can reach this cluster. They include no password.
@@ -233,19 +246,16 @@ class ErrorHandlingGroup(SectionedGroup):
             sys.stdout.reconfigure(errors="backslashreplace")  # the locale may be unable to encode table contents
         try:
             code = super().main(args, prog_name, complete_var, standalone_mode=False, **extra)
-        except click.UsageError as error:
-            command_path = error.ctx.command_path if error.ctx is not None else "kv-client"
-            text = _explain_unknown_option(error) if isinstance(error, click.NoSuchOption) else error.format_message()
-            fail(ExitCode.USAGE, f"{text} (see {command_path} --help)")
         except click.ClickException as error:
-            fail(ExitCode.USAGE, error.format_message())
+            fail(ExitCode.USAGE, explain_usage_error(error))
         except click.Abort:  # an interrupt before the command began
             fail(ExitCode.INTERRUPTED, "interrupted")
         sys.exit(code)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the global options, which may come before or after the command's name."""
-        return super().parse_args(ctx, move_global_options_first(self, args))
+        options, other_words = split_global_options(self, args)
+        return super().parse_args(ctx, options + other_words)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand and map its exceptions to exit codes."""
@@ -272,6 +282,15 @@ class ErrorHandlingGroup(SectionedGroup):
             if ctx.meta.get(_MAY_WRITE):
                 fail(ExitCode.UNKNOWN_OUTCOME, f"{text}; the change may have been applied, so check before you retry")
             fail(ExitCode.FAILED, text)
+
+
+def explain_usage_error(error: click.ClickException) -> str:
+    """Return the error's text, with a pointer to the command's help."""
+    if not isinstance(error, click.UsageError):
+        return error.format_message()
+    command_path = error.ctx.command_path if error.ctx is not None else "kv-client"
+    text = _explain_unknown_option(error) if isinstance(error, click.NoSuchOption) else error.format_message()
+    return f"{text} (see {command_path} --help)"
 
 
 def _explain_unknown_option(error: click.NoSuchOption) -> str:
@@ -323,6 +342,10 @@ def show_outer_spaces(text: str) -> str:
 def print_error(text: str) -> None:
     """Print `text` as one line on stderr. A failure to print is ignored, so that it cannot change the exit code."""
     one_line = escape_unprintable(" ".join(line.strip() for line in cut_at_key_text(text).rstrip().split("\n")))
+    ctx = click.get_current_context(silent=True)
+    if ctx is not None and (line_number := ctx.meta.get(BATCH_LINE)):
+        one_line = f"line {line_number}: {one_line}"
+        ctx.meta[BATCH_LINE_REPORTED] = line_number
     try:
         click.echo(f"kv-client: {one_line}", err=True)
     except OSError:

@@ -22,6 +22,7 @@ from kvclient.shared.endpoints import DEFAULT_ENDPOINT, parse_endpoints
     commands=LazyCommands(
         {
             "auth": "auth user role",
+            "batch": "batch",
             "bench": "bench",
             "callers": "callers",
             "cluster": "status member finalize-upgrade",
@@ -43,6 +44,7 @@ from kvclient.shared.endpoints import DEFAULT_ENDPOINT, parse_endpoints
     ),
     sections={
         "Keys": "put get ls edit del watch exec incr cas txn",
+        "Scripts": "batch",
         "Locks and leases": "lock locks elect group lease",
         "Files and history": "import export history diff rollback",
         "Cluster": "context status member move-leader finalize-upgrade",

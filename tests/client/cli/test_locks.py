@@ -3,6 +3,7 @@
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 from kvclient import Client
@@ -84,3 +85,29 @@ def test_reader_sees_its_locks_without_a_denial_or_other_values(kv_cluster, kv_c
         assert cli("locks", "secret").code == 3
         with Client(kv_cluster.endpoints, user="root", password="root", timeout=WAIT_S) as root:
             root.auth.disable()
+
+
+def test_locks_are_listed_if_replies_without_values_have_no_leases(endpoint, monkeypatch):
+    """etcd 3.7 gives such replies."""
+    run_unary, leases, results = ConnectionManager.run_unary, [], []
+
+    async def omit_leases(connections, call, *arguments, **options):
+        results.append(result := await run_unary(connections, call, *arguments, **options))
+        if not getattr(call.request, "keys_only", False):
+            return result
+        leases.extend(kv.lease for kv in result)
+        return replace(result, kvs=tuple(replace(kv, lease=0) for kv in result))
+
+    cli = CliRunner(monkeypatch, KV_ENDPOINTS=endpoint)
+    with (
+        Client(endpoint, timeout=WAIT_S) as client,
+        client.lock("job", holder="a"),
+        client.semaphore("pool", 2, holder="b"),
+    ):
+        client.put("short/1f", "", lease=client.grant_lease(600, lease_id=0x1F))
+        client.put("users/1234567890", bytes(100_000))
+        monkeypatch.setattr(ConnectionManager, "run_unary", omit_leases)
+        assert listed(cli, "users") == {}
+        assert len(repr(results)) < 100_000
+        assert listed(cli) == {"job": [["a"], []], "pool": [["b"], []], "short": [[""], []]}
+        assert any(leases)

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import click
 
+from kvclient.cli import denials
 from kvclient.cli.commands.guarded_delete import commit_guarded, refuse_literal_star
 from kvclient.cli.common import (
     ALL_OPTION,
@@ -35,6 +36,7 @@ from kvclient.cli.common import (
 )
 from kvclient.cli.lease_ids import parse_lease_id
 from kvclient.cli.output import render, undo
+from kvclient.cli.reads import read_keys
 from kvclient.model.arguments import Moment
 from kvclient.model.keys import to_bytes
 from kvclient.model.results import DeleteResult, RangeResult
@@ -76,6 +78,8 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
 
 @click.command()
 @click.argument("key", type=BYTES)
+@click.argument("more_keys", type=BYTES, nargs=-1, metavar="[KEY]...")
+@click.option("--many", is_flag=True, help="Print keys and values, for any number of KEYs.")
 @PREFIX_OPTION
 @click.option(
     "--limit", type=click.IntRange(0, INT64_MAX), default=0, metavar="N", help="Print at most N keys; 0 for no limit."
@@ -88,7 +92,9 @@ def put(settings: Settings, key: bytes, value: bytes, *, lease_id: int | None, t
 def get(
     settings: Settings,
     key: bytes,
+    more_keys: tuple[bytes, ...],
     *,
+    many: bool,
     prefix: bool,
     limit: int,
     rev: Moment,
@@ -101,15 +107,32 @@ def get(
     The value is followed by a newline. Exits with 1 if KEY does not exist. With --prefix, prints keys and values on
     alternating lines.
 
+    Several keys are read at one revision, and are printed in the given order, in the format of --prefix. If some of
+    them do not exist, the others are printed, and the exit code is 1. Exactly two keys need --many, because in etcdctl
+    "get FROM TO" reads a range.
+
     \b
     Examples:
       kv-client get greeting
+      kv-client get db/host db/port db/name
+      kv-client get --many db/host db/port
       kv-client get photo --raw > photo.jpg
       kv-client get --prefix user/ --limit 10
       kv-client get --prefix '' --keys-only
       kv-client get greeting --rev 17
       kv-client get greeting --rev 2026-12-24T09:00:00Z
     """
+    if many or more_keys:
+        if len(more_keys) == 1 and not many:
+            raise click.UsageError(
+                "two keys are ambiguous, because in etcdctl they are the ends of a range; to read just these two keys, "
+                "add --many, and to read all keys that begin with some text, use --prefix"
+            )
+        if prefix or limit or raw:
+            raise click.UsageError("several keys or --many cannot be combined with --prefix, --limit or --raw")
+        _get_many(settings, [key, *more_keys], rev, keys_only=keys_only, serializable=serializable)
+        return
+
     check_key(key, prefix=prefix)
     prints_only_a_value = not prefix and not keys_only and settings.output not in ("json", "table")
     if raw and not prints_only_a_value:
@@ -134,6 +157,28 @@ def get(
         render.print_range(result, settings.output, keys=prefix or keys_only, values=not keys_only)
     if not prefix and not result.kvs:
         fail(ExitCode.NEGATIVE_RESULT, f"{describe_missing(key)}{_folder_hint(key)}{prefix_hint(key)}")
+
+
+def _get_many(settings: Settings, keys: list[bytes], moment: Moment, *, keys_only: bool, serializable: bool) -> None:
+    for key in keys:
+        check_key(key, prefix=False)
+    denials.note_keys((key, False) for key in keys)
+    client = settings.connect(writes=False)
+    revision = moment if isinstance(moment, int) else client.revision_at(moment)
+    result = client._run(  # noqa: SLF001
+        read_keys(client._inner._connections, keys, revision=revision, serializable=serializable)  # noqa: SLF001
+    )
+    if keys_only:
+        result = replace(result, kvs=tuple(replace(kv, value=b"") for kv in result))
+
+    found = {kv.key for kv in result}
+    missing = [key for key in keys if key not in found]
+    for key in missing:
+        refuse_carriage_return(key)
+    render.print_range(result, settings.output, keys=True, values=not keys_only)
+    if missing:
+        more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+        fail(ExitCode.NEGATIVE_RESULT, f"{describe_missing(missing[0])}{more}")
 
 
 def _folder_hint(key: bytes) -> str:

@@ -4,8 +4,10 @@ The server keeps no list of locks. The command therefore scans the names of all 
 keys of locks by their names. It then reads the values of only those keys, at the same revision as the scan.
 """
 
+import re
 from collections import defaultdict
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, Final
 
 import click
 from kvproto.etcd import rpc_pb2 as rpc
@@ -17,10 +19,12 @@ from kvclient.cli import denials
 from kvclient.cli.common import BYTES, FOLDER_AS_OPTION, Settings, choose_folder, preview, print_error
 from kvclient.cli.lease_ids import format_lease_id
 from kvclient.cli.output import render
+from kvclient.cli.reads import read_keys
 from kvclient.model.keys import NO_END, KeyRange, key_or_prefix, to_printable
-from kvclient.model.results import KeyValue, RangeResult
-from kvclient.model.transaction import TXN_OPERATIONS_MAX
+from kvclient.model.results import KeyValue
 from kvclient.recipes.locks import Contender, find_queue, list_contenders
+
+_ENDS_IN_HEX: Final = re.compile(rb"/-?[0-9a-f]{1,16}\Z")  # every key of a lock ends in a lease id
 
 
 @click.command()
@@ -101,7 +105,7 @@ async def _read_queues(
         while scan.next_page_call is not None:
             page = await connections.run_unary(scan.next_page_call, None)
             revision = revision or page.revision
-            for kv in scan.consume_page(page):
+            for kv in await _with_leases(connections, list(scan.consume_page(page)), revision):
                 queue = find_queue(kv)
                 if queue and queue.key.startswith(prefix):
                     keys_by_queue[queue].append(kv.key)
@@ -113,7 +117,8 @@ async def _read_queues(
         if not any(_intersect(queue, keys) == queue for keys in ranges):
             unreadable.append(name)
             continue
-        kvs = await _get_each(connections, keys_by_queue[queue], revision)
+        # Read the keys one by one, because the lock's whole range may also hold unrelated keys with large values.
+        kvs = await read_keys(connections, keys_by_queue[queue], revision=revision)
         if contenders := await list_contenders(connections, queue, sorted(kvs, key=lambda kv: kv.create_revision)):
             queues[name] = contenders
     return queues, unreadable
@@ -139,15 +144,20 @@ def _intersect(first: KeyRange, second: KeyRange) -> KeyRange | None:
     return KeyRange(start, end) if end == NO_END or start < end else None
 
 
-async def _get_each(connections: ConnectionManager, keys: list[bytes], revision: int) -> list[KeyValue]:
-    """Read each of `keys` at `revision`.
+async def _with_leases(connections: ConnectionManager, page: Sequence[KeyValue], revision: int) -> Sequence[KeyValue]:
+    """Return the entries of a `keys_only` page that may belong to a lock, with their leases.
 
-    The keys are read individually, because a read of a lock's whole range could also return unrelated keys with large
-    values.
+    etcd 3.7 omits the leases from such a page, and only a read of the values returns them. Values can be large, so they
+    are read only if the page shows no lease although the server confirms that one of its keys has a lease.
     """
-    kvs: list[KeyValue] = []
-    for start in range(0, len(keys), TXN_OPERATIONS_MAX):
-        call = calls.get_many(keys[start : start + TXN_OPERATIONS_MAX], revision=revision, serializable=False)
-        result = await connections.run_unary(call, None)
-        kvs += [kv for read in result.results if isinstance(read, RangeResult) for kv in read.kvs]
-    return kvs
+    candidates = [kv for kv in page if _ENDS_IN_HEX.search(kv.key)]
+    if not candidates or any(kv.lease for kv in page):
+        return candidates
+    has_no_lease = rpc.Compare(
+        key=candidates[0].key, range_end=candidates[-1].key + b"\0", target="LEASE", result="EQUAL", lease=0
+    )
+    request = rpc.TxnRequest(compare=[has_no_lease])
+    call = calls.Call(calls.TXN_METHOD, request, rpc.TxnResponse, lambda response: response.succeeded, is_read=True)
+    if await connections.run_unary(call, None):
+        return candidates
+    return (await read_keys(connections, [kv.key for kv in candidates], revision=revision)).kvs

@@ -16,12 +16,12 @@ import codecs
 import io
 import operator
 import re
-import unicodedata
 from collections.abc import Iterator
 from itertools import islice
 
 from kvclient.cli.common import INT64_MAX, preview
 from kvclient.cli.lease_ids import to_lease_id
+from kvclient.cli.parsing.quoting import WORD_PART, describe_lookalike
 from kvclient.model.keys import to_bytes
 from kvclient.model.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 
@@ -43,23 +43,6 @@ _COMPARISON = re.compile(
     rf"(?P<relation>!=|[=<>])\s*(?P<operand>{_WORD})",
     re.DOTALL,
 )
-# One piece of a line: white space, a double-quoted string, a single-quoted string, an escaped character, plain
-# characters, or a stray character that fits none of these.
-_WORD_PART = re.compile(
-    r"""(?P<space>[ \t\r\n]+)|"(?P<double>(?:[^"\\]++|\\.)*+)"|'(?P<single>[^']*)'|\\(?P<escaped>.)"""
-    r"""|(?P<plain>[^ \t\r\n"'\\]+)|(?P<stray>.)""",
-    re.DOTALL,
-)
-# What word processors and chat programs put in place of a quote or a space. Such a character would silently become
-# part of a key or value.
-_FALSE_QUOTES = (
-    "`\xab\xb4\xbb\u2018-\u201f\u2032\u2033\u2039\u203a\u300c-\u300f\uff02\uff07"
-    "\udc84\udc91-\udc94\udcab\udcbb"  # the quotes of Windows-1252, whose bytes are not valid UTF-8
-)
-_LOOKALIKE = re.compile(
-    rf"\A[{_FALSE_QUOTES}]|[{_FALSE_QUOTES}]\Z|[\xa0\u2000-\u200b\u2028\u2029\u202f\u205f\u2060\u3000\ufeff]"
-)
-
 # The hints in error messages.
 _COMPARISON_FORM = (
     'expected TARGET("KEY") OP "OPERAND", with straight quotes '
@@ -171,7 +154,7 @@ def _parse_operation(line_number: int, line: str) -> Operation:
 def _split_words(line_number: int, text: str) -> Iterator[str]:
     """Split like `shlex.split`, but without taking quadratic time. `text` has no white space at either end."""
     word = io.StringIO(newline="")
-    for part in _WORD_PART.finditer(text):
+    for part in WORD_PART.finditer(text):
         match part.lastgroup:
             case "space":
                 yield word.getvalue()
@@ -190,12 +173,8 @@ def _split_words(line_number: int, text: str) -> Iterator[str]:
 
 def _refuse_lookalike(line_number: int, unquoted: str) -> None:
     """Refuse unquoted text that has an unusual space, or that begins or ends with a false quote."""
-    if found := _LOOKALIKE.search(unquoted):
-        name = unicodedata.name(found[0], "a curly quote in Windows-1252").lower()
-        raise TxnSyntaxError(
-            f"line {line_number}: {_excerpt(unquoted)} has the character {preview(to_bytes(found[0]))} ({name}); "
-            'use only straight quotes (") and ordinary spaces, or put the character inside straight quotes'
-        )
+    if problem := describe_lookalike(unquoted):
+        raise TxnSyntaxError(f"line {line_number}: {_excerpt(unquoted)} {problem}")
 
 
 def _excerpt(text: str) -> str:

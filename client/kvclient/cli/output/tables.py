@@ -50,7 +50,7 @@ def _pad(cells: Sequence[str], widths: Sequence[int]) -> list[str]:
 
 
 def _border(characters: str, widths: Sequence[int]) -> str:
-    left, line, crossing, right = characters
+    left, line, crossing, right = tuple(characters)
     return left + crossing.join(line * (width + 2) for width in widths) + right
 
 

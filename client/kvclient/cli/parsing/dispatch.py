@@ -31,11 +31,11 @@ class LazyCommands(UserDict[str, Any]):
         return next(member for member in members if isinstance(member, click.Command) and member.name == name)
 
 
-def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> list[str]:
-    """Move the options of `root` ahead of the command's name, which is the only place where click accepts them.
+def split_global_options(root: click.Group, arguments: Iterable[str]) -> tuple[list[str], list[str]]:
+    """Return the options of `root`, and the other words. Click accepts those options only before the command's name.
 
-    For example, `get KEY -o json` becomes `-o json get KEY`. Options after `--`, or after the name of a program to run,
-    stay in place, because they may be meant for that program.
+    For example, `get KEY -o json` is split into `-o json` and `get KEY`. Options after `--`, or after the name of a
+    program to run, count as other words, because they may be meant for that program.
     """
     global_options: list[str] = []
     other_words: list[str] = []
@@ -48,7 +48,7 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
         if word == "--" or names_program:
             rest = list(words)
             _check_arguments_before_program(command, position, rest)
-            return [*global_options, *other_words, word, *rest]
+            return global_options, [*other_words, word, *rest]
 
         if not is_option:
             other_words.append(word)
@@ -67,11 +67,11 @@ def move_global_options_first(root: click.Group, arguments: Iterable[str]) -> li
                 # The option is the last word, and its value is missing. Return only the option, so that click reports
                 # the missing value. If the option were moved to the front, click would take the command's name as its
                 # value.
-                return option
+                return option, []
             global_options += option
         else:
             other_words.append(word)
-    return global_options + other_words
+    return global_options, other_words
 
 
 def _flag_of(option: str) -> str:

@@ -22,6 +22,7 @@ from kvclient.shared.endpoints import DEFAULT_ENDPOINT, parse_endpoints
     commands=LazyCommands(
         {
             "auth": "auth user role",
+            "batch": "batch",
             "bench": "bench",
             "callers": "callers",
             "cluster": "status member finalize-upgrade",
@@ -31,15 +32,19 @@ from kvclient.shared.endpoints import DEFAULT_ENDPOINT, parse_endpoints
             "export": "export import",
             "groups": "group",
             "history": "history diff rollback",
-            "keys": "put get del cas txn watch incr",
-            "leases": "lock elect lease",
+            "holding": "lock elect",
+            "keys": "put get del cas incr",
+            "leases": "lease",
             "listing": "ls",
             "locks": "locks",
             "maintenance": "usage compaction alarm hashkv move-leader",
+            "txn": "txn",
+            "watch": "watch",
         }
     ),
     sections={
         "Keys": "put get ls edit del watch exec incr cas txn",
+        "Scripts": "batch",
         "Locks and leases": "lock locks elect group lease",
         "Files and history": "import export history diff rollback",
         "Cluster": "context status member move-leader finalize-upgrade",

@@ -1,4 +1,4 @@
-"""Each store's Python library for asyncio, with its default settings: kvclient for kvstore, and aetcd for etcd."""
+"""Each store's Python library for asyncio: kvclient for kvstore, and aetcd for etcd."""
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager

@@ -47,7 +47,7 @@ async def connect(runner: Runner, node_id: int) -> AsyncIterator[Shell]:
 @cache
 def _has_batch(program: str) -> bool:
     """Return whether `program` has the command `batch`. etcdctl lacks it, and a baseline may."""
-    return subprocess.run([program, "batch"], input=b"", capture_output=True, check=False).returncode == 0
+    return subprocess.run([program, "batch", "--help"], capture_output=True, check=False).returncode == 0
 
 
 async def _run(command: Sequence[str], stdin: str = "") -> bytes:

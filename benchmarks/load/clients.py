@@ -22,7 +22,8 @@ def _connect_aetcd(endpoints: Sequence[str]) -> Any:
     import aetcd
 
     host, _, port = endpoints[0].rpartition(":")
-    return aetcd.Client(host=host, port=int(port), timeout=_TIMEOUT_S)
+    options = {"grpc.max_receive_message_length": -1}  # the default of 4 MiB is too small for a large range
+    return aetcd.Client(host=host, port=int(port), timeout=_TIMEOUT_S, options=options)
 
 
 ASYNC_CLIENTS: Final = {"kvclient": _connect_async_kvclient, "aetcd": _connect_aetcd}

@@ -14,7 +14,7 @@ from benchmarks.interfaces import grpc_api, jobs, json_api, libraries, shell
 from benchmarks.interfaces.jobs import Client, Connect, Job
 from benchmarks.suites import embedded
 
-_ROUND_SHARE: Final = 0.2  # of the usual length of a round, so that the whole suite takes about five minutes
+_ROUND_SHARE: Final = 0.15  # of the usual length of a round, so that the whole suite takes under five minutes
 
 _COMMON_JOBS: Final = {
     "get": jobs.get("Get"),

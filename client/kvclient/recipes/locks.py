@@ -38,7 +38,7 @@ from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_
 from kvclient._connection.context import DEFAULT_TIMEOUT_S, STALL_TIMEOUT_MAX_S, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient.api.keep_alive import CLOCK_CHECK_S, KeepAlive, clock
-from kvclient.api.lease import AsyncLeaseHolder, Mutex, Use, time_to_live_call
+from kvclient.api.lease import AsyncLeaseHolder, Mutex, Use
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
     ClusterChanged,
@@ -56,6 +56,7 @@ from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_byt
 from kvclient.model.misuse import Reminder
 from kvclient.model.results import KeyValue, RangeResult, V
 from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_value
+from kvclient.recipes._contenders import LEASE_ID, PERMIT, READER, is_contender, is_intact
 from kvclient.recipes._description import describe, format_holder
 from kvclient.recipes._put_once import put_once
 from kvclient.recipes.informer import AsyncObserver, Entries, Informer
@@ -63,14 +64,8 @@ from kvclient.shared.process import start_task
 
 logger = logging.getLogger(__name__)
 
-READER: Final = b"read"  # the value of a reader's key
-PERMIT: Final = b"permit"  # the value of a permit's key
-
 _HOLDERS_NAMED_MAX: Final = 5
 _DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))/[0-9a-f]+", re.DOTALL)
-# Matches a lease id in hex. Ids have up to 63 random bits, so they almost always have at least 8 digits. A key that
-# ends in fewer digits is probably ordinary data.
-_LEASE_ID = re.compile(rb"[0-7]?[0-9a-f]{8,15}")
 _LENIENT_TEXT = Codec[Any](encode=str.encode, decode=lambda raw: raw.decode(errors="backslashreplace"))
 
 
@@ -81,34 +76,9 @@ def reserved_range(name: Text, namespace: bytes) -> KeyRange:
     return prefix_range(namespace + to_bytes(name) + b"/")
 
 
-def _is_intact(queue: KeyRange, kv: KeyValue) -> bool:
-    """Return whether a key `NAME/<lease id>` is still attached to that lease, and so will be deleted with the lease."""
-    return kv.lease != 0 and kv.key == queue.key + b"%x" % kv.lease
-
-
-async def _is_contender(connections: ConnectionManager, queue: KeyRange, kv: KeyValue) -> bool:
-    """Return whether a key stands for a holder or waiter of the lock.
-
-    Both waiters and the observers of an election use this function, so they agree on who holds the lock.
-
-    A contender's key is `NAME/<lease id>`, attached to that lease. Someone may overwrite the key, and so detach it from
-    the lease. The contender may not have noticed yet, and may still believe that it holds the lock. An overwritten key
-    therefore keeps its place until the lease in its name expires or is revoked.
-    """
-    if _is_intact(queue, kv):
-        return True
-    name = kv.key.removeprefix(queue.key)
-    was_overwritten = kv.version > 1
-    if was_overwritten and _LEASE_ID.fullmatch(name):
-        lease_id = int(name, 16)
-        lease = await connections.run_unary(time_to_live_call(lease_id, keys=False), None)
-        return lease is not None
-    return False
-
-
 async def _first_contender(connections: ConnectionManager, queue: KeyRange, kvs: Iterable[KeyValue]) -> KeyValue | None:
     for kv in kvs:
-        if await _is_contender(connections, queue, kv):
+        if await is_contender(connections, queue, kv):
             return kv
     return None
 
@@ -175,7 +145,7 @@ def find_queue(kv: KeyValue) -> KeyRange | None:
     is_description = match and match["contender"].endswith(b"/%x" % kv.lease)
     name, _, lease_id = (match["contender"] if match and is_description else kv.key).rpartition(b"/")
     is_named_after_lease = kv.lease != 0 and lease_id == b"%x" % kv.lease
-    may_be_overwritten = kv.version > 1 and _LEASE_ID.fullmatch(lease_id)
+    may_be_overwritten = kv.version > 1 and LEASE_ID.fullmatch(lease_id)
     return reserved_range(name, b"") if name and (is_named_after_lease or may_be_overwritten) else None
 
 
@@ -191,7 +161,7 @@ async def list_contenders(connections: ConnectionManager, queue: KeyRange, kvs: 
     contenders: list[Contender] = []
     is_blocked = False
     for kv in kvs:
-        if not await _is_contender(connections, queue, kv):
+        if not await is_contender(connections, queue, kv):
             continue
         is_shared = kv.value in (READER, PERMIT)
         if contenders and not (is_shared and kv.value == contenders[0].kv.value):
@@ -569,7 +539,7 @@ class AsyncLock(AsyncLeaseHolder):
         contenders = []
         strays = []
         for kv in kvs:
-            if await _is_contender(self._connections, self._queue, kv):
+            if await is_contender(self._connections, self._queue, kv):
                 contenders.append(kv)
             elif b"/" not in kv.key.removeprefix(self._queue.key):
                 strays.append(kv.key)
@@ -592,7 +562,7 @@ class AsyncLock(AsyncLeaseHolder):
         """Wait until one of `blockers` changes after revision `since`. May return early, so the caller must check."""
         # Someone may have overwritten a blocker's key, and so detached the key from its lease. The key then stops
         # blocking when the lease expires, but is not deleted, so the watch gets no event. Poll in that case.
-        must_poll = not all(_is_intact(self._queue, kv) for kv in blockers)
+        must_poll = not all(is_intact(self._queue, kv) for kv in blockers)
         if must_poll:
             deadline = min(deadline, clock() + CLOCK_CHECK_S)
 
@@ -652,7 +622,7 @@ class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
             kvs = [] if leader is None else [leader]
             # If the leader's key was overwritten without its lease, the key is not deleted when that lease expires. No
             # event reports the expiry, so poll for it. Closing the watch makes the next `advance` list the keys again.
-            must_poll = leader is not None and not _is_intact(self._queue, leader)
+            must_poll = leader is not None and not is_intact(self._queue, leader)
             if must_poll:
                 await informer.watch.close()
             if self._is_change(kvs):

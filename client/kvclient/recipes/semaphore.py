@@ -17,7 +17,8 @@ from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import KeyValue
-from kvclient.recipes.locks import PERMIT, READER, AsyncLock
+from kvclient.recipes._contenders import PERMIT, READER
+from kvclient.recipes.locks import AsyncLock
 
 L = TypeVar("L")  # the type of a permit: `AsyncLock`, or the blocking `Lock`
 

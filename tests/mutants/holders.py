@@ -9,7 +9,8 @@ from kvclient.api.cancel_scope import CancelScope
 from kvclient.api.keep_alive import KeepAlive
 from kvclient.api.lease import AsyncLeaseHolder
 from kvclient.api.renewal import _Renewal
-from kvclient.recipes._contenders import is_contender
+from kvclient.recipes._contenders import may_be_contender
+from kvclient.recipes._queue_cache import Contenders
 from kvclient.recipes.group import AsyncGroupMember
 from kvclient.recipes.locks import AsyncLeadership, AsyncLock
 from kvclient.recipes.semaphore import _Permit
@@ -19,6 +20,7 @@ from tests.mutants.mutant import Edit, Mutant
 _HOLDING: Final = "tests/client/recipes/test_holding.py"
 _KEY_IS_GONE: Final = f"{_HOLDING}::test_holder_learns_within_a_renewal_interval_that_its_key_is_gone"
 _SHARED: Final = f"{_HOLDING}::test_shared_holder_has_one_lease_until_its_last_block_ends"
+_CROWDS: Final = "tests/client/recipes/test_crowds.py"
 _LOST: Final = "tests/client/recipes/test_lost_blocks.py"
 _QUIET: Final = "tests/client/test_quiet_clients.py"
 _THREADING: Final = "tests/client/recipes/test_threading_lock.py::test_lock_behaves_like_threading_lock"
@@ -36,7 +38,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a holder be passed as soon as its key is overwritten",
-        Edit(is_contender, "kv.version > 1", "False"),
+        Edit(may_be_contender, "kv.version > 1", "False"),
         test="tests/client/recipes/test_locks.py::test_overwritten_key_blocks_others_until_its_lease_ends",
     ),
     Mutant(
@@ -88,6 +90,16 @@ MUTANTS: Final = (
         "lets a holder take one permit too many",
         Edit(_Permit._blockers, "len(ahead) == self._lookahead", "len(ahead) > self._lookahead"),
         test=f"{_HOLDING}::test_semaphore_refuses_the_first_permit_beyond_its_limit",
+    ),
+    Mutant(
+        "lets a holder in a crowd take one permit too many",
+        Edit(Contenders.blocks, "self._all, limit,", "self._all, limit + 1,"),
+        test=f"{_CROWDS}::test_crowd_is_admitted_in_order_and_within_the_limits[kvstore]",
+    ),
+    Mutant(
+        "lets a holder in a crowd trust a late copy of its key",
+        Edit(AsyncLock._wait_in_cache, "self._require_own_key_first(own.kvs)", "pass"),
+        test=f"{_CROWDS}::test_waiter_is_not_admitted_by_a_copy_that_has_missed_its_deletion[kvstore]",
     ),
     Mutant(
         "lets a holder answer locked() from its own state",

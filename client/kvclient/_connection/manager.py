@@ -78,6 +78,7 @@ class ConnectionManager:
         self._closed = False  # no more calls are accepted
         self._binding = _new_lock()  # a lock, because loops in several threads may try to bind the client at once
         self.contended_keys: dict[bytes, Contention] = {}
+        self.queue_caches: dict[bytes, Any] = {}  # a `QueueCache` for each lock that the client holds or waits for
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
@@ -100,6 +101,7 @@ class ConnectionManager:
         self._waits = {}
         self._cleanups = {}
         self.contended_keys = {}
+        self.queue_caches = {}
         self.context.cluster.id_change_listeners.clear()
         self.context.reseed()
         return inherited

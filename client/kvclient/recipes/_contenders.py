@@ -21,6 +21,12 @@ def is_intact(queue: KeyRange, kv: KeyValue) -> bool:
     return kv.lease != 0 and kv.key == queue.key + b"%x" % kv.lease
 
 
+def may_be_contender(queue: KeyRange, kv: KeyValue) -> bool:
+    """Return whether a key is intact, or is named after a lease and has been overwritten. See `is_contender`."""
+    was_overwritten = kv.version > 1
+    return is_intact(queue, kv) or (was_overwritten and bool(LEASE_ID.fullmatch(kv.key.removeprefix(queue.key))))
+
+
 async def is_contender(connections: ConnectionManager, queue: KeyRange, kv: KeyValue) -> bool:
     """Return whether a key stands for a holder or waiter of the lock.
 
@@ -32,10 +38,8 @@ async def is_contender(connections: ConnectionManager, queue: KeyRange, kv: KeyV
     """
     if is_intact(queue, kv):
         return True
-    name = kv.key.removeprefix(queue.key)
-    was_overwritten = kv.version > 1
-    if was_overwritten and LEASE_ID.fullmatch(name):
-        lease_id = int(name, 16)
-        lease = await connections.run_unary(time_to_live_call(lease_id, keys=False), None)
-        return lease is not None
-    return False
+    if not may_be_contender(queue, kv):
+        return False
+    lease_id = int(kv.key.removeprefix(queue.key), 16)
+    lease = await connections.run_unary(time_to_live_call(lease_id, keys=False), None)
+    return lease is not None

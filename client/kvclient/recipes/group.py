@@ -179,7 +179,7 @@ async def _follow_until(informer: Informer[Any], count: int, *, since: int, time
         await informer.load()
     try:
         async with asyncio.timeout(timeout_s):
-            while len(informer.entries.by_arrival()) < count:
+            while informer.entries.count() < count:
                 await informer.advance(coalesce=False)
     except TimeoutError:
         # If the watch started at the old revision `since`, it may not have caught up before the timeout. So list the

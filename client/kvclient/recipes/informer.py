@@ -74,6 +74,10 @@ class Entries(Generic[V]):
         present = (kv for name, kv in self.good.items() if name not in self.errors)
         return sorted(present, key=lambda kv: kv.create_revision)
 
+    def count(self) -> int:
+        """Return the number of entries that `by_arrival` would return."""
+        return len(self.good) - len(self.good.keys() & self.errors.keys())
+
     def replace(self, kvs: Iterable[KeyValue]) -> None:
         """Replace the contents with `kvs`, a complete listing of the prefix."""
         kvs_by_name = {to_name(kv.key.removeprefix(self.prefix)): kv for kv in kvs}

@@ -5,7 +5,8 @@ attached to its lease. These keys, ordered by create revision, are the lock's *q
 queue when its lease expires.
 
 The first contender holds the lock, and its create revision is the fencing token. A waiter watches only the key just
-ahead of its own key, so a release wakes one waiter. An election is a lock whose key carries a value.
+ahead of its own key, so a release wakes one waiter. An election is a lock whose key carries a value. A client
+with many contenders for one lock follows the queue once for all of them (see `_queue_cache`).
 
 Unrelated keys can lie under NAME/ too, such as the keys of the lock NAME/part. etcd's clients treat such keys as part
 of the queue and wait for them, but this client skips them.
@@ -59,12 +60,14 @@ from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_val
 from kvclient.recipes._contenders import LEASE_ID, PERMIT, READER, is_contender, is_intact
 from kvclient.recipes._description import describe, format_holder
 from kvclient.recipes._put_once import put_once
-from kvclient.recipes.informer import AsyncObserver, Entries, Informer
+from kvclient.recipes._queue_cache import Contenders, QueueCache
+from kvclient.recipes.informer import AsyncObserver, Informer
 from kvclient.shared.process import start_task
 
 logger = logging.getLogger(__name__)
 
 _HOLDERS_NAMED_MAX: Final = 5
+_KEYS_PER_WATCH: Final = 32  # a watch of one key costs about as much as the events of this many keys in a queue
 _DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))/[0-9a-f]+", re.DOTALL)
 _LENIENT_TEXT = Codec[Any](encode=str.encode, decode=lambda raw: raw.decode(errors="backslashreplace"))
 
@@ -250,6 +253,7 @@ class AsyncLock(AsyncLeaseHolder):
         self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many preceding contenders to pass to `_blockers`; 0 for all
         self._create_revision = 0  # the fencing token; 0 until the lock is first acquired
+        self._cache: QueueCache | None = None  # set while this object is in the queue
 
     @property
     def key(self) -> bytes:
@@ -383,12 +387,14 @@ class AsyncLock(AsyncLeaseHolder):
         failover_s = self._connections.context.one_failover_s
         keep_alive = KeepAlive(self._connections, ttl_s=self._ttl_s)
         self._keep_alive = keep_alive
+        cache = QueueCache.join(self._connections, self._queue)
+        self._cache = cache
         try:
             call = _enqueue_call(self._queue, self._puts(), self._ttl_s)
             create_revision, is_alone = await keep_alive.start(answer_by(failover_s) - clock(), call)
             keep_alive.follow(self._stored_key, create_revision=create_revision)
             if not is_alone:
-                waiting = self._wait_until_first(create_revision, wait_until, answer_by(failover_s))
+                waiting = self._wait_until_first(cache, create_revision, wait_until, answer_by(failover_s))
                 with self._announcing_wait(create_revision):
                     await keep_alive.run_while_held(waiting)
         except BaseException as error:
@@ -486,19 +492,57 @@ class AsyncLock(AsyncLeaseHolder):
             if owner is not None and self._owner is owner:
                 self._owner = None
                 self._mutex.release()
+                if self._cache is not None:
+                    self._cache.leave()
+                    self._cache = None
 
-    async def _wait_until_first(self, create_revision: int, wait_until: float, deadline: float) -> None:
+    async def _wait_until_first(
+        self, cache: QueueCache, create_revision: int, wait_until: float, deadline: float
+    ) -> None:
         """Wait until no earlier contender blocks this contender. Raise `NotAcquired` at time `wait_until`.
 
         The first read of the queue may take until `deadline`, so that even a caller who does not wait gets an answer.
         """
+        deadline = max(deadline, wait_until)
+        # If the cache is late, half of the time remains for reading the queue without it.
+        is_cached = await cache.catch_up(create_revision, min(self._timeout_s, (deadline - clock()) / 2))
+        is_admitted = is_cached and await self._wait_in_cache(cache, create_revision, wait_until, deadline)
+        if not is_admitted:
+            await self._wait_alone(create_revision, wait_until, deadline)
+
+    async def _wait_in_cache(self, cache: QueueCache, create_revision: int, wait_until: float, deadline: float) -> bool:
+        """Do as `_wait_until_first`, with the client's copy of the queue. Return False if the copy cannot tell."""
+        was_blocked = cache.is_blocked(create_revision, limit=self._lookahead)
+        try:
+            async with asyncio.timeout(None if wait_until == math.inf else wait_until - clock()):
+                await cache.wait_while_blocked(create_revision, limit=self._lookahead)
+        except TimeoutError:
+            raise self._not_acquired() from None
+        if not cache.has(self._stored_key, create_revision):
+            return False
+
+        # The copy may be too old to show that this contender's key was deleted, and that others have passed it.
+        left_s = remaining_s(wait_until if was_blocked else deadline, clock())
+        try:
+            own = await self._connections.run(range_(single_key(self._stored_key)), min(self._timeout_s, left_s))
+        except (Unavailable, DeadlineExceeded):
+            if clock() < wait_until:
+                return False
+            if was_blocked:
+                raise self._not_acquired() from None
+            raise
+        self._require_own_key_first(own.kvs)
+        return True
+
+    async def _wait_alone(self, create_revision: int, wait_until: float, deadline: float) -> None:
+        """Do as `_wait_until_first`, by reading the queue and watching the contenders just ahead."""
         is_first_look = True
         # Read this contender's keys and the keys of the `_lookahead` contenders ahead of it. Each contender has up to
         # two keys: its key in the queue, and possibly a key for its description. A limit of 0 reads all keys.
         limit = 2 * (self._lookahead + 1) if self._lookahead else 0
         while is_first_look or clock() < wait_until:
             call = _by_create_revision(self._queue, "DESCEND", limit=limit, up_to=create_revision)
-            answer_by = max(deadline, wait_until) if is_first_look else wait_until
+            answer_by = deadline if is_first_look else wait_until
             left_s = remaining_s(answer_by, clock())
             try:
                 page = await self._connections.run(call, min(self._timeout_s, left_s))
@@ -525,9 +569,12 @@ class AsyncLock(AsyncLeaseHolder):
                 return
             is_first_look = False
             if clock() < wait_until:
-                await self._wait_for_change(blockers, since=page.revision, deadline=wait_until)
+                await self._wait_for_change(blockers, page, deadline=wait_until)
 
-        raise self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {self._wait_s} s")
+        raise self._not_acquired()
+
+    def _not_acquired(self) -> KvError:
+        return self._error(NotAcquired, Code.DEADLINE_EXCEEDED, f"not acquired within {self._wait_s} s")
 
     def _require_own_key_first(self, kvs: Sequence[KeyValue]) -> None:
         """Raise `LeaseLost` unless `kvs` starts with this contender's key, still attached to its lease."""
@@ -558,29 +605,48 @@ class AsyncLock(AsyncLeaseHolder):
         """
         return ahead
 
-    async def _wait_for_change(self, blockers: Sequence[KeyValue], *, since: int, deadline: float) -> None:
-        """Wait until one of `blockers` changes after revision `since`. May return early, so the caller must check."""
+    async def _wait_for_change(self, blockers: Sequence[KeyValue], page: RangeResult, *, deadline: float) -> None:
+        """Wait until one of `blockers` changes after `page` was read. May return early, so the caller must check."""
         # Someone may have overwritten a blocker's key, and so detached the key from its lease. The key then stops
         # blocking when the lease expires, but is not deleted, so the watch gets no event. Poll in that case.
         must_poll = not all(is_intact(self._queue, kv) for kv in blockers)
         if must_poll:
             deadline = min(deadline, clock() + CLOCK_CHECK_S)
 
-        keys = [kv.key for kv in blockers]
-        key_range = single_key(keys[0]) if len(keys) == 1 else self._queue
+        keys = {kv.key for kv in blockers}
+        # A semaphore's waiter has several blockers. One watch of the whole queue covers them, but if every waiter of a
+        # long queue used such a watch, each event would be sent to all of them.
+        is_queue_short = len(keys) > 1 and page.count < _KEYS_PER_WATCH * len(keys)
+        key_ranges = [self._queue] if is_queue_short else [single_key(kv.key) for kv in blockers]
+        watchers = [start_task(self._watch(each, keys, since=page.revision)) for each in key_ranges]
+        wait_s = None if deadline == math.inf else deadline - clock()
+        try:
+            done, _ = await asyncio.wait(watchers, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for watcher in watchers:
+                watcher.cancel()
+            await asyncio.gather(*watchers, return_exceptions=True)
+        for watcher in done:
+            watcher.result()
+
+    async def _watch(self, key_range: KeyRange, keys: set[bytes], *, since: int) -> None:
+        """Watch `key_range` until one of `keys` changes after revision `since`, or the watch cannot go on.
+
+        Also return after many events of other keys, which suggest that the queue has become long.
+        """
+        events_left = _KEYS_PER_WATCH * len(keys)
         cursor = WatchCursor(key_range, start_revision=since + 1, prev_kv=False)
         # To detect a dead server, the watch sends a probe after `silence_s` without data, and waits another `silence_s`
         # for the answer. Aim for half the TTL, so that detection takes about one TTL. A dead server then delays a
         # waiter about as long as a dead lock holder would. The value has a lower bound here, and `AsyncWatch` caps it.
         silence_s = max(self._ttl_s / 2, STALL_TIMEOUT_MAX_S)
         watch: AsyncWatch = AsyncWatch(self._connections, cursor, timeout_s=self._timeout_s, silence_max_s=silence_s)
-        wait_s = None if deadline == math.inf else deadline - clock()
-        with suppress(Compacted, Unavailable, DeadlineExceeded, TimeoutError):
+        with suppress(Compacted, Unavailable, DeadlineExceeded):
             try:
-                async with asyncio.timeout(wait_s):
-                    async for event in watch:
-                        if event.key in keys:
-                            return
+                async for event in watch:
+                    events_left -= 1
+                    if event.key in keys or not events_left:
+                        return
             finally:
                 await watch.close()
 
@@ -592,7 +658,7 @@ class AsyncLock(AsyncLeaseHolder):
 class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
     """Yields an election's leader, the first contender in its queue, whenever the leader or its value changes.
 
-    This class sometimes needs a fresh listing of the keys: to poll, and to confirm a change before reporting it. To get
+    This class sometimes needs a fresh listing of the keys: to poll, and when the watch turns out to be behind. To get
     a listing, it closes the informer's watch. That makes the next `Informer.advance` list the keys at once, instead of
     waiting for an event.
     """
@@ -600,7 +666,8 @@ class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
     def __init__(
         self, connections: ConnectionManager, queue: KeyRange, decode: Callable[[KeyValue | None], KeyValue[V] | None]
     ) -> None:
-        informer = Informer(connections, Entries(queue.key, lambda kv: kv))
+        self._contenders = Contenders(queue)
+        informer = Informer(connections, self._contenders)
         super().__init__(informer, lambda kvs: decode(kvs[0] if kvs else None))
         self._connections = connections
         self._queue = queue
@@ -609,7 +676,12 @@ class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
         informer = self._informer
         while await informer.advance(coalesce=True):
             try:
-                leader = await _first_contender(self._connections, self._queue, informer.entries.by_arrival())
+                leader = await _first_contender(self._connections, self._queue, self._contenders.oldest_first())
+                kvs = [] if leader is None else [leader]
+                # A change that came from watch events may be old if the consumer is slow. Confirm it before reporting
+                # it, so that the consumer is not given a former leader.
+                is_listed = informer.watch.revision <= informer.listed_revision
+                is_confirmed = is_listed or (self._is_change(kvs) and await self._is_unchanged(leader))
             except KvError as error:
                 await informer.recover_from(error)
                 continue
@@ -619,21 +691,25 @@ class _LeaderObserver(AsyncObserver[KeyValue[V] | None], Generic[V]):
                 await informer.watch.close()
                 raise
 
-            kvs = [] if leader is None else [leader]
             # If the leader's key was overwritten without its lease, the key is not deleted when that lease expires. No
             # event reports the expiry, so poll for it. Closing the watch makes the next `advance` list the keys again.
             must_poll = leader is not None and not is_intact(self._queue, leader)
             if must_poll:
                 await informer.watch.close()
             if self._is_change(kvs):
-                if informer.watch.revision <= informer.listed_revision:
+                if is_confirmed:
                     return kvs
-                # The change came from watch events, which may be old if the consumer is slow. List the keys again
-                # before reporting it, so that the consumer is not given a former leader.
                 await informer.watch.close()
             elif must_poll:
                 await asyncio.sleep(CLOCK_CHECK_S)
         raise StopAsyncIteration
+
+    async def _is_unchanged(self, leader: KeyValue | None) -> bool:
+        """Return whether the key of `leader` is stored as it was seen. If so, it still leads: no key can pass it."""
+        if leader is None:
+            return False
+        stored = await self._connections.run_unary(range_(single_key(leader.key)), None)
+        return leader in stored.kvs
 
 
 class AsyncElection(Generic[V]):

@@ -2,7 +2,8 @@
 
 Each holder or waiter, called a *contender*, has a key in that queue. These recipes differ from a lock only in
 `_blockers`, which selects the earlier contenders that a new contender must wait for. No contender overtakes its
-blockers, so both recipes are fair, and a writer is not starved by readers.
+blockers, so both recipes are fair, and a writer is not starved by readers. `QueueCache.is_blocked` applies the same
+rules to a client's copy of the queue.
 """
 
 import asyncio

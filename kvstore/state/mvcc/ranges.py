@@ -13,10 +13,12 @@ There are two differences from etcd:
 """
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, compress
+from heapq import nlargest, nsmallest
+from itertools import accumulate, chain, compress
 from operator import add, attrgetter
+from struct import Struct
 from typing import Final
 
 from kvproto.etcd.rpc_pb2 import RangeRequest, RangeResponse
@@ -176,7 +178,7 @@ class RangeScan:
         while rest is not None:
             page = yield from self._page(rest, _PAGE_ROWS)
             rest = page.rest
-            for key, header in zip(page.keys, page.headers, strict=True):
+            for key, header in self._candidates(page, field):
                 if field:
                     (sort_value,) = field.unpack(header)
                     size = _SORTED_ROW_BYTES
@@ -205,6 +207,19 @@ class RangeScan:
             first_rows = rows[:_PAGE_ROWS]
             del rows[:_PAGE_ROWS]
             yield from self._add([row.key for row in first_rows], [row.header for row in first_rows])
+
+    def _candidates(self, page: KeyPage, field: Struct | None) -> Iterable[tuple[bytes, bytes]]:
+        """Return the keys and headers of `page` that can be among the first `limit` + 1 rows, in key order.
+
+        Each waiter of a lock asks for a few keys of the whole queue, sorted by create revision. Selecting them here is
+        several times faster than making a row of every key.
+        """
+        if field is None or self._remaining >= len(page.keys):
+            return zip(page.keys, page.headers, strict=True)
+        values = list(chain.from_iterable(field.iter_unpack(b"".join(page.headers))))
+        select = nlargest if self._request.sort_order == _DESCEND else nsmallest  # both are stable
+        positions = select(self._remaining + 1, range(len(values)), key=values.__getitem__)
+        return [(page.keys[position], page.headers[position]) for position in sorted(positions)]
 
     def _page(self, span: Interval, size: int, *, descending: bool = False) -> Resumable[KeyPage]:
         """Examine up to `size` keys of `span`, and return those that pass the filters."""

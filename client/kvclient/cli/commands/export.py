@@ -40,7 +40,7 @@ from kvclient.cli.common import (
     to_folder,
 )
 from kvclient.cli.formats import pitfalls
-from kvclient.cli.formats.layers import folders_of
+from kvclient.cli.formats.layers import MergedLayers, folders_of
 from kvclient.cli.formats.tree import Table
 from kvclient.cli.output import plans, render, undo
 from kvclient.cli.processes.runner import interrupt_on_termination
@@ -436,7 +436,7 @@ def _merge_sources(
         The keys with their values, and a warning or None. The warning lists what the files contain but keys cannot
         represent, such as nulls.
     """
-    layers: list[formats.Layer] = []
+    merged = MergedLayers()
     typed_trees = {}
     for source in sources:
         layer = _read_layer(source, folder, document)
@@ -445,15 +445,15 @@ def _merge_sources(
         if not layer.values and (is_empty_pipe or source.file_format == "jsonl"):
             _refuse_no_keys(source.name)
         with _reading(source.name):
-            pitfalls.refuse_blank_overrides(layers, layer)
-            pitfalls.refuse_doubtful_defaults(layers, layer, folder, os.environ)
+            pitfalls.refuse_blank_overrides(merged, layer)
+            pitfalls.refuse_doubtful_defaults(merged, layer, folder, os.environ)
             warnings = pitfalls.check_lists(layer.tree) if layer.tree else []
         for warning in warnings:
             print_error(f"warning: {source.name}: {warning}")
-        layers.append(layer)
+        merged.add(layer)
         if layer.tree is not None and source.file_format != "env":
             typed_trees[source.name] = layer.tree
-    return formats.merge_layers(layers), pitfalls.warn_of_losses(typed_trees)
+    return merged.values, pitfalls.warn_of_losses(typed_trees)
 
 
 def _read_layer(source: _Source, folder: bytes, document: int | None) -> formats.Layer:

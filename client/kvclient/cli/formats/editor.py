@@ -12,14 +12,17 @@ result and compare it with the target.
 """
 
 import re
+from bisect import bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import pairwise
 from typing import Final, NamedTuple
 
 from kvclient.cli.formats.tree import Array, Document, Entry, Node, Pair, Place, Scalar, Table, align, to_json
 from kvclient.cli.formats.yaml_syntax import to_yaml
 
+_BLANK: Final = re.compile(r"\s*+")
 _LINE_END: Final = re.compile(r"\r?\n|\Z")
 # Matches the comment in a line such as `name: | # comment`, where the value itself starts on the next line.
 _COMMENT_ABOVE_VALUE: Final = re.compile(r"(?:[ \t]+[&!|>]\S*)*([ \t]+#[^\r\n]*)")
@@ -244,29 +247,38 @@ class Editor:
         """
         if isinstance(value, Scalar):
             return to_json(value)
-        first_indentation = re.search(r"\n([ \t]+)", self.text)
-        if first_indentation and self._has_line_per_entry(parent):
-            return self._indent(parent, to_json(value, first_indentation[1]))
+        if self._first_indentation and self._has_line_per_entry(parent):
+            return self._indent(parent, to_json(value, self._first_indentation))
         return to_json(value)
+
+    @cached_property
+    def _first_indentation(self) -> str:
+        match = re.search(r"\n([ \t]+)", self.text)
+        return match[1] if match else ""
 
     def _indent(self, parent: Array | Table, text: str) -> str:
         """Indent `text` to line up with the entries of `parent`. The first line and empty lines are not indented."""
         return re.sub(r"\n(?=.)", "\n" + self._indentation(parent), text)
 
     def _indentation(self, parent: Array | Table) -> str:
-        return re.sub(r"\S", " ", self._line_before_first_entry(parent))
+        first = _place(parent.written[0])
+        return re.sub(r"\S", " ", self._line_before(first.start))
 
     def _has_line_per_entry(self, parent: Array | Table) -> bool:
-        return not self._line_before_first_entry(parent).strip()
-
-    def _line_before_first_entry(self, parent: Array | Table) -> str:
+        # The whole file may be one line, so do not copy the text before the entry.
         first = _place(parent.written[0])
-        return self._line_before(first.start)
+        return _BLANK.fullmatch(self.text, self._line_start(first.start), first.start) is not None
 
     def _line_before(self, position: int) -> str:
         """Return the text from the start of the line up to `position`."""
-        line_start = self.text.rfind("\n", 0, position) + 1
-        return self.text[line_start:position]
+        return self.text[self._line_start(position) : position]
+
+    def _line_start(self, position: int) -> int:
+        return self._line_starts[bisect_right(self._line_starts, position) - 1]
+
+    @cached_property
+    def _line_starts(self) -> list[int]:
+        return [0, *(line_break.end() for line_break in re.finditer("\n", self.text))]
 
     def _line_end(self, position: int) -> int:
         match = _LINE_END.search(self.text, position)

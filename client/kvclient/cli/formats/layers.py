@@ -4,12 +4,11 @@
     prod.yaml    db: {host: db1, debug: null}
     the keys     db/host = db1, db/port = 5432
 
-An import calls `merge_layers`. An export calls `update_last_layer`, and leaves the earlier files, the *bases*,
+An import uses `MergedLayers`. An export calls `update_last_layer`, and leaves the earlier files, the *bases*,
 unchanged. `kvclient.cli.formats.tree` defines settings, paths and folders.
 """
 
-import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import reduce
 from typing import NamedTuple
@@ -26,29 +25,98 @@ class Layer(NamedTuple):
     defaults: tuple[Default, ...] = ()
 
 
-def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
-    """Combine files as Helm does: mappings merge, any other value replaces the earlier one, and null removes it."""
-    merged: dict[bytes, bytes] = {}
-    for layer in layers:
+class MergedLayers:
+    """The result of the layers that have been added so far.
+
+    Files combine as in Helm: mappings merge, any other value replaces the earlier one, and null removes it.
+
+    Attributes:
+        values: The keys with their values.
+    """
+
+    def __init__(self) -> None:
+        self.values: dict[bytes, bytes] = {}
+        # For each folder, the keys and folders directly in it. With this index, adding a layer does not pass over the
+        # earlier layers' keys. It is filled only on demand, because most imports have one file.
+        self._children: dict[bytes, set[bytes]] = {}
+        self._unindexed: list[bytes] = []
+
+    def add(self, layer: Layer) -> None:
+        """Override the earlier layers with `layer`."""
         values = {key: value for key, value in layer.values.items() if value is not None}
-        if merged and layer.tree is not None:
+        if self.values and layer.tree is not None:
+            self._update_index()
             # Remove the earlier keys that this layer overrides. If it sets `a` to anything but a mapping, that replaces
             # the earlier key `a` and all keys under `a/`. If it sets `a/b`, that replaces an earlier key `a`.
-            settings = zip(layer.values, leaves(layer.tree), strict=True)
-            replaced_keys = {key for key, (_, entry) in settings if not isinstance(entry.value, Table)}
-            removed_keys = replaced_keys | folders_of(layer.values)
-            for key in list(merged):
-                if key in removed_keys or folders_of([key]) & replaced_keys:
-                    del merged[key]
-            for folder in folders_of(merged):
-                values.pop(folder, None)  # `a: {}` creates no key if earlier layers have keys under `a/`
-        merged |= values
-    return merged
+            for key, (_, entry) in zip(layer.values, leaves(layer.tree), strict=True):
+                if not isinstance(entry.value, Table):
+                    self._remove_with_contents(key)
+            for folder in folders_of(layer.values):
+                self._remove(folder)
+            # `a: {}` creates no key if earlier layers have keys under `a/`.
+            values = {key: value for key, value in values.items() if key not in self._children}
+        self.values |= values
+        self._unindexed += values
+
+    def has_name(self, name: bytes) -> bool:
+        """Return whether `name` is a key, or a folder that contains keys."""
+        self._update_index()
+        return name in self.values or name in self._children
+
+    def _update_index(self) -> None:
+        for key in self._unindexed:
+            for folder, child in _steps_up(key):
+                is_known = folder in self._children
+                self._children.setdefault(folder, set()).add(child)
+                if is_known:
+                    break
+        self._unindexed.clear()
+
+    def _remove_with_contents(self, name: bytes) -> None:
+        names = list(self._children.pop(name, ()))
+        while names:
+            child = names.pop()
+            self.values.pop(child, None)
+            names += self._children.pop(child, ())
+        self._remove(name)
+
+    def _remove(self, key: bytes) -> None:
+        """Remove `key` if it exists, and the folders above it that have become empty."""
+        self.values.pop(key, None)
+        for folder, child in _steps_up(key):
+            siblings = self._children.get(folder)
+            if siblings is None or child in self.values or child in self._children:
+                break
+            siblings.discard(child)
+            if not siblings:
+                del self._children[folder]
+
+
+def _steps_up(key: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each folder above `key` with its child: for `a/b/c`, first (`a/b`, `a/b/c`) and then (`a`, `a/b`)."""
+    while (slash := key.rfind(b"/")) >= 0:
+        folder = key[:slash]
+        yield folder, key
+        key = folder
+
+
+def merge_layers(layers: Iterable[Layer]) -> dict[bytes, bytes]:
+    """Return the keys and values that `layers` give together. See `MergedLayers`."""
+    merged = MergedLayers()
+    for layer in layers:
+        merged.add(layer)
+    return merged.values
 
 
 def folders_of(keys: Iterable[bytes]) -> set[bytes]:
     """Return all folders above the keys, such as `a` and `a/b` for `a/b/c`."""
-    return {key[: slash.start()] for key in keys for slash in re.finditer(b"/", key)}
+    folders = set()
+    for key in keys:
+        for folder, _ in _steps_up(key):
+            if folder in folders:
+                break
+            folders.add(folder)
+    return folders
 
 
 def merge_trees(trees: Iterable[Table], prefix: bytes = b"") -> dict[bytes, bytes]:

@@ -3,12 +3,12 @@
 The messages never quote a value, which may be secret.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from enum import Enum
 
 from kvcommon.errors import FormatError
 
-from kvclient.cli.formats.layers import Layer, folders_of, merge_layers
+from kvclient.cli.formats.layers import Layer, MergedLayers
 from kvclient.cli.formats.tree import NULL, Entry, Kind, Node, Scalar, Table, describe, leaves, to_text
 from kvclient.cli.formats.update import update_tree
 from kvclient.cli.formats.yaml_syntax import implied_type
@@ -19,36 +19,31 @@ class _Loss(Enum):
     SLASH = "slashes in names"
 
 
-def refuse_blank_overrides(bases: Sequence[Layer], layer: Layer) -> None:
+def refuse_blank_overrides(bases: MergedLayers, layer: Layer) -> None:
     """Raise `FormatError` if a blank entry in `layer` would remove settings of the earlier files, `bases`.
 
     An entry is blank if it has nothing after its colon. For example, if someone comments out the only entry under
     `features:`, YAML reads `features` as null. That null would remove everything that `bases` set under `features`.
     """
-    if not bases or layer.tree is None:
+    if not bases.values or layer.tree is None:
         return
-    base_keys = merge_layers(bases).keys()
-    base_names = base_keys | folders_of(base_keys)
     for key, (path, entry) in zip(layer.values, leaves(layer.tree), strict=True):
-        if entry.place is not None and entry.place.is_blank and key in base_names:
+        if entry.place is not None and entry.place.is_blank and bases.has_name(key):
             raise FormatError(
                 f"{describe(path, entry.line)} has no value, which would remove everything that the earlier files set "
                 "there; to keep those settings, delete the line, or to remove them, write null"
             )
 
 
-def refuse_doubtful_defaults(
-    bases: Sequence[Layer], layer: Layer, folder: bytes, environment: Mapping[str, str]
-) -> None:
+def refuse_doubtful_defaults(bases: MergedLayers, layer: Layer, folder: bytes, environment: Mapping[str, str]) -> None:
     """Raise `FormatError` if a `.env` file uses the default of a variable that has another value outside the file.
 
     A shell or Compose would use that other value. An import does not, so that its result depends only on the file.
     """
-    earlier = merge_layers(bases) if layer.defaults else {}
     for setting, variable, text in layer.defaults:
         if environment.get(variable, "") not in ("", text):
             origin = "the environment"
-        elif earlier.get(folder + variable.encode(), b"") not in (b"", text.encode()):
+        elif bases.values.get(folder + variable.encode(), b"") not in (b"", text.encode()):
             origin = "an earlier file"
         else:
             continue

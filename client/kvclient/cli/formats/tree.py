@@ -14,7 +14,6 @@ classes would be frozen, except that frozen instances are several times slower t
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from difflib import SequenceMatcher
 from enum import Enum, auto
 from functools import cached_property
 from itertools import zip_longest
@@ -24,6 +23,7 @@ from typing import Final, NamedTuple, TypeAlias
 from kvcommon.errors import FormatError
 
 from kvclient.cli.common import preview
+from kvclient.cli.matching import Matcher
 
 EXPANSION_BYTES_MAX: Final = 16 << 20  # the total size to which a file's aliases or variables may expand
 # The limit on the total size of the keys that a file produces. Together, the keys can be much larger than the file,
@@ -218,8 +218,6 @@ def to_json(node: Node, indent: str = "") -> str:
 
 def align(old: Array, new: Array) -> Iterator[Pair]:
     """Pair the items of two versions of a list, as a diff pairs lines."""
-    matcher = SequenceMatcher(
-        a=[to_json(entry.value) for entry in old.written], b=[to_json(entry.value) for entry in new.written]
-    )
+    matcher = Matcher([to_json(entry.value) for entry in old.written], [to_json(entry.value) for entry in new.written])
     for _, old_start, old_end, new_start, new_end in matcher.get_opcodes():
         yield from zip_longest(old.written[old_start:old_end], new.written[new_start:new_end])

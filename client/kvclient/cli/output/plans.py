@@ -4,7 +4,6 @@ A *plan* lists the writes that the command would make, and comes from a dry run.
 functions that print differences.
 """
 
-import difflib
 import sys
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Self
@@ -13,14 +12,12 @@ import click
 
 from kvclient.api.plan import Difference, Plan
 from kvclient.cli.common import ExitCode, fail, preview, print_error
+from kvclient.cli.matching import unified_diff
 from kvclient.cli.output import render
 from kvclient.model.keys import to_printable
 from kvclient.model.results import KeyValue
 
 _COLORS: Final = {"+": "green", "-": "red", "@": "cyan"}  # by the first character of a diff's line
-# If a value has more lines than this, the diff shows all its old lines as removed and all its new lines as added.
-# Finding the lines that are unchanged would be too slow, because difflib takes quadratic time.
-_MATCHED_LINES_MAX: Final = 5000
 _NAMED_KEYS_MAX: Final = 10  # how many keys are listed in the message about keys that were left out
 
 YES_OPTION: Final = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -161,12 +158,7 @@ def print_differences(differences: Iterable[Difference]) -> None:
         old = _lines(item.old)
         new = _lines(item.new)
         line_count = max(len(old), len(new))
-        if line_count > _MATCHED_LINES_MAX:
-            lines = [*(b"-" + line for line in old), *(b"+" + line for line in new)]
-        else:
-            # Drop difflib's two header lines, since the key was printed above.
-            lines = list(difflib.diff_bytes(difflib.unified_diff, old, new, lineterm=b""))[2:]
-        for line in map(to_printable, lines):
+        for line in map(to_printable, unified_diff(old, new)):
             is_hunk_header = line.startswith("@")
             if line_count > 1 or not is_hunk_header:
                 click.secho(line, fg=_COLORS.get(line[0]))

@@ -79,6 +79,7 @@ class ConnectionManager:
         self._binding = _new_lock()  # a lock, because loops in several threads may try to bind the client at once
         self.contended_keys: dict[bytes, Contention] = {}
         self.queue_caches: dict[bytes, Any] = {}  # a `QueueCache` for each lock that the client holds or waits for
+        self.shared_lease_requests: Any = None  # a `SharedRequests` while the client renews any lease
         objects_to_reset_after_fork.add(self)
 
     def reset_after_fork(self) -> object:
@@ -102,6 +103,7 @@ class ConnectionManager:
         self._cleanups = {}
         self.contended_keys = {}
         self.queue_caches = {}
+        self.shared_lease_requests = None
         self.context.cluster.id_change_listeners.clear()
         self.context.reseed()
         return inherited

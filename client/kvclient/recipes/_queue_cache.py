@@ -68,7 +68,9 @@ class Contenders(Entries[bytes]):
 
     def oldest_first(self) -> Iterator[KeyValue]:
         """Yield the keys in the order of the queue."""
-        return map(self.good.__getitem__, self._all)
+        kvs = map(self.good.__getitem__, self._all)
+        # The caller awaits a request for each overwritten key, and another task may change the entries meanwhile.
+        return iter(list(kvs)) if self.overwritten else kvs
 
     def blocks(self, limit: int, create_revision: int) -> bool:
         """Return whether a contender must wait. `limit` is as in `QueueCache.is_blocked`."""

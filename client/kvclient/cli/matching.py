@@ -28,7 +28,7 @@ class Matcher(SequenceMatcher[Hashable]):
     """A `SequenceMatcher` whose opcodes come from this module's search."""
 
     def __init__(self, old: _Lines, new: _Lines) -> None:
-        super().__init__()
+        super().__init__(None, (), ())  # given the lines, difflib would index them for its own search
         self._old = old
         self._new = new
 

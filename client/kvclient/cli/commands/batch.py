@@ -22,7 +22,7 @@ from kvclient.cli.common import (
     read_input,
 )
 from kvclient.cli.parsing.dispatch import split_global_options
-from kvclient.cli.parsing.quoting import LineError, split_commands
+from kvclient.cli.quoting import LineError, split_commands
 from kvclient.model.keys import to_bytes
 
 _RUNS_ALONE: Final = "cannot be part of a batch; run it as a command of its own"

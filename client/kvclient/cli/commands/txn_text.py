@@ -21,7 +21,7 @@ from itertools import islice
 
 from kvclient.cli.common import INT64_MAX, preview
 from kvclient.cli.lease_ids import to_lease_id
-from kvclient.cli.parsing.quoting import WORD_PART, describe_lookalike
+from kvclient.cli.quoting import WORD_PART, describe_lookalike
 from kvclient.model.keys import to_bytes
 from kvclient.model.transaction import Compare, Comparison, Delete, Get, Operation, Put, TransactionBuilder
 

@@ -207,9 +207,13 @@ def _may_signal(pid: int) -> bool:
 
 def _descendants() -> list[_Process]:
     """Return the descendants of this process, parents first."""
+    psutil = load_psutil()
+    try:
+        pids = [process.pid for process in psutil.Process().children(recursive=True)]
+    except psutil.AccessDenied:  # /proc is mounted with `hidepid=1`; looking up every process takes four times as long
+        pids = psutil.pids()
     children: dict[int, list[_Process]] = {}
-    # psutil's own `children` fails if /proc denies access to any process, as it does with the option `hidepid=1`.
-    for process in _look_up(load_psutil().pids()):
+    for process in _look_up(pids):
         children.setdefault(process.parent, []).append(process)
     descendants = children.pop(os.getpid(), [])
     for process in descendants:  # breadth first: the list grows during the loop

@@ -1,25 +1,26 @@
 """`kv-admin doctor`: checks a running cluster through the status, member list and metrics of its nodes.
 
-`find_other_members` finds the members that are not among the given endpoints. `examine` collects a `NodeReport` for
-each node, and `diagnose` turns the reports into findings. `check_links` adds findings about broken links between nodes,
-for which it must examine the nodes repeatedly.
+`examine_cluster` runs all steps. `find_other_members` finds the members that are not among the given endpoints.
+`examine` collects a `NodeReport` for each node, and `diagnose` turns the reports into findings. `check_links` adds
+findings about broken links between nodes, for which it must examine the nodes repeatedly.
 
 The reports can be saved as a *bundle* to share with others, so they contain no keys, values or secrets. The per-caller
 metrics are dropped too, because they contain the names of users and hosts.
 """
 
+import json
 import socket
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing
-from dataclasses import dataclass, field
+from contextlib import closing, suppress
+from dataclasses import asdict, dataclass, field
 from http import HTTPStatus
 from http.client import BadStatusLine, HTTPConnection, HTTPException, HTTPSConnection
 from math import inf
 from operator import itemgetter
 from ssl import SSLContext
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvclient import Client, KvError
 from kvclient.api.cluster import describe_pending_upgrade
@@ -83,6 +84,69 @@ class NodeReport:
         samples = [sample for sample in self.samples if sample.name == "kvstore_impaired"]
         active = {sample.labels["reason"] for sample in samples if sample.value}
         return tuple(impairment for impairment in Impairment if impairment.name.lower() in active)
+
+
+class ClusterReport(NamedTuple):
+    """The findings about a cluster, and the facts on which they are based."""
+
+    findings: list[Finding]
+    members: tuple[Member, ...]
+    nodes: list[NodeReport]
+
+    def to_bundle(self) -> Any:
+        """Return the report as a value that JSON can represent."""
+        contents = {
+            "findings": [(finding.problem, finding.remedy) for finding in self.findings],
+            "members": [asdict(member) for member in self.members],
+            "nodes": [asdict(node) for node in self.nodes],
+        }
+        return json.loads(json.dumps(contents), parse_constant=lambda _name: None)  # JSON has no infinity or NaN
+
+
+def examine_cluster(
+    client: Client, *, connect: Callable[[list[str]], Client], tls: SSLContext | None, timeout_s: float
+) -> ClusterReport:
+    """Examine the endpoints of `client` and the other members of their cluster.
+
+    Args:
+        connect: Returns a client for the given URLs, with the same credentials as `client`.
+    """
+    statuses = client.status()
+
+    def fetch_statuses(urls: Sequence[str]) -> Sequence[EndpointStatus]:
+        addresses = client._inner._context.allowed_addresses(urls)  # noqa: SLF001
+        if not addresses:
+            return ()
+        scheme = "https" if tls else "http"
+        with connect([f"{scheme}://{each}" for each in addresses]) as other:
+            return other.status()
+
+    def examine_all() -> list[NodeReport]:
+        return [examine(status, tls, timeout_s=timeout_s) for status in statuses]
+
+    findings = []
+    try:
+        members = known_members = client.members()
+    except KvError as error:
+        members = ()
+        known_members = _list_members_without_quorum(client, statuses)
+        # The cause may be a lost quorum, but it may also be a wrong password or address. So do not advise the
+        # operator to recover from quorum loss.
+        remedy = "resolve any findings below, then run this command again"
+        findings.append(Finding(f"cannot list the members: {error}", remedy))
+    statuses += tuple(find_other_members(statuses, known_members, fetch_statuses=fetch_statuses))
+    nodes = examine_all()
+    findings += diagnose(nodes, members)
+    findings += check_links(nodes, examine_again=examine_all)
+    return ClusterReport(findings, members, nodes)
+
+
+def _list_members_without_quorum(client: Client, statuses: Sequence[EndpointStatus]) -> tuple[Member, ...]:
+    """Return the members according to one node's local state, which may be stale. Return () if no node answers."""
+    if any(status.error is None for status in statuses):
+        with suppress(KvError):
+            return client.members(serializable=True)
+    return ()
 
 
 def find_other_members(

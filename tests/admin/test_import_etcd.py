@@ -103,7 +103,7 @@ def test_command_fails_but_keeps_the_file_if_etcd_is_written_to(source, tmp_path
         return import_etcd(client, backup, progress=lambda *_: source.put("k", "later"))
 
     source.put("k", "v")
-    monkeypatch.setattr("kvstore.cli.admin.import_etcd", import_during_a_write)
+    monkeypatch.setattr("kvstore.cli.admin.import_etcd.import_etcd", import_during_a_write)
     assert admin("import-etcd", source.endpoints[0], tmp_path / "etcd.db").exit_code == 1
     assert (tmp_path / "etcd.db").exists()
 

@@ -474,7 +474,7 @@ def test_failed_download_keeps_a_node_from_starting(
 ) -> None:
     """An expired token gives `StorageRefused`, and a file that is gone `UnusableBackup`, even halfway."""
     scenario = Scenario("restore", 1, backup, tmp_path)
-    for target in ("kvstore.cli.admin.fetched", "kvstore.admin.object_store.Location.fetched"):
+    for target in ("kvstore.cli.admin.restore.fetched", "kvstore.admin.object_store.Location.fetched"):
         monkeypatch.setattr(target, Mock(side_effect=error("the download broke")))
     assert admin("restore", backup.with_name(source), "--data-dir", scenario.directory).exit_code
     assert scenario.start() == {Outcome.REFUSES}

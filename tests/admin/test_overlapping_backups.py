@@ -32,7 +32,7 @@ pytestmark = pytest.mark.kv_cluster(nodes=1)
 
 @pytest.fixture(autouse=True)
 def _same_second(monkeypatch):
-    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.backup.Client", partial(Client, timeout=WAIT_S))
     now = datetime.now(UTC)
     monkeypatch.setattr("kvstore.admin.retention.datetime", SimpleNamespace(now=lambda _zone: now))
 

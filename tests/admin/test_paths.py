@@ -18,7 +18,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
 
 @pytest.fixture(autouse=True)
 def home(tmp_path_factory, monkeypatch) -> Path:
-    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.backup.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.archive.Client", partial(Client, timeout=WAIT_S))
     monkeypatch.chdir(tmp_path_factory.mktemp("work"))
     home = tmp_path_factory.mktemp("home")
     monkeypatch.setenv("HOME", str(home))

@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.kv_cluster(nodes=1)]
 
 @pytest.fixture(autouse=True)
 def _patient_commands(monkeypatch):
-    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.backup.Client", partial(Client, timeout=WAIT_S))
 
 
 @pytest.fixture

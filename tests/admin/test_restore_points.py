@@ -35,7 +35,7 @@ def directory(tmp_path):
 
 @pytest.fixture
 def rig(kv_client, directory, monkeypatch):
-    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.archive.Client", partial(Client, timeout=WAIT_S))
     with rigged(kv_client, str(directory)) as rig:
         rig.start()
         assert rig.step().is_whole

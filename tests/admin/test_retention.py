@@ -15,7 +15,7 @@ from tests.waiting import WAIT_S
 
 @pytest.fixture(autouse=True)
 def _patient_commands(monkeypatch):
-    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.backup.Client", partial(Client, timeout=WAIT_S))
 
 
 def create_backups(directory: Path, *years: int, client: Client | None = None) -> list[Path]:
@@ -49,7 +49,7 @@ def test_only_old_backups_are_deleted(kv_cluster, kv_client, tmp_path_factory) -
 
 
 def test_failed_backup_deletes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=0.1))
+    monkeypatch.setattr("kvstore.cli.admin.backup.Client", partial(Client, timeout=0.1))
     backups = create_backups(tmp_path, 2001, 2002)
     failed = admin("backup", "127.0.0.1:1", tmp_path, "--keep=1")
     assert (failed.exit_code, "127.0.0.1:1" in failed.output) == (3, True)

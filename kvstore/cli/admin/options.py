@@ -1,0 +1,81 @@
+"""The arguments and options that several commands of `kv-admin` share."""
+
+import re
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import Any, Final
+
+import click
+from kvclient.cli.common import OUTPUT_FORMATS
+from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
+
+from kvstore.acceptor_log.directory import refuse_outdated_data
+from kvstore.admin.errors import AdminError
+from kvstore.admin.object_store import check_url, hide_secrets, is_local
+from kvstore.cli.paths import UserPath
+from kvstore.system.volumes import describe_missing_volume
+
+
+class Refused(click.ClickException):
+    """A usage error that is reported in one line."""
+
+    exit_code = click.UsageError.exit_code
+
+
+def _check_format(_ctx: click.Context, _parameter: click.Parameter, directory: Path) -> Path:
+    """Refuse a data directory whose cluster version is too low (a click callback)."""
+    refuse_outdated_data(directory)
+    return directory
+
+
+def connection_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the credential options to a command, and call the command with `endpoints` and `credentials`.
+
+    If a saved context (see `kv-client context`) applies, both arguments come from that context. Options on the command
+    line override the context's credentials.
+    """
+
+    @wraps(command)
+    def wrapper(*, endpoints: tuple[str, ...], credentials: CredentialOptions, **options: Any) -> None:
+        joined, credentials = credentials.apply_context(",".join(endpoints))
+        if not joined:
+            raise click.UsageError(
+                "Missing ENDPOINTS: give client addresses such as localhost:2379, set KV_ENDPOINTS, or use --context"
+            )
+        command(endpoints=joined, credentials=credentials, **options)
+
+    return credential_options(wrapper)
+
+
+def check_destination(_ctx: click.Context, _parameter: click.Parameter, destination: str | Path) -> str | Path:
+    """Refuse an unusable destination (a click callback).
+
+    A destination is refused if it is empty, is a malformed URL, is an HTTP(S) URL, or looks like an endpoint. The last
+    case arises if the user forgets the destination, because click then takes the last endpoint as the destination. The
+    command would write to a file with a name such as `db1:2379`.
+    """
+    if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
+        raise click.BadParameter(f"{destination} looks like an endpoint; add a destination after it")
+    if re.search(r"(^|::)https?://", str(destination)):  # fsspec chains protocols with ::
+        raise click.BadParameter(
+            f"cannot write to {hide_secrets(str(destination))}, because a web server may report success without "
+            "storing anything; give a local path, or a URL of object storage such as s3://bucket/name"
+        )
+    try:
+        check_url(str(destination))
+    except AdminError as error:
+        raise click.BadParameter(str(error)) from None
+    if is_local(str(destination)) and (problem := describe_missing_volume(Path(destination))):
+        raise AdminError(problem)
+    return destination
+
+
+DIRECTORY: Final = UserPath(path_type=Path, file_okay=False)
+
+# Decorators for the parameters that several commands share.
+directory_argument = click.argument("directory", metavar="DIR", type=DIRECTORY, callback=_check_format)
+output_option = click.option(
+    "-o", "--output", type=OUTPUT_FORMATS, default="table", help="Output format, as in kv-client."
+)
+endpoints_argument = click.argument("endpoints", metavar="[ENDPOINTS]", nargs=-1, envvar="KV_ENDPOINTS")

@@ -1,0 +1,116 @@
+"""`kv-admin restore`."""
+
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from pathlib import Path
+
+import click
+from kvclient.api.history import format_time, parse_moment
+
+from kvstore.admin.archive import Archive
+from kvstore.admin.errors import require_suitable_sqlite
+from kvstore.admin.object_store import Location, StorageUnavailable, fetched, hide_secrets
+from kvstore.admin.restore import hold_for_restore, restore
+from kvstore.admin.retention import refuse_folder_of_backups
+from kvstore.cli.admin.options import DIRECTORY
+from kvstore.cli.admin.output import activities, reading, warn
+from kvstore.cli.paths import PathOrUrl
+from kvstore.system.sqlite import is_database
+
+
+def parse_to(text: str | None) -> int | datetime | None:
+    """Return the revision or the time that the option --to gives."""
+    if text is None:
+        return None
+    try:
+        moment = parse_moment(text)
+        return datetime.now(UTC) - moment if isinstance(moment, timedelta) else moment
+    except (ValueError, OverflowError) as error:
+        raise click.BadParameter(str(error), param_hint="'--to'") from None
+
+
+@click.command("restore", epilog="\b\nExample:\n  kv-admin restore backup.db --data-dir restored/1")
+@click.argument("source", type=PathOrUrl())
+@click.option(
+    "--to",
+    "moment",
+    metavar="MOMENT",
+    help="The point in an archive to restore: a revision, an ISO 8601 time, or a duration such as 15m, which means "
+    "that long ago. A time without a zone is local time.  [default: the latest]",
+)
+@click.option("--data-dir", metavar="DIR", type=DIRECTORY, required=True, help="New or empty data directory.")
+@click.option(
+    "--bump-revision",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Start the new cluster at the backup's revision plus N. With 0, the history of the keys is kept. Otherwise "
+    "it is marked as compacted.  [default: derive the revision from the time of the cluster's first start]",
+)
+@click.option("--skip-existing", is_flag=True, help="Do nothing if DIR already has a database. For init containers.")
+def restore_command(
+    *,
+    source: str,
+    moment: str | None,
+    data_dir: Path,
+    bump_revision: int | None,
+    skip_existing: bool,
+) -> None:
+    """Create a data directory from a backup or an archive.
+
+    SOURCE is a path, a URL such as s3://bucket/name, or - for a backup on standard input.
+
+    Run this once per node with the same SOURCE and options, then start the nodes with --peers. They form a new cluster.
+    If a restore fails or is interrupted, run it again. No node starts on DIR until the restore has succeeded.
+
+    By default, the new cluster jumps to a higher revision, which is derived from the time at which the new cluster
+    first starts. Clients use revisions as fencing tokens, and the jump keeps these tokens rising, even if the same
+    backup is restored twice. All earlier history is marked as compacted, which makes watchers read their keys again.
+    """
+    if skip_existing and any((data_dir / name).exists() for name in ("state.db", "acceptor.db")):
+        click.echo(f"{data_dir} already has a database; nothing was restored")
+        return
+
+    last_file = None  # set only when restoring from an archive
+    with hold_for_restore(data_dir), activities() as progress:
+        require_suitable_sqlite()
+        # Parse --to here instead of in a click callback, so that `hold_for_restore` has already marked the directory as
+        # an unfinished restore. If --to has a typo, the marker then keeps a node from starting empty there.
+        to = parse_to(moment)
+        location = None if source == "-" else Location(source, warn, progress)
+        if location is not None and location.is_directory():
+            on_replayed = partial(progress, "replaying segments")
+            stored = Archive(location, warn)
+            if location.local_path is not None and not stored.planner().bases:
+                refuse_folder_of_backups(location.local_path)
+            summary, last_file = stored.restore(to, data_dir, bump_revision=bump_revision, progress=on_replayed)
+        elif to is not None:
+            raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
+        else:
+            with fetched(source, warn, progress) as backup:
+                if source == "-" and not backup.stat().st_size:
+                    raise StorageUnavailable("standard input is empty; check the command that writes to it")
+                summary = restore(backup, data_dir, bump_revision=bump_revision, progress=reading(backup, progress))
+                if is_database(backup):
+                    warn(
+                        "a state.db lacks the last writes unless its node had stopped cleanly; if in doubt, make a "
+                        "backup from the node's directory with `kv-admin force-new-cluster DIR --to-backup FILE`"
+                    )
+
+    if last_file is not None and not isinstance(to, int):
+        click.echo(f"restored the state at {format_time(to or last_file.time_ms)}; use that as --to for other nodes")
+    if last_file is not None:
+        click.echo(f"authentication is {'enabled' if summary.auth_enabled else 'disabled'} in the restored store")
+    if bump_revision is None:
+        click.echo("the revision will be bumped and history marked compacted when the cluster first starts")
+    elif bump_revision:
+        click.echo(f"bumped the revision to {summary.revision + bump_revision} and marked history compacted")
+    else:
+        click.echo(
+            "warning: the revision was not bumped. If anything was written after the backup, etcd clients can "
+            "miss watch events and fencing tokens can decrease",
+            err=True,
+        )
+    click.echo(
+        f"{data_dir} has {summary.keys} keys at revision {summary.revision}, from backup {summary.sha256_prefix}; "
+        "restore the same backup for every other node, then start them"
+    )

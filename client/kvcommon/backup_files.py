@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
 
+AGE_MAGIC: Final = b"age-encryption.org/v1\n"  # how an encrypted backup begins
 _MAGIC: Final = b"kvstore snapshot"
 _FRAME_HEADER: Final = struct.Struct(">cQI")  # the kind, length and CRC-32 of the payload
 _TRAILER: Final = struct.Struct(">8sQ32x")  # a tag, the cluster's id, and a checksum

@@ -10,6 +10,7 @@ _KEY_TEXT: Final = re.compile(
     r"(-----BEGIN [A-Z0-9 ]+|PRIVATE KEY)-----[\s\\\w]"  # PEM, even if a shell has split it or changed its line breaks
     # The start of a DER key or of a PEM file, encoded in base64.
     r"|(?<![\w+/])(MI[GHI]|M[A-H].CAQ|LS0tLS1)[A-Za-z0-9+/]{56}"
+    r"|(?i:AGE-SECRET-KEY-(PQ-)?1)\w"
 )
 
 

@@ -11,6 +11,7 @@ from kvclient.cli.common import OUTPUT_FORMATS
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
 
 from kvstore.acceptor_log.directory import refuse_outdated_data
+from kvstore.admin.encryption import Identities, Recipients, parse_recipient, read_identities
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import check_url, hide_secrets, is_local
 from kvstore.cli.paths import UserPath
@@ -71,6 +72,24 @@ def check_destination(_ctx: click.Context, _parameter: click.Parameter, destinat
     return destination
 
 
+def _parse_recipients(_ctx: click.Context, _parameter: click.Parameter, texts: tuple[str, ...]) -> Recipients:
+    try:
+        return [parse_recipient(text) for text in texts]
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def _read_identities(_ctx: click.Context, _parameter: click.Parameter, paths: tuple[Path, ...]) -> Identities:
+    identities = []
+    for path in paths:
+        try:
+            with path.open("rb") as file:
+                identities += read_identities(file)
+        except ValueError as error:
+            raise click.BadParameter(f"{path}: {error}") from None
+    return identities
+
+
 DIRECTORY: Final = UserPath(path_type=Path, file_okay=False)
 
 # Decorators for the parameters that several commands share.
@@ -79,3 +98,20 @@ output_option = click.option(
     "-o", "--output", type=OUTPUT_FORMATS, default="table", help="Output format, as in kv-client."
 )
 endpoints_argument = click.argument("endpoints", metavar="[ENDPOINTS]", nargs=-1, envvar="KV_ENDPOINTS")
+encrypt_to_option = click.option(
+    "--encrypt-to",
+    "recipients",
+    metavar="RECIPIENT",
+    multiple=True,
+    callback=_parse_recipients,
+    help="Encrypt in the age format to this public key, such as age1... Repeat the option to let any one of several "
+    "keys decrypt.",
+)
+identity_option = click.option(
+    "--identity",
+    "identities",
+    type=UserPath(path_type=Path, exists=True, dir_okay=False),
+    multiple=True,
+    callback=_read_identities,
+    help="Decrypt with the private key in this file, which is from age-keygen or is an SSH key. May be repeated.",
+)

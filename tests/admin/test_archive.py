@@ -41,7 +41,8 @@ RESTORABLE = "restorable_timestamp_seconds"
 
 @pytest.fixture(autouse=True)
 def _patient_commands(monkeypatch):
-    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.backup.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.archive.Client", partial(Client, timeout=WAIT_S))
 
 
 @pytest.fixture
@@ -700,7 +701,7 @@ def test_errors_at_the_start_say_what_to_change(kv_cluster, kv_client, directory
 
 
 def test_archive_logs_its_progress_and_prints_no_bare_line(kv_cluster, directory, monkeypatch, caplog):
-    monkeypatch.setattr("kvstore.cli.admin._PROGRESS_LINE_INTERVAL_S", 0)
+    monkeypatch.setattr("kvstore.cli.admin.output._PROGRESS_LINE_INTERVAL_S", 0)
     result = admin("archive", kv_cluster.endpoint(1), directory, "--once")
     assert result.exit_code == 0
     assert not [line for line in result.output.splitlines() if line.startswith("listing files")]

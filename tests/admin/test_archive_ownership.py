@@ -32,7 +32,7 @@ pytestmark = pytest.mark.kv_cluster(nodes=1, auto_compaction_retention="0")
 
 @pytest.fixture(autouse=True)
 def _patient_commands(monkeypatch):
-    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.archive.Client", partial(Client, timeout=WAIT_S))
 
 
 @pytest.fixture

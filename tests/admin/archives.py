@@ -12,8 +12,11 @@ from unittest import mock
 from kvclient import Client
 from kvproto.command_pb2 import CommandBatch, Entry
 
-from kvstore.admin.archive import MANIFEST, Archive, File, list_files
-from kvstore.admin.archiver import Archiver, Report
+from kvstore.admin.archive import Archive
+from kvstore.admin.archive_files import MANIFEST, File, list_files
+from kvstore.admin.archiver.metrics import ArchiveMetrics
+from kvstore.admin.archiver.steps import Archiver
+from kvstore.admin.archiver.verification import Report
 from kvstore.admin.object_store import Location, StorageRefused, Version, temporary_file
 from kvstore.admin.restore import write_backup
 from kvstore.replica.requests.cluster_clock import ClusterClock
@@ -93,7 +96,7 @@ class Rig:
         return [file for file in list_files(self.storage) if file.kind == kind]
 
     def metric(self, name: str) -> float:
-        samples = (sample for family in self.archiver.collect() for sample in family.samples)
+        samples = (sample for family in ArchiveMetrics(self.archiver).collect() for sample in family.samples)
         return sum(sample.value for sample in samples if sample.name == f"kvstore_archive_{name}")
 
     def restore(self, to: int | datetime | None = None) -> tuple[int, dict[str, str]]:

@@ -22,8 +22,10 @@ from kvclient import Client, KvError
 from kvclient.errors import OutOfRange
 
 from kvstore.admin import restore as restore_module
-from kvstore.admin.archive import MANIFEST, Archive, File, Manifest, read_segment
-from kvstore.admin.archiver import Archiver
+from kvstore.admin.archive import Archive
+from kvstore.admin.archive_files import MANIFEST, File, Manifest, read_segment
+from kvstore.admin.archiver.metrics import ArchiveMetrics
+from kvstore.admin.archiver.steps import Archiver
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import Location, StorageUnavailable, temporary_file
 from kvstore.state.database.connection import open_state
@@ -207,7 +209,7 @@ def test_no_gap_while_waiting_to_take_over_from_a_killed_archiver(rig):
 def test_start_lists_only_the_newest_files(rig, monkeypatch):
     for value in "abcdef":
         rig.put(value)
-    monkeypatch.setattr("kvstore.admin.archiver._RECENT_SLOTS", (1, 3))
+    monkeypatch.setattr("kvstore.admin.archiver.following._RECENT_SLOTS", (1, 3))
     with mock.patch.object(rig.location, "versions", wraps=rig.location.versions) as versions:
         rig.start()
     assert versions.call_args_list[0].args[0]
@@ -359,7 +361,7 @@ def test_unacknowledged_segment_with_an_earlier_time_does_not_hide_the_reported_
 
 
 def test_reported_time_advances_while_the_archiver_catches_up(rig, monkeypatch):
-    monkeypatch.setattr("kvstore.admin.archiver._SEGMENT_BYTES", 1)
+    monkeypatch.setattr("kvstore.admin.archiver.following._SEGMENT_BYTES", 1)
     rig.clock_offset_h += 1
     for key in "abcdef":
         rig.client.put(key, "x" * 1_000_000)
@@ -624,7 +626,7 @@ def test_alerts(rig, tmp_path):
     path = ROOT / "deploy/monitoring/archive-alerts.yml"
     guide = Page(ROOT / "docs/guides/point-in-time.md")
     assert {rule["alert"] for rule in yaml.safe_load(path.read_text())["groups"][0]["rules"]} <= {*guide.inline_code}
-    served = {family.name for family in rig.archiver.collect()}
+    served = {family.name for family in ArchiveMetrics(rig.archiver).collect()}
     reference = Page(ROOT / "docs/reference/archive.md")
     assert served == {code for code in reference.inline_code if code.startswith("kvstore_archive_")}
     healthy = {RESTORABLE: "0+60x240", "oldest_timestamp_seconds": "1x240", "keep_seconds": "172800x240"}

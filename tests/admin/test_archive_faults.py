@@ -12,7 +12,8 @@ from random import Random
 import pytest
 from kvclient import Client, Compacted
 
-from kvstore.admin.archive import MANIFEST, AmbiguousTime, File, UnknownAccessControl, list_files
+from kvstore.admin.archive import AmbiguousTime, UnknownAccessControl
+from kvstore.admin.archive_files import MANIFEST, File, list_files
 from kvstore.admin.object_store import StorageUnavailable
 from tests.admin.archives import Rig, foreign_backup, rigged, to_datetime
 from tests.docs.pages import ROOT

@@ -15,8 +15,8 @@ import pytest
 from kvclient import Client, PermissionDenied, Unavailable
 from kvclient.errors import AuthenticationFailed, Code
 
-from kvstore.admin.archive import MANIFEST, RETENTION, Manifest, read_retention_s
-from kvstore.admin.archiver import Archiver
+from kvstore.admin.archive_files import MANIFEST, RETENTION, Manifest, read_retention_s
+from kvstore.admin.archiver.steps import Archiver
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import StorageRefused
 from kvstore.net.ports import free_base_port

@@ -1,6 +1,6 @@
 """The commands that write and describe an archive: `archive` and `spans`.
 
-`kvstore.admin.archive` defines the terms for archives: base, segment and span.
+`kvstore.admin.archive_files` and `kvstore.admin.archive` define the terms for archives: base, segment and span.
 """
 
 import contextlib
@@ -16,7 +16,8 @@ from kvclient.errors import Unauthenticated
 from prometheus_client import REGISTRY
 
 from kvstore.admin.archive import Archive
-from kvstore.admin.archiver import ArchiveFlawed, Archiver
+from kvstore.admin.archiver.metrics import ArchiveMetrics
+from kvstore.admin.archiver.steps import ArchiveFlawed, Archiver
 from kvstore.admin.errors import AdminError, require_suitable_sqlite
 from kvstore.admin.object_store import Location
 from kvstore.cli.admin.options import check_destination, connection_options, endpoints_argument
@@ -104,7 +105,7 @@ def archive(
             drill_interval_s=drill_hours * 3600,
         )
         if metrics_port is not None:
-            for collector in (archiver, DroppedLines()):
+            for collector in (ArchiveMetrics(archiver), DroppedLines()):
                 REGISTRY.register(collector)
                 context.call_on_close(partial(REGISTRY.unregister, collector))
             context.with_resource(serving_metrics(metrics_port))

@@ -15,7 +15,8 @@ from kvproto.etcd.rpc_pb2 import KeyValue, LeaseGrantRequest
 from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.records import encode_value
-from kvstore.admin.archive import Archive, File, Manifest, list_files
+from kvstore.admin.archive import Archive
+from kvstore.admin.archive_files import File, Manifest, list_files
 from kvstore.admin.object_store import Location
 from kvstore.admin.restore import write_backup
 from kvstore.paxos.types import Configuration, Payload, Value

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from itertools import pairwise, takewhile
 from math import inf
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from kvclient.api.history import format_time
 from kvproto.command_pb2 import CommandBatch, Entry
@@ -26,17 +26,20 @@ from kvstore.acceptor_log.errors import OutdatedData
 from kvstore.acceptor_log.records import decode_value
 from kvstore.admin.archive_files import (
     MANIFEST,
+    RENEWAL_INTERVAL_S,
     File,
     Manifest,
     check_base_name,
     describe_lost_manifest,
     list_files,
+    pause_before_second_look,
     read_segment,
     runs_of,
 )
 from kvstore.admin.background import map_ahead
+from kvstore.admin.encryption import Identities
 from kvstore.admin.errors import AdminError, UnusableBackup
-from kvstore.admin.object_store import Location, StorageRefused, Warn, temporary_file
+from kvstore.admin.object_store import Location, StorageRefused, Version, Warn, temporary_file
 from kvstore.admin.restore import RestoreSummary, restore, verify_backup
 from kvstore.paxos.cluster_configuration import ClusterConfiguration
 from kvstore.paxos.types import Payload
@@ -51,6 +54,8 @@ from kvstore.state.slots.timeline import TimelineTail
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
 from kvstore.state.transactions.put_batch import split_entry
+
+T = TypeVar("T")
 
 # The times in file names come from the clocks of several nodes, which never agree exactly. A time is taken as a sign of
 # a wrong clock only if it is off by this much or more.
@@ -283,10 +288,10 @@ class _Unreplayable(AdminError):
 
 
 class Archive:
-    """An archive to restore from. Its files are listed once, by the constructor. Methods raise `AdminError`.
+    """An archive to restore from. Its files are listed by the constructor. Methods raise `AdminError`.
 
     If the storage is unreachable, methods raise `StorageUnavailable`. An outage of the storage never causes a file to
-    be treated as unusable.
+    be treated as unusable, and neither does a single wrong answer.
 
     Args:
         warn: Receives a message about each file that turns out to be unusable. That file is then ignored.
@@ -294,14 +299,23 @@ class Archive:
             there.
     """
 
-    def __init__(self, location: Location, warn: Warn = lambda _text: None, *, end: int | None = None) -> None:
+    def __init__(
+        self,
+        location: Location,
+        warn: Warn = lambda _text: None,
+        *,
+        end: int | None = None,
+        identities: Identities = (),
+    ) -> None:
         self._location = location
         self._warn = warn
+        self._identities = identities
         self.ignored: list[File] = []
-        # Read the manifest before listing the files. Otherwise the manifest could count a segment that was written
-        # after the listing, and that segment would seem to be lost.
-        manifest = Manifest.read(location)
-        self._versions = list_files(location)
+        self._suspected_bases: set[File] = set()
+        manifest, self._versions = _list_archive(location)
+        if self._seems_incomplete(manifest):
+            pause_before_second_look(location)
+            manifest, self._versions = _list_archive(location)
         self._files = [file for file in self._versions if end is None or file.end <= end]
         self._has_manifest = manifest is not None
         if manifest is None:
@@ -311,6 +325,14 @@ class Archive:
             manifest = Manifest(end=max(segment_ends, default=0))
         self._manifest = manifest if end is None else manifest._replace(end=end)
         self._ignore_misleading_files(manifest)
+
+    def _seems_incomplete(self, manifest: Manifest | None) -> bool:
+        """Return whether the listing lacks a file, or shows one as empty."""
+        if manifest is None:
+            return bool(self._versions)
+        spans = Planner(self._location.url, list(self._versions), manifest).spans
+        has_empty_file = not all(version.size_bytes for version in self._versions.values())
+        return has_empty_file or not spans or any(span.missing for span in spans)
 
     def _ignore_misleading_files(self, manifest: Manifest) -> None:
         """Ignore the files that could mislead the planner.
@@ -328,21 +350,46 @@ class Archive:
             if later.first < earlier.end:
                 overlapping |= {earlier, later}
 
+        suspicious = []
         for file in self._files.copy():
             if file.name in manifest.foreign:
                 self._ignore(file, f"{location.describe(file.name)} is not from the archived cluster's history")
             elif not self._versions[file].size_bytes:
                 self._ignore(file, f"{location.describe(file.name)} is empty")
             elif file.kind != "base" and (file in overlapping or file.end > manifest.end):
-                try:
-                    read_segment(location, file, manifest.cluster_id)
-                except UnusableBackup as error:
-                    self._ignore(file, str(error))
+                suspicious.append(file)
+        for file, problem in zip(suspicious, self._read_ahead(self._find_problem, suspicious), strict=True):
+            if problem:
+                self._ignore(file, problem)
+
+        # The manifest of an archiver that is running, or was killed, does not count the newest segments yet. If the
+        # last of them is unusable, the latest state is lost all the same.
+        end = max((file.end for file in self._files if file.kind != "base"), default=0)
+        for file in self.ignored:
+            is_recent = 0 < file.time_ms - manifest.time_ms <= 2 * RENEWAL_INTERVAL_S * 1000
+            if manifest.owner and file.kind == "log" and file.first == end and is_recent:
+                self._manifest = self._manifest._replace(end=max(self._manifest.end, file.end))
+
+    def _find_problem(self, file: File) -> str:
+        try:
+            self._read(file)
+        except UnusableBackup as error:
+            return str(error)
+        return ""
 
     def _ignore(self, file: File, reason: str) -> None:
         self._files.remove(file)
         self.ignored.append(file)
         self._warn(f"{reason}; ignoring it")
+
+    def _blame(self, error: _UnusableFile) -> None:
+        """Ignore the file that made a restore fail, unless it is a base that should be fetched a second time."""
+        file = error.file
+        if file.kind == "base" and file not in self._suspected_bases:
+            self._suspected_bases.add(file)
+            pause_before_second_look(self._location)
+        else:
+            self._ignore(file, str(error))
 
     def planner(self) -> Planner:
         """Return the planner for the files that are not known to be unusable."""
@@ -396,7 +443,7 @@ class Archive:
             except _EnabledLater as enabled:
                 to = enabled.revision
             except _UnusableFile as error:
-                self._ignore(error.file, str(error))
+                self._blame(error)
             except _RefusedBase as error:
                 refusal = refusal or error
                 self._ignore(files[0], str(error))
@@ -414,7 +461,8 @@ class Archive:
                 with temporary_file() as data_dir:
                     self._build(files, None, data_dir, progress, {})
             except _UnusableFile as error:
-                self._ignore(error.file, str(error))
+                self._blame(error)
+                replayed.remove(files)  # if no file was ignored, this plan is tried again
             except OutdatedData as error:
                 base = files[0]
                 if self.planner().bases == [base]:  # no other base is left to verify
@@ -494,6 +542,9 @@ class Archive:
             raise OutdatedData(location.describe(base.name)) from None
 
     def _read(self, file: File) -> LogReadResponse:
+        with suppress(UnusableBackup):
+            return read_segment(self._location, file, self._manifest.cluster_id)
+        pause_before_second_look(self._location)
         return read_segment(self._location, file, self._manifest.cluster_id)
 
     def _read_if_possible(self, file: File) -> LogReadResponse:
@@ -502,7 +553,7 @@ class Archive:
             return self._read(file)
         return LogReadResponse()
 
-    def _read_ahead(self, read: Callable[[File], LogReadResponse], files: Sequence[File]) -> Iterator[LogReadResponse]:
+    def _read_ahead(self, read: Callable[[File], T], files: Sequence[File]) -> Iterator[T]:
         return map_ahead(read, files, lambda file: self._versions[file].size_bytes)
 
     # Wrong clocks
@@ -640,6 +691,12 @@ class Archive:
             f"authentication changed before the next write. To accept the state at that time, restore with "
             f"--to {format_time(last.time_ms)}, and check the access control before clients can reach the new cluster"
         )
+
+
+def _list_archive(location: Location) -> tuple[Manifest | None, dict[File, Version]]:
+    # Read the manifest before listing the files. Otherwise the manifest could count a segment that was written after
+    # the listing, and that segment would seem to be lost.
+    return Manifest.read(location), list_files(location)
 
 
 class _Replay:

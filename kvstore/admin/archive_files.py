@@ -17,6 +17,7 @@ import hashlib
 import json
 import re
 from contextlib import suppress
+from time import sleep
 from typing import Final, NamedTuple
 
 from kvclient.api.history import format_time
@@ -30,12 +31,17 @@ MANIFEST: Final = "archive.json"
 RETENTION: Final = "retention.json"
 # An archiver that cannot read the cluster's log appends this to its id in the manifest's `owner` field.
 CUT_OFF_SUFFIX: Final = "/cut-off"
+TAKEOVER_REQUEST: Final = "kv-archive-takeover"  # see `kvstore.admin.archiver.ownership`
+# How often a running archiver rewrites the manifest. A versioned bucket keeps every version of a file, and Google Cloud
+# Storage allows only one write a second to a name.
+RENEWAL_INTERVAL_S: Final = 60.0
+SECOND_LOOK_AFTER_S = 5.0
 _NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
 _DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
 
 
 class Manifest(NamedTuple):
-    """The contents of `archive.json`, which the archiver rewrites every second."""
+    """The contents of `archive.json`, which the archiver rewrites every `RENEWAL_INTERVAL_S`, and when it stops."""
 
     cluster_id: int = 0
     owner: str = ""  # the id of the archiver that writes the archive; empty after a clean exit
@@ -89,6 +95,15 @@ def read_retention_s(location: Location) -> float | None:
 def write_retention(location: Location, keep_s: float) -> None:
     """Record the archive's retention. Raises the errors of `Location.write`."""
     location.write(RETENTION, json.dumps({"keep_s": keep_s}).encode())
+
+
+def pause_before_second_look(location: Location) -> None:
+    """Wait before asking again about a file that seems to be missing or damaged.
+
+    No file is blamed for one answer, because remote storage, or a gateway in front of it, can briefly answer wrongly.
+    """
+    if location.local_path is None:
+        sleep(SECOND_LOOK_AFTER_S)
 
 
 def describe_lost_manifest(location: Location) -> str:

@@ -17,6 +17,7 @@ from kvstore.admin.archive_files import MANIFEST, File, list_files
 from kvstore.admin.archiver.metrics import ArchiveMetrics
 from kvstore.admin.archiver.steps import Archiver
 from kvstore.admin.archiver.verification import Report
+from kvstore.admin.encryption import Identities
 from kvstore.admin.object_store import Location, StorageRefused, Version, temporary_file
 from kvstore.admin.restore import write_backup
 from kvstore.replica.requests.cluster_clock import ClusterClock
@@ -69,9 +70,13 @@ class Rig:
         self.client, self.storage, self.location = client, Location(url), FaultyLocation(url)
         self.monotonic_s = self.clock_offset_h = 0.0
         self.warnings: list[str] = []
+        # For every archiver. Rewriting the manifest at each step lets a test see the progress without waiting.
+        self.options: dict[str, Any] = {"renewal_interval_s": 0}
+        self.identities: Identities = ()
 
     def start(self, **options: Any) -> None:
         """Start an archiver, as if the previous one had crashed."""
+        options = self.options | options
         archiver = Archiver(self.client, self.location, takeover_s=0, clock=lambda: self.monotonic_s, **options)
         archiver.claim(Event())
         self.archiver = archiver
@@ -102,7 +107,8 @@ class Rig:
     def restore(self, to: int | datetime | None = None) -> tuple[int, dict[str, str]]:
         """Return the revision and the keys of a restore."""
         with temporary_file() as directory:
-            summary, _ = Archive(self.storage, self.warnings.append).restore(to, directory)
+            archive = Archive(self.storage, self.warnings.append, identities=self.identities)
+            summary, _ = archive.restore(to, directory)
             with closing(sqlite3.connect(directory / "state.db")) as state:
                 return summary.revision, dict(state.execute("SELECT key, value FROM current_keys"))
 
@@ -111,7 +117,10 @@ class Rig:
 def rigged(client: Client, url: str) -> Iterator[Rig]:
     """Yield a rig whose `clock_offset_h` moves the clocks of all nodes in this process."""
     rig, local_ms = Rig(client, url), ClusterClock.local_ms
-    with mock.patch.object(ClusterClock, "local_ms", lambda self: local_ms(self) + round(rig.clock_offset_h * 3.6e6)):
+    with (
+        mock.patch.object(ClusterClock, "local_ms", lambda self: local_ms(self) + round(rig.clock_offset_h * 3.6e6)),
+        mock.patch("kvstore.admin.archive_files.SECOND_LOOK_AFTER_S", 0),
+    ):
         yield rig
 
 

@@ -151,12 +151,13 @@ class Trial:
         assert self.outcomes["whole"]
 
 
-def run_trial(url: str, seed: int, rounds: int) -> None:
+def run_trial(url: str, seed: int, rounds: int, **options: object) -> None:
     with (
         InProcessCluster(nodes=1, log_retention_slots=100, auto_compaction_retention="0") as cluster,
         Client(cluster.endpoints, timeout=WAIT_S) as client,
         rigged(client, url) as rig,
     ):
+        rig.options |= options
         Trial(rig, seed).run(rounds)
 
 
@@ -164,6 +165,12 @@ def run_trial(url: str, seed: int, rounds: int) -> None:
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 30), fresh("generated", 60)])
 def test_directory(tmp_path, seed, rounds):
     run_trial(str(tmp_path / "archive"), seed, rounds)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "rounds"), [(2, 15), fresh("generated", 60)])
+def test_manifest_that_lags(tmp_path, seed, rounds):
+    run_trial(str(tmp_path / "archive"), seed, rounds, renewal_interval_s=60)
 
 
 @pytest.mark.long

@@ -77,8 +77,14 @@ class Jobs:
             self.keep_s = keep_s
 
     def record_retention(self) -> None:
-        """Write the retention to the archive, unless it is recorded there already."""
-        if self.keep_s is not None and read_retention_s(self._location) != self.keep_s:
+        """Write the retention to the archive, unless it is recorded there already.
+
+        Only the operator shortens a recorded retention. The record may have seemed to be missing at the start.
+        """
+        recorded_s = read_retention_s(self._location)
+        if self._requested_keep_s is None and recorded_s is not None:
+            self.keep_s = max(self.keep_s or 0.0, recorded_s)
+        if self.keep_s is not None and recorded_s != self.keep_s:
             self._claim.check()
             write_retention(self._location, self.keep_s)
             logger.info("the retention of %s is now %g hours", self._location.url, self.keep_s / 3600)

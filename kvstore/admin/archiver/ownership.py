@@ -1,30 +1,30 @@
 """Keeps two archivers from writing to one archive.
 
-An archiver must *claim* an archive before it writes to it, by recording itself as the owner in the manifest. It then
-keeps rewriting the manifest to show that it is alive, and exits if it finds another owner there. Another archiver can
-take over in two cases:
+An archiver must *claim* an archive before it writes to it, by recording itself as the owner in the manifest. It reads
+the manifest before each write, and exits if it finds another owner there. Another archiver can take over in two cases:
 
-- The manifest has stopped changing. While the new archiver waits to be sure of that, it copies the log into a temporary
-  directory, so that it misses no slots that the cluster truncates meanwhile.
+- The owner shows no sign of life. The owner rewrites the manifest only rarely, so the new archiver asks for a rewrite,
+  by creating the file `TAKEOVER_REQUEST`. While it waits for the answer, it copies the log into a temporary directory,
+  so that it misses no slots that the cluster truncates meanwhile.
 - The owner has recorded in the manifest that it is *cut off*, which means that it cannot read the log. An archiver that
   can read the log then takes over at once, unless it may be reading from a clone of the node. See
   `Archiver._may_replace`.
 """
 
-import json
-import logging
 import secrets
 import socket
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from math import inf
 from pathlib import Path
 from threading import Lock
-from typing import Any
+from typing import Any, Final
 
 from kvstore.admin.archive_files import (
     CUT_OFF_SUFFIX,
     MANIFEST,
     RETENTION,
+    TAKEOVER_REQUEST,
     Manifest,
     list_files,
     read_retention_s,
@@ -32,7 +32,8 @@ from kvstore.admin.archive_files import (
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable
 
-logger = logging.getLogger(__name__)
+# How the files that an archiver replaces begin.
+_BEGINNINGS: Final = {MANIFEST: b'{"cluster_id": ', RETENTION: b'{"keep_s": '}
 
 
 class NoClaim(AdminError):
@@ -50,12 +51,25 @@ class Claim:
             have lost other files too.
     """
 
-    def __init__(self, location: Location, on_lost_write: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        location: Location,
+        on_lost_write: Callable[[], None],
+        *,
+        renewal_interval_s: float,
+        clock: Callable[[], float],
+    ) -> None:
+        self._renewal_interval_s = renewal_interval_s
+        self._clock = clock
         self._location = location
         self._on_lost_write = on_lost_write
         self.id = f"{socket.gethostname()}/{secrets.token_hex(4)}"
         self.is_held = False
-        self.manifest = Manifest()  # the manifest that this archiver last read, wrote or tried to write
+        self.manifest = Manifest()  # what this archiver knows, which may not have been written yet
+        self._written = Manifest()
+        self._renew_at = -inf
+        self._answered_request: bytes | None = None
+        self._archived_end = 0  # where the archive ended when this archiver compared it with the cluster
         self._claimed_at_renewal = 0  # the manifest's `renewals` when this archiver became the owner
         self._lock = Lock()
 
@@ -64,11 +78,12 @@ class Claim:
         """Whether `take` has been called."""
         return bool(self._claimed_at_renewal)
 
-    def adopt(self, stored: Manifest | None, *, cluster_id: int = 0) -> None:
-        """Go on from the manifest `stored`. `cluster_id` is the cluster that the archive's files name, if any."""
+    def adopt(self, stored: Manifest | None, *, cluster_id: int, end: int) -> None:
+        """Go on from the manifest `stored`. `cluster_id` and `end` are from the archive's newest segment, or 0."""
         known = stored or Manifest(cluster_id=self.manifest.cluster_id)
         renewals = max(known.renewals, self.manifest.renewals)
         self.manifest = known._replace(cluster_id=cluster_id or known.cluster_id, renewals=renewals)
+        self._archived_end = max(known.end, end)
 
     def is_owner(self, stored: Manifest) -> bool:
         """Return whether the manifest `stored` names this archiver."""
@@ -78,10 +93,9 @@ class Claim:
         """Record this archiver as the owner. Raise `AdminError` if another archiver wrote since `stored` was read."""
         with self._lock:
             # The archiver that is being replaced may still be running, and have only lost access to the cluster's log
-            # (`is_cut_off`). It keeps rewriting the manifest until it sees this archiver's claim, and so may overwrite
+            # (`is_cut_off`). It may rewrite the manifest until it sees this archiver's claim, and so may overwrite
             # the claim. When replacing such an archiver, advance the manifest's counter `renewals` by 1000. Any
-            # manifest that the old archiver still writes then has a lower count, which tells `check` to ignore
-            # it.
+            # manifest that the old archiver still writes then has a lower count, which tells `check` to ignore it.
             may_renew = stored is not None and stored.is_cut_off
             current = self.read_unchanged(stored, may_renew=may_renew)
             renewals = max(self.manifest.renewals, current.renewals if current else 0)
@@ -90,7 +104,30 @@ class Claim:
                 cluster_id=cluster_id, owner=self.id, renewals=self._claimed_at_renewal
             )
             self.manifest.write(self._location)
+            self._written = self.manifest
+            self._renew_at = -inf  # so that the first progress is recorded at once
             self.is_held = True
+
+    @contextmanager
+    def requesting_takeover(self) -> Iterator[Callable[[], None]]:
+        """Yield a function that asks the owner to rewrite the manifest. Withdraw the request afterwards.
+
+        Call the function repeatedly, since a third archiver may delete the file when it withdraws its own request.
+        """
+        has_asked = False
+
+        def request() -> None:
+            nonlocal has_asked
+            if not has_asked or self._location.read(TAKEOVER_REQUEST) is None:
+                has_asked = True
+                self._location.write(TAKEOVER_REQUEST, f"{self.id} {secrets.token_hex(8)}".encode())
+
+        try:
+            yield request
+        finally:
+            if has_asked:
+                with suppress(StorageUnavailable):  # a request that is left behind is answered once, which is harmless
+                    self._location.delete(TAKEOVER_REQUEST)
 
     def give_up(self) -> None:
         """Clear the manifest's owner, so that the next archiver need not wait to take over."""
@@ -103,20 +140,22 @@ class Claim:
 
         Raises:
             AdminError: If the manifest differs from `stored`, the copy that was read earlier. It is not an error if the
-                owner has only given up its claim. With `may_renew`, it is also not an error if only the `renewals`
-                counter has changed.
+                owner has only given up its claim or, with `may_renew`, has renewed it. In both cases, the owner must
+                not have archived more slots since `adopt`.
         """
         current = Manifest.read(self._location)
         if current == stored:
             return current
-        if stored is not None and current is not None:
-            renewed = stored._replace(renewals=current.renewals)
+        if stored is not None and current is not None and current.end <= self._archived_end:
+            renewed = stored._replace(renewals=current.renewals, end=current.end, time_ms=current.time_ms)
             if current == renewed._replace(owner="") or (may_renew and current == renewed):
                 return current
         raise self.in_use(current or stored or Manifest())
 
     def renew(self, **changes: Any) -> None:
-        """Write the manifest with `changes`.
+        """Check the claim, and apply `changes` to the manifest.
+
+        Changes to `end` and `time_ms` are written only every `renewal_interval_s`, and other changes at once.
 
         Raises:
             AdminError: If another archiver has claimed the archive, or the archive belongs to another cluster.
@@ -124,11 +163,28 @@ class Claim:
         with self._lock:
             if not self.is_held:
                 raise NoClaim(self._location)
-            last = self.manifest
-            self.manifest = last._replace(renewals=last.renewals + 1, **changes)
-            if self.check() != last:
+            self.manifest = self.manifest._replace(**changes)
+            written = self._written
+            is_lost = self.check() != written
+            if is_lost:
                 self._on_lost_write()
-            self.manifest.write(self._location)
+            has_news = self.manifest._replace(end=written.end, time_ms=written.time_ms) != written
+            if is_lost or has_news or self._clock() >= self._renew_at or self._is_takeover_requested():
+                # If the write fails, the new count makes `has_news` true at the next call.
+                self.manifest = self.manifest._replace(renewals=self.manifest.renewals + 1)
+                self.manifest.write(self._location)
+                self._written = self.manifest
+                self._renew_at = self._clock() + self._renewal_interval_s
+
+    def _is_takeover_requested(self) -> bool:
+        """Return whether there is a request that this method has not reported before."""
+        try:
+            request = self._location.read(TAKEOVER_REQUEST)
+        except StorageRefused:
+            return True
+        is_new = request not in (None, self._answered_request)
+        self._answered_request = request
+        return is_new
 
     def check(self) -> Manifest | None:
         """Return the stored manifest, or raise `AdminError` unless this archiver may write to the archive."""
@@ -166,20 +222,23 @@ def refuse_unrelated_files(location: Location) -> None:
     """Raise `AdminError` if a new archive would overwrite another program's files."""
     names = [MANIFEST, RETENTION] if read_retention_s(location) is None else [MANIFEST]
     for name in names:
-        with suppress(ValueError, StorageRefused):  # a file of an archive may be missing or truncated
-            json.loads(location.read(name) or b"")
-            # Read the manifest again, since another archiver may have just begun an archive here.
-            if not list_files(location) and Manifest.read(location) is None:
-                raise AdminError(
-                    f"{location.describe(name)} is not from an archiver, which would overwrite it; "
-                    "give the archive a directory of its own"
-                )
+        try:
+            content = location.read(name) or b""
+        except StorageRefused:
+            continue
+        is_truncated = _BEGINNINGS[name].startswith(content[: len(_BEGINNINGS[name])]) and b"}" not in content
+        # Read the manifest again, since another archiver may have just begun an archive here.
+        if not is_truncated and not list_files(location) and Manifest.read(location) is None:
+            raise AdminError(
+                f"{location.describe(name)} is not from an archiver, which would overwrite it; "
+                "give the archive a directory of its own"
+            )
 
 
 def delete_unfinished_files(location: Location) -> None:
     """Delete what the interrupted writes of earlier archivers have left."""
     with suppress(StorageUnavailable):
         for name in location.unfinished_files():
-            is_archive_file = name.startswith((MANIFEST, RETENTION)) or name[:16].isdigit()
+            is_archive_file = name.startswith((MANIFEST, RETENTION, TAKEOVER_REQUEST)) or name[:16].isdigit()
             if is_archive_file:
                 location.delete(name)

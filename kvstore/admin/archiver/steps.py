@@ -18,7 +18,14 @@ from kvclient import Client, KvError, PermissionDenied
 from kvclient.errors import Unauthenticated
 from kvclient.shared.outage import Outage
 
-from kvstore.admin.archive_files import CUT_OFF_SUFFIX, Manifest, describe_lost_manifest, list_files
+from kvstore.admin.archive_files import (
+    CUT_OFF_SUFFIX,
+    RENEWAL_INTERVAL_S,
+    Manifest,
+    describe_lost_manifest,
+    list_files,
+    pause_before_second_look,
+)
 from kvstore.admin.archiver.following import Follower
 from kvstore.admin.archiver.jobs import NAMES, Jobs
 from kvstore.admin.archiver.ownership import Claim, NoClaim, delete_unfinished_files, refuse_unrelated_files
@@ -51,8 +58,8 @@ class Archiver:
             a new archive gets 48 hours, and an existing archive keeps its recorded retention. Nothing is deleted from
             an archive whose retention is neither given nor recorded.
         drill_interval_s: Time between two drills (trial restores). 0 disables drills.
-        takeover_s: If another archiver owns the archive, how long the manifest must stay unchanged before that archiver
-            counts as dead.
+        takeover_s: If another archiver owns the archive, how long it may take to answer before it counts as dead.
+        renewal_interval_s: Time between two writes of the progress to the manifest.
         clock: Returns monotonic seconds, for waits and retries. Bases, pruning and drills are scheduled by the
             cluster's clock instead.
     """
@@ -67,6 +74,7 @@ class Archiver:
         keep_s: float | None = None,
         drill_interval_s: float = 0.0,
         takeover_s: float = 15.0,
+        renewal_interval_s: float = RENEWAL_INTERVAL_S,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._client = client
@@ -79,9 +87,11 @@ class Archiver:
         self._reconcile_lock = Lock()
         self.report = Report()
 
-        self.ownership = Claim(location, self._reconcile_soon)
+        self.ownership = Claim(location, self._reconcile_soon, renewal_interval_s=renewal_interval_s, clock=clock)
         self._follower = Follower(client, location, self.ownership, self._reconcile_soon)
-        self._verifier = Verifier(location, self.ownership, self._follower, self._check_running)
+        self._verifier = Verifier(
+            location, self.ownership, self._follower, clock=clock, check_running=self._check_running
+        )
         self.jobs = Jobs(
             client,
             location,
@@ -205,18 +215,21 @@ class Archiver:
         stored = Manifest.read(self._location)
         self._follower.resume(stored or Manifest(cluster_id=self.ownership.manifest.cluster_id))
         tip = self._follower.tip
-        self.ownership.adopt(stored, cluster_id=tip.page.header.cluster_id if tip else 0)
+        self.ownership.adopt(
+            stored, cluster_id=tip.page.header.cluster_id if tip else 0, end=tip.file.end if tip else 0
+        )
         if stored is None and tip is None:
             refuse_unrelated_files(self._location)
         elif stored is None:
-            logger.warning("%s", describe_lost_manifest(self._location))
+            pause_before_second_look(self._location)  # `take` reads the manifest again
 
         header = self._follower.read_present().header
         is_first_claim = not self.ownership.was_ever_held
         with temporary_file() as directory:
             pending = Location(str(directory))
             if stored is not None and not self._may_replace(stored, term=header.raft_term):
-                self._wait_for_takeover(stored, stop, pending)
+                with self.ownership.requesting_takeover() as request:
+                    self._wait_for_takeover(stored, stop, pending, request)
             self._adopt_retention()
             self.ownership.take(stored, cluster_id=header.cluster_id)
             try:
@@ -228,6 +241,8 @@ class Archiver:
                 # the archive really ends.
                 self.ownership.give_up()
                 raise
+        if stored is None and tip is not None:
+            logger.warning("%s", describe_lost_manifest(self._location))
         # Delete partly written files only the first time that this process claims the archive. At a later claim, such a
         # file may be a base that another thread of this process is still writing.
         if is_first_claim:
@@ -254,8 +269,8 @@ class Archiver:
         has_same_leader = tip is not None and tip.page.header.raft_term == term
         return has_same_leader or len(self._client.members()) > 1
 
-    def _wait_for_takeover(self, stored: Manifest, stop: Event, pending: Location) -> None:
-        """Wait until the archive's owner gives up its claim, or has not written the manifest for `takeover_s`.
+    def _wait_for_takeover(self, stored: Manifest, stop: Event, pending: Location, request: Callable[[], None]) -> None:
+        """Wait until the archive's owner gives up its claim, or has not answered `request` for `takeover_s`.
 
         Meanwhile, copy the log to `pending`.
 
@@ -263,6 +278,7 @@ class Archiver:
             AdminError: If the owner is still writing the manifest, or `stop` is set.
         """
         logger.info("taking over in %g s, unless %s still runs", self._takeover_s, stored.owner)
+        request()
         deadline = self._clock() + self._takeover_s
         while self._clock() < deadline:
             is_behind = False
@@ -278,6 +294,7 @@ class Archiver:
                 raise self.ownership.in_use(stored)
             if self.ownership.read_unchanged(stored) != stored:
                 return
+            request()
 
     def _adopt_retention(self) -> None:
         previous_s = self.jobs.keep_s
@@ -311,7 +328,7 @@ class Archiver:
                 self.ownership.renew(owner=self.ownership.id + CUT_OFF_SUFFIX)
             raise
         except StorageUnavailable:
-            self.ownership.renew()  # keep the manifest changing, so that no other archiver takes over
+            self.ownership.renew()  # keep answering other archivers, so that none takes over
             raise
         is_current = tip.file.end >= tip.page.applied_end
         changes = {"time_ms": tip.page.time_ms} if is_current else {}

@@ -4,10 +4,10 @@ The metrics and all decisions come from the resulting `Report`. A file thus coun
 read back, even if this archiver wrote it.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from queue import SimpleQueue
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvproto.log_pb2 import LogReadResponse
 
@@ -18,6 +18,7 @@ from kvstore.admin.archive_files import (
     Manifest,
     check_base_name,
     list_files,
+    pause_before_second_look,
     read_segment,
     runs_of,
 )
@@ -27,6 +28,9 @@ from kvstore.admin.background import map_ahead
 from kvstore.admin.errors import UnusableBackup
 from kvstore.admin.object_store import Location, StorageRefused, Version
 from kvstore.admin.restore import verify_backup
+
+# A file that has failed verification is read again after this time, which doubles with each failure.
+_READ_AGAIN_MIN_S: Final = 60.0
 
 
 class Report(NamedTuple):
@@ -53,6 +57,8 @@ class _Verdict(NamedTuple):
     version: Version | None
     problem: str = ""
     is_foreign: bool = False  # whether the file is intact, but from another history
+    failing_since: float = inf  # when the file was first found damaged, by the verifier's clock
+    expires_at: float = inf
 
 
 class Survey(NamedTuple):
@@ -72,12 +78,22 @@ class Verifier:
         check_running: Raises if the archiver is stopping.
     """
 
-    def __init__(self, location: Location, claim: Claim, follower: Follower, check_running: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        location: Location,
+        claim: Claim,
+        follower: Follower,
+        *,
+        clock: Callable[[], float],
+        check_running: Callable[[], None],
+    ) -> None:
+        self._clock = clock
         self._location = location
         self._claim = claim
         self._follower = follower
         self._check_running = check_running
         self._verdicts: dict[File, _Verdict] = {}
+        self._losses: set[str] = set()  # what the last listing lacked
         self._doubted: SimpleQueue[File] = SimpleQueue()
 
     def read_again(self, files: Iterable[File]) -> None:
@@ -87,7 +103,11 @@ class Verifier:
 
     def require_intact(self, file: File) -> None:
         """Read a file back now, and raise `UnusableBackup` if it has a problem."""
-        verdict = self._judge(self._follower.read_present(), file, None)
+        present = self._follower.read_present()
+        verdict = self._judge(present, file, None)
+        if verdict.problem:
+            pause_before_second_look(self._location)
+            verdict = self._judge(present, file, None)
         if verdict.problem:
             self.read_again([file])
             raise UnusableBackup(verdict.problem)
@@ -98,16 +118,15 @@ class Verifier:
         # includes every segment that the manifest counts. The cluster's position (`present`) is read after the listing,
         # so that no listed file can be ahead of that position.
         written_end = self._claim.manifest.end
-        manifest = Manifest.read(self._location)
-        versions = list_files(self._location)
+        manifest, versions = self._list(written_end)
         present = self._follower.read_present()
         if manifest is None or manifest.cluster_id != present.header.cluster_id:
             problem = f"{self._location.url} has lost its {MANIFEST}; was it emptied or unmounted?"
             return Survey(Report(problems=(problem,)))
         if manifest.end < written_end:
-            # The stored manifest is out of date: either a write of it failed, or a delayed write put an older version
-            # back. The files beyond its end are still usable, so use the end that this archiver has reached. Clear the
-            # time, so that the report relies only on the times in the file names, as a restore would have to.
+            # The stored manifest is rewritten only rarely. The files beyond its end are still usable, so use the end
+            # that this archiver has reached. Clear the time, so that the report relies only on the times in the file
+            # names, as a restore would have to.
             manifest = manifest._replace(end=written_end, time_ms=0)
 
         verdicts = self._read_back(versions, present, manifest)
@@ -138,6 +157,22 @@ class Verifier:
             new_bases=tuple(file for file in _intact_bases(verdicts) if file.end > manifest.end),
         )
 
+    def _list(self, written_end: int) -> tuple[Manifest | None, dict[File, Version]]:
+        """Read the manifest, and then list the files. If something has newly gone missing, do both a second time."""
+        for is_second_look in (False, True):
+            manifest = Manifest.read(self._location)
+            versions = list_files(self._location)
+            planner = Planner(self._location.url, list(versions), Manifest(end=written_end))
+            losses = {span.missing for span in planner.spans if span.missing}
+            losses.update(base.name for base in _intact_bases(self._verdicts)[-1:] if base not in versions)
+            if manifest is None:
+                losses.add(MANIFEST)
+            if is_second_look or losses <= self._losses:
+                break
+            pause_before_second_look(self._location)
+        self._losses = losses
+        return manifest, versions
+
     def _read_back(
         self, versions: dict[File, Version], present: LogReadResponse, manifest: Manifest
     ) -> dict[File, _Verdict]:
@@ -149,22 +184,37 @@ class Verifier:
         """
         while not self._doubted.empty():
             self._verdicts.pop(self._doubted.get(), None)
+        now = self._clock()
+        earlier = self._verdicts
         verdicts = {
             file: verdict
-            for file, verdict in self._verdicts.items()
-            if file in versions and verdict.version == versions[file]
+            for file, verdict in earlier.items()
+            if file in versions and verdict.version == versions[file] and now < verdict.expires_at
         }
         # Store the dictionary now, so that the verdicts are kept even if the storage fails halfway through.
         self._verdicts = verdicts
         oldest_read_end = min((base.end for base in _intact_bases(verdicts)), default=inf)
 
         def judge(file: File) -> _Verdict:
-            return self._judge(present, file, versions[file])
+            verdict = self._judge(present, file, versions[file])
+            if not verdict.problem or verdict.is_foreign:
+                return verdict
+            since = min(earlier.get(file, verdict).failing_since, now)
+            return verdict._replace(failing_since=since, expires_at=now + max(now - since, _READ_AGAIN_MIN_S))
+
+        def judge_all(files: list[File]) -> Iterator[tuple[File, _Verdict]]:
+            return zip(files, map_ahead(judge, files, lambda file: versions[file].size_bytes), strict=True)
 
         def read(files: Iterable[File]) -> None:
-            unread = [file for file in files if file not in verdicts]
-            results = map_ahead(judge, unread, size_bytes=lambda file: versions[file].size_bytes)
-            verdicts.update(zip(unread, results, strict=True))
+            suspects = []
+            for file, verdict in judge_all([file for file in files if file not in verdicts]):
+                if verdict.problem and not (file in earlier and earlier[file].problem):
+                    suspects.append(file)
+                else:
+                    verdicts[file] = verdict
+            if suspects:
+                pause_before_second_look(self._location)
+                verdicts.update(judge_all(suspects))
 
         read(file for file, version in versions.items() if not version.size_bytes or file.name in manifest.foreign)
         for base in reversed(versions):
@@ -202,7 +252,7 @@ class Verifier:
 
 
 def _intact_bases(verdicts: dict[File, _Verdict]) -> list[File]:
-    return [file for file, verdict in verdicts.items() if file.kind == "base" and not verdict.problem]
+    return sorted(file for file, verdict in verdicts.items() if file.kind == "base" and not verdict.problem)
 
 
 def _base_and_later_segments(base: File, files: Iterable[File]) -> list[File]:

@@ -10,7 +10,7 @@ It thus gives the same result for each node of a new cluster, even if an idle cl
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import pairwise, takewhile
@@ -31,13 +31,14 @@ from kvstore.admin.archive_files import (
     Manifest,
     check_base_name,
     describe_lost_manifest,
+    fetched_base,
     list_files,
     pause_before_second_look,
     read_segment,
     runs_of,
 )
 from kvstore.admin.background import map_ahead
-from kvstore.admin.encryption import Identities
+from kvstore.admin.encryption import Identities, IdentityNeeded
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.object_store import Location, StorageRefused, Version, Warn, temporary_file
 from kvstore.admin.restore import RestoreSummary, restore, verify_backup
@@ -133,7 +134,8 @@ class Planner:
         else:
             if written_end <= end:
                 return span
-        span.missing = f"{self._url}/{end:016}-*.log, the segment with slot {end}, is missing or unusable"
+        suffix = ".age" if base.label else ""
+        span.missing = f"{self._url}/{end:016}-*.log{suffix}, the segment with slot {end}, is missing or unusable"
         return span
 
     def describe(self) -> str:
@@ -279,6 +281,14 @@ class _SetBack(NamedTuple):
     first_in_doubt: int | None
 
 
+class _Locked(IdentityNeeded):
+    """None of the given identities decrypts `file`."""
+
+    def __init__(self, file: File, cause: IdentityNeeded) -> None:
+        super().__init__(str(cause))
+        self.file = file
+
+
 class _RefusedBase(StorageRefused):
     """The storage refuses to serve a base. The restore may still succeed from an older base."""
 
@@ -297,6 +307,8 @@ class Archive:
         warn: Receives a message about each file that turns out to be unusable. That file is then ignored.
         end: If given, treat the archive as if it held only the slots below `end`. One of its files must end exactly
             there.
+        identities: The private keys for an encrypted archive. `restore` and `verify` raise `IdentityNeeded` if they
+            need a file that none of these keys decrypts.
     """
 
     def __init__(
@@ -372,7 +384,7 @@ class Archive:
 
     def _find_problem(self, file: File) -> str:
         try:
-            self._read(file)
+            self._read_twice(file, None)
         except UnusableBackup as error:
             return str(error)
         return ""
@@ -420,15 +432,15 @@ class Archive:
             The summary, and the last file that was planned for the restore. The replay may have stopped before that
             file.
         """
-        refusal = None
+        refusal: AdminError | None = None
         next_write = None  # where the write after the revision `to` is, once an attempt has run into that write
         while True:
             try:
                 files = self.planner().plan(to)
             except AdminError as error:
                 # The remaining files cannot reach `to`. If an earlier attempt failed because the storage refused to
-                # serve a base (for lack of permission, say), report that refusal. The base may be intact, so the
-                # planner's error would be misleading.
+                # serve a base (for lack of permission, say), or for lack of an identity, report that. The file may be
+                # intact, so the planner's error would be misleading.
                 raise refusal or error from None
             if to is None and not self._has_manifest:
                 raise AdminError(
@@ -447,6 +459,26 @@ class Archive:
             except _RefusedBase as error:
                 refusal = refusal or error
                 self._ignore(files[0], str(error))
+            except _Locked as error:
+                refusal = self._leave_out_recipients(error)
+            except UnknownAccessControl as error:
+                raise (refusal if isinstance(refusal, IdentityNeeded) else error) from None
+
+    def _leave_out_recipients(self, error: _Locked) -> IdentityNeeded:
+        """Plan without the files for the recipients of `error.file`. Return the error for the case that this fails.
+
+        If the recipients were changed, the given identities may decrypt the other files.
+        """
+        end = max((file.end for file in self._files if file.kind != "base"), default=0)
+        self._manifest = self._manifest._replace(end=max(self._manifest.end, end))  # an older state is not the latest
+        self._files = [file for file in self._files if file.recipients_id != error.file.recipients_id]
+        planner = self.planner()
+        if not planner.spans:
+            return error
+        return IdentityNeeded(
+            f"{error}. The recipients were changed: the files for other recipients reach {planner.describe()}, "
+            "and --to takes any of those times"
+        )
 
     def verify(self, progress: Callable[[int, int], None]) -> None:
         """Restore each base in a temporary directory and replay it up to the next base. Warn of files that fail."""
@@ -530,7 +562,7 @@ class Archive:
         try:
             with ExitStack() as cleanup:
                 try:
-                    backup = cleanup.enter_context(location.fetched(base.name))
+                    backup = cleanup.enter_context(self._fetched(base))
                 except StorageRefused as error:
                     raise _RefusedBase(str(error)) from None
                 progress(0, len(files) - 1)
@@ -542,10 +574,24 @@ class Archive:
             raise OutdatedData(location.describe(base.name)) from None
 
     def _read(self, file: File) -> LogReadResponse:
+        with _decrypting(file):
+            return self._read_twice(file, self._identities)
+
+    def _read_twice(self, file: File, identities: Identities | None) -> LogReadResponse:
+        """Call `read_segment`, and call it again if the file seems to be unusable."""
         with suppress(UnusableBackup):
-            return read_segment(self._location, file, self._manifest.cluster_id)
+            return read_segment(self._location, file, self._manifest.cluster_id, identities)
         pause_before_second_look(self._location)
-        return read_segment(self._location, file, self._manifest.cluster_id)
+        return read_segment(self._location, file, self._manifest.cluster_id, identities)
+
+    @contextmanager
+    def _fetched(self, base: File) -> Iterator[Path]:
+        if base.label and not self._identities:  # say so before the download
+            raise IdentityNeeded(
+                f"{self._location.url} is encrypted; give the file with its private key as --identity FILE"
+            )
+        with _decrypting(base), fetched_base(self._location, base, self._identities) as path:
+            yield path
 
     def _read_if_possible(self, file: File) -> LogReadResponse:
         """Read a segment that the replay may not need. An unusable segment counts as empty."""
@@ -679,7 +725,7 @@ class Archive:
             return
         for base in self.planner().bases:
             if base.end > last.end:
-                with suppress(UnusableBackup, StorageRefused), self._location.fetched(base.name) as path:
+                with suppress(UnusableBackup, StorageRefused), self._fetched(base) as path:
                     if verify_backup(path, only_identity=True).auth_version == (
                         store.auth.is_enabled,
                         store.auth.revision,
@@ -691,6 +737,17 @@ class Archive:
             f"authentication changed before the next write. To accept the state at that time, restore with "
             f"--to {format_time(last.time_ms)}, and check the access control before clients can reach the new cluster"
         )
+
+
+@contextmanager
+def _decrypting(file: File) -> Iterator[None]:
+    """Add `file` to an `IdentityNeeded` that names no file yet."""
+    try:
+        yield
+    except _Locked:
+        raise
+    except IdentityNeeded as error:
+        raise _Locked(file, error) from None
 
 
 def _list_archive(location: Location) -> tuple[Manifest | None, dict[File, Version]]:

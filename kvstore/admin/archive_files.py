@@ -11,18 +11,25 @@ A file is named FIRST-END-REVISION-TIME.KIND (see `File`). For example, with the
     100-100-40-T1.base    the state before slot 100, at revision 40
     100-130-55-T2.log     slots 100 to 129, which lead to revision 55
     130-170-90-T3.log     slots 130 to 169, which lead to revision 90
+
+In an *encrypted* archive, each of these files is an ordinary age file, named FIRST-END-REVISION-TIME-LABEL.KIND.age.
+The archiver cannot decrypt the files, so the `Label` tells it what it needs to verify them and to continue the archive.
 """
 
 import hashlib
 import json
 import re
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from io import BytesIO
+from pathlib import Path
 from time import sleep
-from typing import Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
 from kvclient.api.history import format_time
 from kvproto.log_pb2 import LogReadResponse
 
+from kvstore.admin.encryption import Identities, Recipients, decrypt_bytes, decrypted, encrypt_bytes
 from kvstore.admin.errors import UnusableBackup
 from kvstore.admin.object_store import Location, StorageRefused, Version
 from kvstore.state.slots.timeline import Run
@@ -36,8 +43,10 @@ TAKEOVER_REQUEST: Final = "kv-archive-takeover"  # see `kvstore.admin.archiver.o
 # Storage allows only one write a second to a name.
 RENEWAL_INTERVAL_S: Final = 60.0
 SECOND_LOOK_AFTER_S = 5.0
-_NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
-_DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
+_NUMBERS: Final = r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})"
+_LABEL: Final = r"[0-9a-f]{1,16}-\d{1,19}-\d{1,19}-(?:[0-9a-f]{16})?-[0-9a-f]{8}-[0-9a-f]{32}"
+_NAME: Final = re.compile(rf"{_NUMBERS}(?:-({_LABEL}))?\.(base|log|start)(?:\.age)?")
+_DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a plain segment
 
 
 class Manifest(NamedTuple):
@@ -56,6 +65,9 @@ class Manifest(NamedTuple):
     # here so that a restore knows to ignore them.
     foreign: str = ""
     drill_ms: int = 0  # The point in time to which the last successful drill (trial restore) restored the archive.
+    # Stored as a negative `cluster_id`. An archiver of a release without encryption then refuses the archive as another
+    # cluster's. With a new field, it would take the manifest for damaged, replace it, and go on in plain text.
+    is_encrypted: bool = False
 
     @classmethod
     def read(cls, location: Location) -> "Manifest | None":
@@ -67,7 +79,7 @@ class Manifest(NamedTuple):
             manifest = cls(**json.loads(content))
             has_right_types = list(map(type, manifest)) == list(map(type, cls()))
             if manifest.cluster_id and has_right_types:
-                return manifest
+                return manifest._replace(cluster_id=abs(manifest.cluster_id), is_encrypted=manifest.cluster_id < 0)
         return None
 
     @property
@@ -80,7 +92,10 @@ class Manifest(NamedTuple):
 
     def write(self, location: Location) -> None:
         """Replace the stored manifest. Raises the errors of `Location.write`."""
-        location.write(MANIFEST, json.dumps(self._asdict()).encode())
+        fields = self._asdict()
+        if fields.pop("is_encrypted"):
+            fields["cluster_id"] = -self.cluster_id
+        location.write(MANIFEST, json.dumps(fields).encode())
 
 
 def read_retention_s(location: Location) -> float | None:
@@ -111,6 +126,40 @@ def describe_lost_manifest(location: Location) -> str:
     return f"{location.describe(MANIFEST)} is missing or damaged, so a loss of the newest segments would go unnoticed"
 
 
+class Label(NamedTuple):
+    """The facts that the name of an encrypted file shows to everyone.
+
+    The state hash is not among them, because it would let a reader of the storage confirm a guess of a key or value.
+    """
+
+    cluster_id: int
+    term: int  # the leadership term in which the file was written
+    run: Run | None  # the run of the cluster's timeline that contains the file's last slot
+    recipients_id: str  # see `identify_recipients`
+    checksum: str = ""  # see `_checksum`
+
+    def __str__(self) -> str:
+        slot, digest = self.run or (0, b"")
+        return f"{self.cluster_id:x}-{self.term}-{slot}-{digest.hex()}-{self.recipients_id}-{self.checksum}"
+
+    @classmethod
+    def parse(cls, text: str) -> "Label":
+        """Return the label whose text is `text`."""
+        cluster_id, term, slot, digest, recipients_id, checksum = text.split("-")
+        run = Run(int(slot), bytes.fromhex(digest)) if digest else None
+        return cls(int(cluster_id, 16), int(term), run, recipients_id, checksum)
+
+
+def identify_recipients(recipients: Recipients) -> str:
+    """Return a short hash that tells one set of recipients from another, or "" if there are none."""
+    keys = set()
+    for recipient in recipients:
+        # pyrage cannot print an SSH key, but the header of an age file has a hash of the key.
+        ssh_key = re.search(rb"\n-> ssh-\S+ \S+", encrypt_bytes(b"", [recipient]))
+        keys.add(ssh_key[0] if ssh_key else str(recipient).encode())
+    return hashlib.sha256(b" ".join(sorted(keys))).hexdigest()[:8] if keys else ""
+
+
 class File(NamedTuple):
     """The parsed name of a file that holds the slots in [`first`, `end`).
 
@@ -126,11 +175,18 @@ class File(NamedTuple):
     revision: int
     time_ms: int
     kind: str
+    label: str = ""  # the text of a `Label`, if the file is encrypted
 
     @property
     def name(self) -> str:
         """The file's name, which sorts by slot."""
-        return f"{self.first:016}-{self.end:016}-{self.revision}-{self.time_ms}.{self.kind}"
+        numbers = f"{self.first:016}-{self.end:016}-{self.revision}-{self.time_ms}"
+        return f"{numbers}-{self.label}.{self.kind}.age" if self.label else f"{numbers}.{self.kind}"
+
+    @property
+    def recipients_id(self) -> str:
+        """Identifies the recipients to which the file is encrypted. It is empty for a plain file."""
+        return Label.parse(self.label).recipients_id if self.label else ""
 
     @property
     def moment(self) -> str:
@@ -138,10 +194,22 @@ class File(NamedTuple):
         return f"revision {self.revision} ({format_time(self.time_ms)})"
 
     def digest(self, content: bytes) -> bytes:
-        """Return the checksum that is stored at the end of a segment. It covers both `self.name` and `content`."""
+        """Return the checksum that is stored at the end of a plain segment. It covers `self.name` and `content`."""
         checksum = hashlib.sha256(self.name.encode())
         checksum.update(content)  # concatenating the name and the content would copy several megabytes
         return checksum.digest()
+
+
+# A plain start file of no cluster, which every encrypted archive has. If the manifest is lost, this file still makes an
+# archiver of a release without encryption refuse the archive as another cluster's.
+_GUARD: Final = File(0, 0, 0, 0, "start")
+_GUARD_CLUSTER_ID: Final = 0xA6E
+
+
+def write_guard(location: Location) -> None:
+    """Protect an encrypted archive from releases without encryption. Raises the errors of `Location.write`."""
+    content = LogReadResponse(header={"cluster_id": _GUARD_CLUSTER_ID}).SerializeToString()
+    location.write(_GUARD.name, content + _GUARD.digest(content))
 
 
 def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
@@ -150,28 +218,87 @@ def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
     after = f"{first_slot:016}" if first_slot else ""
     for name, version in location.versions(after).items():
         if match := _NAME.fullmatch(name):
-            file = File(int(match[1]), int(match[2]), int(match[3]), int(match[4]), match[5])
-            if file.name == name:  # skips a name whose revision or time has leading zeros
+            file = File(int(match[1]), int(match[2]), int(match[3]), int(match[4]), match[6], match[5] or "")
+            if file.name == name and file != _GUARD:  # skips a name whose revision or time has leading zeros
                 files[file] = version
     return dict(sorted(files.items()))
 
 
-def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResponse:
+def add_label(file: File, label: Label, encrypted: BinaryIO) -> File:
+    """Return `file` with the name under which to store the age file `encrypted`. This adds the checksum to `label`."""
+    return file._replace(label=str(label._replace(checksum=_checksum(file, label, encrypted))))
+
+
+def _checksum(file: File, label: Label, encrypted: BinaryIO) -> str:
+    """Return a hash of an encrypted file's contents, and of all parts of its name but the checksum."""
+    name = file._replace(label=str(label._replace(checksum=""))).name
+    return hashlib.file_digest(encrypted, lambda: hashlib.sha256(name.encode())).hexdigest()[:32]  # type: ignore[arg-type]
+
+
+def verify_encrypted(location: Location, file: File, encrypted: BinaryIO, cluster_id: int) -> LogReadResponse:
+    """Verify the contents of an encrypted file without decrypting them. Return the label's facts, as a page of the log.
+
+    Raises:
+        UnusableBackup: If the file is damaged, or not from `cluster_id`. An id of 0 accepts any cluster.
+    """
+    label = Label.parse(file.label)
+    if _checksum(file, label, encrypted) != label.checksum:
+        raise _damaged(location, file)
+    page = LogReadResponse(header={"cluster_id": label.cluster_id, "raft_term": label.term})
+    if label.run is not None:
+        page.runs.add(first_slot=label.run.first_slot, digest=label.run.digest)
+    _check_cluster(location, file, page, cluster_id)
+    return page
+
+
+def read_segment(
+    location: Location, file: File, cluster_id: int, identities: Identities | None = None
+) -> LogReadResponse:
     """Read and verify a segment or a start file.
+
+    If the file is encrypted and `identities` is None, the result has only the facts of the file's `Label`.
 
     Raises:
         UnusableBackup: If the file is missing, damaged, or not from `cluster_id`. An id of 0 accepts any cluster.
+        IdentityNeeded: If the file is intact, but none of `identities` decrypts it.
         StorageUnavailable: If the storage fails.
     """
     content = location.read(file.name) or b""
+    if file.label:
+        page = verify_encrypted(location, file, BytesIO(content), cluster_id)
+        if identities is None:
+            return page
+        return LogReadResponse.FromString(decrypt_bytes(content, identities, name=location.describe(file.name)))
     digest = content[-_DIGEST_BYTES:]
     content = content[:-_DIGEST_BYTES]
     if file.digest(content) != digest:
-        raise UnusableBackup(f"{location.describe(file.name)} is missing, truncated or altered")
+        raise _damaged(location, file)
     segment = LogReadResponse.FromString(content)
-    if cluster_id not in (0, segment.header.cluster_id):
-        raise UnusableBackup(f"{location.describe(file.name)} is from cluster {segment.header.cluster_id:x}")
+    _check_cluster(location, file, segment, cluster_id)
     return segment
+
+
+def _damaged(location: Location, file: File) -> UnusableBackup:
+    return UnusableBackup(f"{location.describe(file.name)} is missing, truncated or altered")
+
+
+def _check_cluster(location: Location, file: File, page: LogReadResponse, cluster_id: int) -> None:
+    if cluster_id not in (0, page.header.cluster_id):
+        raise UnusableBackup(f"{location.describe(file.name)} is from cluster {page.header.cluster_id:x}")
+
+
+@contextmanager
+def fetched_base(location: Location, base: File, identities: Identities) -> Iterator[Path]:
+    """Yield the path of a local, unencrypted copy of `base`. The errors are those of `read_segment`."""
+    with location.fetched(base.name) as path:
+        if not base.label:
+            yield path
+            return
+        # Without this check, a damaged header would look like a wrong identity.
+        with path.open("rb") as encrypted:
+            verify_encrypted(location, base, encrypted, 0)
+        with decrypted(path, identities, name=location.describe(base.name)) as plain:
+            yield plain
 
 
 def runs_of(page: LogReadResponse) -> tuple[Run, ...]:

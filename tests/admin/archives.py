@@ -38,7 +38,7 @@ class FaultyLocation(Location):
     def _begin(self, operation: str, name: str = "") -> None:
         if name != MANIFEST:
             self.meanwhile.pop(operation, lambda: None)()
-        if {operation, f"{operation} {name.rpartition('.')[2]}"} & self.denied:
+        if {operation, f"{operation} {name.removesuffix('.age').rpartition('.')[2]}"} & self.denied:
             raise StorageRefused(f"may not {operation} {name}")
 
     def versions(self, after: str = "") -> dict[str, Version]:

@@ -11,6 +11,7 @@ from random import Random
 
 import pytest
 from kvclient import Client, Compacted
+from pyrage import x25519
 
 from kvstore.admin.archive import AmbiguousTime, UnknownAccessControl
 from kvstore.admin.archive_files import MANIFEST, File, list_files
@@ -171,6 +172,17 @@ def test_directory(tmp_path, seed, rounds):
 @pytest.mark.parametrize(("seed", "rounds"), [(2, 15), fresh("generated", 60)])
 def test_manifest_that_lags(tmp_path, seed, rounds):
     run_trial(str(tmp_path / "archive"), seed, rounds, renewal_interval_s=60)
+
+
+@pytest.mark.long
+@pytest.mark.kv_cluster(nodes=1, log_retention_slots=100, auto_compaction_retention="0")
+@pytest.mark.parametrize(("seed", "rounds"), [(3, 15), fresh("generated", 60)])
+def test_encrypted(kv_client, tmp_path, seed, rounds):
+    identity = x25519.Identity.generate()
+    with rigged(kv_client, str(tmp_path / "archive")) as rig:
+        rig.identities = [identity]
+        rig.options = {"recipients": [identity.to_public()], "identities": [identity]}
+        Trial(rig, seed).run(rounds)
 
 
 @pytest.mark.long

@@ -18,6 +18,7 @@ from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.admin.archive import batch_time_ms
 from kvstore.admin.archive_files import File, Manifest, list_files, read_segment, runs_of
+from kvstore.admin.archiver.encoding import Encoder
 from kvstore.admin.archiver.ownership import Claim
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.object_store import Location
@@ -40,7 +41,7 @@ class Tip(NamedTuple):
         file: The newest segment. If no slot has been copied since the archiver began or resumed copying, this is the
             *start file* that marks that point (see `File`).
         page: The latest response from which the log was copied. It has the cluster's position and timeline at that
-            time.
+            time. If it comes from an encrypted file, it has only the facts of that file's `Label`.
     """
 
     file: File
@@ -50,7 +51,7 @@ class Tip(NamedTuple):
         """Return whether the cluster's history, as the page `present` reports it, differs from the archived log."""
         if not is_in_history(self.file.end, runs_of(self.page), present):
             return True
-        return self.page.applied_end == present.applied_end and self.page.state_hash != present.state_hash
+        return self.page.applied_end == present.applied_end and self.page.state_hash not in (b"", present.state_hash)
 
 
 class Follower:
@@ -64,7 +65,10 @@ class Follower:
         last_gap: Describes the last gap that this archiver has left in the archive.
     """
 
-    def __init__(self, client: Client, location: Location, claim: Claim, on_gap: Callable[[], None]) -> None:
+    def __init__(
+        self, client: Client, location: Location, claim: Claim, encoder: Encoder, on_gap: Callable[[], None]
+    ) -> None:
+        self._encoder = encoder
         self._client = client
         self._location = location
         self._claim = claim
@@ -128,7 +132,7 @@ class Follower:
 
     def _copy_log(self, write: Callable[[str, bytes], None]) -> Tip:
         if self.tip is None:
-            return _write_start(self._read_log(_PRESENT), write)
+            return self._write_start(self._read_log(_PRESENT), write)
 
         last = self.tip.file
         first = last.end
@@ -143,7 +147,7 @@ class Follower:
                     "more often, or raise the nodes' --log-retention-slots and --log-retention-mib"
                 )
                 self._on_gap()
-                return _write_start(page, write)
+                return self._write_start(page, write)
             segment.ClearField("runs")
             segment.MergeFrom(page)
             size_bytes += page.ByteSize()
@@ -161,32 +165,18 @@ class Follower:
             # bound, and the newest timestamp that has been copied.
             time_ms = max(last.time_ms, *map(batch_time_ms, segment.values))
             file = File(first, end, last.revision, time_ms, "log")
-        write(file.name, _encode(file, segment))
+        file, content = self._encoder.encode_segment(file, segment)
+        write(file.name, content)
         # Keep only the last page in the tip. Keeping `segment` would hold it in memory while the next segment is built.
         return Tip(file, page)
 
-
-def _write_start(present: LogReadResponse, write: Callable[[str, bytes], None]) -> Tip:
-    """Write a *start file*, which records that copying begins at the log's current end. Return the new `Tip`."""
-    end = present.applied_end
-    start = File(end, end, present.header.revision, present.time_ms, "start")
-    write(start.name, _encode(start, present))
-    return Tip(start, present)
-
-
-def _encode(file: File, segment: LogReadResponse) -> bytes:
-    """Return the bytes to store as `file`: the serialized `segment`, followed by its checksum.
-
-    As a side effect, shorten the timeline in `segment` to a single entry (a *run*).
-    """
-    # The timeline consists of *runs*, which are series of consecutive slots with the same proposer. Each run's digest
-    # also covers all earlier runs, so the last run is enough to identify the history.
-    run = last_run_below(runs_of(segment), file.end)
-    segment.ClearField("runs")
-    if run is not None:
-        segment.runs.add(first_slot=run.first_slot, digest=run.digest)
-    content = segment.SerializeToString()
-    return content + file.digest(content)
+    def _write_start(self, present: LogReadResponse, write: Callable[[str, bytes], None]) -> Tip:
+        """Write a *start file*, which records that copying begins at the log's current end. Return the new `Tip`."""
+        end = present.applied_end
+        start = File(end, end, present.header.revision, present.time_ms, "start")
+        start, content = self._encoder.encode_segment(start, present)
+        write(start.name, content)
+        return Tip(start, present)
 
 
 def is_in_history(end: int, runs: Sequence[Run], present: LogReadResponse) -> bool:

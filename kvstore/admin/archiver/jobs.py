@@ -3,18 +3,20 @@
 import logging
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from itertools import pairwise
+from itertools import pairwise, takewhile
 from math import inf
 from typing import Final
 
 from kvclient import Client
 
-from kvstore.admin.archive import CLOCK_TOLERANCE_MS, Archive
+from kvstore.admin.archive import CLOCK_TOLERANCE_MS, Archive, Span
 from kvstore.admin.archive_files import File, list_files, read_retention_s, write_retention
+from kvstore.admin.archiver.encoding import Encoder
 from kvstore.admin.archiver.following import Follower
 from kvstore.admin.archiver.ownership import Claim, NoClaim
 from kvstore.admin.archiver.verification import Report, Survey, Verifier
 from kvstore.admin.background import map_ahead
+from kvstore.admin.encryption import Identities
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import Location, StorageRefused, temporary_file
 from kvstore.admin.restore import verify_backup
@@ -44,6 +46,8 @@ class Jobs:
         claim: Claim,
         follower: Follower,
         verifier: Verifier,
+        encoder: Encoder,
+        identities: Identities,
         base_interval_s: float,
         keep_s: float | None,
         drill_interval_s: float,
@@ -55,6 +59,8 @@ class Jobs:
         self._claim = claim
         self._follower = follower
         self._verifier = verifier
+        self._encoder = encoder
+        self._identities = identities
         self._clock = clock
         self._check_running = check_running
         self._base_interval_ms = base_interval_s * 1000
@@ -136,9 +142,9 @@ class Jobs:
         return report._replace(due=due)
 
     def _find_due_jobs(self, report: Report, new_bases: Sequence[File], *, now_ms: int) -> frozenset[str]:
-        bases = list(new_bases)
-        if report.span and report.is_whole:
-            bases += report.span.bases
+        recipients_id = self._encoder.recipients_id
+        usable_bases = _bases_for(recipients_id, report.span) if report.span and report.is_whole else []
+        bases = [*usable_bases, *(base for base in new_bases if base.recipients_id == recipients_id)]
         # A base whose time is ahead of the cluster's clock by `CLOCK_TOLERANCE_MS` or more does not count as recent.
         has_recent_base = any(-CLOCK_TOLERANCE_MS < now_ms - base.time_ms < self._base_interval_ms for base in bases)
         since_drill_ms = abs(now_ms - self._claim.manifest.drill_ms)
@@ -147,7 +153,7 @@ class Jobs:
             # If the retention is unknown, report pruning as due although nothing can be pruned. `_prune` then fails
             # with an error that asks the operator for --keep-hours.
             "prune": bool(report.expired) or self.keep_s is None,
-            "drill": report.is_whole and 0 < self._drill_interval_ms <= since_drill_ms,
+            "drill": bool(usable_bases) and 0 < self._drill_interval_ms <= since_drill_ms,
         }
         return frozenset(job for job, is_due in due.items() if is_due)
 
@@ -175,10 +181,11 @@ class Jobs:
             self._client.maintenance.snapshot(path)
             # This call also checks that the endpoints still lead to the archived cluster.
             present = self._follower.read_present()
-            state = verify_backup(path).progress
+            state, runs, *_ = verify_backup(path)
             time_ms = max(present.time_ms, state.time_ms)
             base = File(state.applied_end, state.applied_end, state.revision, time_ms, "base")
-            self._claim.write(base.name, path)
+            with self._encoder.encoded_base(base, path, present.header, runs) as (base, content):
+                self._claim.write(base.name, content)
         logger.info("saved a base at %s", base.moment)
 
     def _prune(self, report: Report) -> None:
@@ -219,7 +226,7 @@ class Jobs:
         tip = self._follower.tip
         if tip is None or tip.file.end != tip.page.applied_end:
             raise AdminError("the archiver has not caught up with the cluster")
-        archive = Archive(self._location, logger.warning, end=tip.file.end)
+        archive = Archive(self._location, logger.warning, end=tip.file.end, identities=self._identities)
         try:
             with temporary_file() as data_dir:
                 summary, _ = archive.restore(None, data_dir, progress=self._check_running)
@@ -229,6 +236,16 @@ class Jobs:
             raise AdminError(f"restoring {tip.file.moment} does not give the cluster's state hash")
         logger.info("a drill restored %s, with the cluster's state hash", tip.file.moment)
         self._claim.renew(drill_ms=tip.page.time_ms)
+
+
+def _bases_for(recipients_id: str, span: Span) -> list[File]:
+    """Return the bases from which the given recipients can restore the end of `span`.
+
+    After a change of the recipients there is no such base, which makes a new base due.
+    """
+    segments_end = max((file.end for file in span.files if file.recipients_id != recipients_id), default=0)
+    newest_first = takewhile(lambda base: base.recipients_id == recipients_id, reversed(span.bases))
+    return [base for base in newest_first if base.end >= segments_end]
 
 
 def _files_before(base: File, files: Collection[File]) -> list[File]:

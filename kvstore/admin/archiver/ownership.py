@@ -28,6 +28,7 @@ from kvstore.admin.archive_files import (
     Manifest,
     list_files,
     read_retention_s,
+    write_guard,
 )
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable
@@ -47,6 +48,7 @@ class Claim:
     """One archiver's claim on an archive. It is the only writer of the manifest.
 
     Args:
+        is_encrypted: Whether this archiver encrypts what it writes.
         on_lost_write: Called if the stored manifest is not the one that this archiver last wrote. The storage may then
             have lost other files too.
     """
@@ -56,9 +58,11 @@ class Claim:
         location: Location,
         on_lost_write: Callable[[], None],
         *,
+        is_encrypted: bool,
         renewal_interval_s: float,
         clock: Callable[[], float],
     ) -> None:
+        self._is_encrypted = is_encrypted
         self._renewal_interval_s = renewal_interval_s
         self._clock = clock
         self._location = location
@@ -79,7 +83,15 @@ class Claim:
         return bool(self._claimed_at_renewal)
 
     def adopt(self, stored: Manifest | None, *, cluster_id: int, end: int) -> None:
-        """Go on from the manifest `stored`. `cluster_id` and `end` are from the archive's newest segment, or 0."""
+        """Go on from the manifest `stored`. `cluster_id` and `end` are from the archive's newest segment, or 0.
+
+        Raises:
+            AdminError: If the archive is encrypted and this archiver does not encrypt, or the other way around.
+        """
+        if stored is not None:
+            self._check_encryption(stored.is_encrypted)
+        elif files := list_files(self._location):
+            self._check_encryption(any(file.label for file in files))
         known = stored or Manifest(cluster_id=self.manifest.cluster_id)
         renewals = max(known.renewals, self.manifest.renewals)
         self.manifest = known._replace(cluster_id=cluster_id or known.cluster_id, renewals=renewals)
@@ -101,8 +113,10 @@ class Claim:
             renewals = max(self.manifest.renewals, current.renewals if current else 0)
             self._claimed_at_renewal = renewals + (1000 if may_renew else 1)
             self.manifest = self.manifest._replace(
-                cluster_id=cluster_id, owner=self.id, renewals=self._claimed_at_renewal
+                cluster_id=cluster_id, owner=self.id, renewals=self._claimed_at_renewal, is_encrypted=self._is_encrypted
             )
+            if self._is_encrypted:
+                write_guard(self._location)
             self.manifest.write(self._location)
             self._written = self.manifest
             self._renew_at = -inf  # so that the first progress is recorded at once
@@ -168,6 +182,8 @@ class Claim:
             is_lost = self.check() != written
             if is_lost:
                 self._on_lost_write()
+                if self._is_encrypted:
+                    write_guard(self._location)
             has_news = self.manifest._replace(end=written.end, time_ms=written.time_ms) != written
             if is_lost or has_news or self._clock() >= self._renew_at or self._is_takeover_requested():
                 # If the write fails, the new count makes `has_news` true at the next call.
@@ -193,6 +209,7 @@ class Claim:
             raise NoClaim(self._location)
         if stored is not None:
             self.check_cluster(stored.cluster_id, self.manifest.cluster_id)
+            self._check_encryption(stored.is_encrypted)
             # A previous archiver's write of the manifest can time out and still take effect later, after this
             # archiver's claim. Such a late write does not mean that the claim is lost. It is recognized by `renewals`,
             # the manifest's count of rewrites, which is lower than the count at the time of the claim.
@@ -211,6 +228,19 @@ class Claim:
         """Return the error which says that the archiver in `manifest` owns the archive."""
         archiver = f"the archiver {manifest.owner}" if manifest.owner else "another archiver"
         return AdminError(f"{archiver} writes to {self._location.url}; stop it or use another URL")
+
+    def _check_encryption(self, is_archive_encrypted: bool) -> None:
+        # The recipients are never taken from the archive. Whoever can write to the storage could add their own.
+        if is_archive_encrypted and not self._is_encrypted:
+            raise AdminError(
+                f"{self._location.url} is encrypted, and nothing is added to it in plain text; "
+                "pass its public keys with --encrypt-to"
+            )
+        if self._is_encrypted and not is_archive_encrypted:
+            raise AdminError(
+                f"{self._location.url} is not encrypted, so its files would stay readable; use --encrypt-to with "
+                "another URL, and delete the old archive once you no longer need to restore from it"
+            )
 
     def check_cluster(self, archived: int, actual: int) -> None:
         """Raise `AdminError` if the two cluster ids differ. An `archived` id of 0 stands for a new archive."""

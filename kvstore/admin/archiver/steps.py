@@ -26,10 +26,12 @@ from kvstore.admin.archive_files import (
     list_files,
     pause_before_second_look,
 )
+from kvstore.admin.archiver.encoding import Encoder
 from kvstore.admin.archiver.following import Follower
 from kvstore.admin.archiver.jobs import NAMES, Jobs
 from kvstore.admin.archiver.ownership import Claim, NoClaim, delete_unfinished_files, refuse_unrelated_files
 from kvstore.admin.archiver.verification import Report, Verifier
+from kvstore.admin.encryption import Identities, Recipients
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import Location, StorageUnavailable, temporary_file
 from kvstore.system.threads import start_in_own_thread
@@ -58,6 +60,8 @@ class Archiver:
             a new archive gets 48 hours, and an existing archive keeps its recorded retention. Nothing is deleted from
             an archive whose retention is neither given nor recorded.
         drill_interval_s: Time between two drills (trial restores). 0 disables drills.
+        recipients: The public keys to encrypt to, if any.
+        identities: The private keys with which a drill decrypts. Nothing else needs them.
         takeover_s: If another archiver owns the archive, how long it may take to answer before it counts as dead.
         renewal_interval_s: Time between two writes of the progress to the manifest.
         clock: Returns monotonic seconds, for waits and retries. Bases, pruning and drills are scheduled by the
@@ -73,6 +77,8 @@ class Archiver:
         base_interval_s: float = 6 * 3600,
         keep_s: float | None = None,
         drill_interval_s: float = 0.0,
+        recipients: Recipients = (),
+        identities: Identities = (),
         takeover_s: float = 15.0,
         renewal_interval_s: float = RENEWAL_INTERVAL_S,
         clock: Callable[[], float] = time.monotonic,
@@ -87,8 +93,15 @@ class Archiver:
         self._reconcile_lock = Lock()
         self.report = Report()
 
-        self.ownership = Claim(location, self._reconcile_soon, renewal_interval_s=renewal_interval_s, clock=clock)
-        self._follower = Follower(client, location, self.ownership, self._reconcile_soon)
+        encoder = Encoder(recipients)
+        self.ownership = Claim(
+            location,
+            self._reconcile_soon,
+            is_encrypted=bool(recipients),
+            renewal_interval_s=renewal_interval_s,
+            clock=clock,
+        )
+        self._follower = Follower(client, location, self.ownership, encoder, self._reconcile_soon)
         self._verifier = Verifier(
             location, self.ownership, self._follower, clock=clock, check_running=self._check_running
         )
@@ -98,6 +111,8 @@ class Archiver:
             claim=self.ownership,
             follower=self._follower,
             verifier=self._verifier,
+            encoder=encoder,
+            identities=identities,
             base_interval_s=base_interval_s,
             keep_s=keep_s,
             drill_interval_s=drill_interval_s,

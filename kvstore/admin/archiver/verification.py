@@ -21,6 +21,7 @@ from kvstore.admin.archive_files import (
     pause_before_second_look,
     read_segment,
     runs_of,
+    verify_encrypted,
 )
 from kvstore.admin.archiver.following import Follower, is_in_history
 from kvstore.admin.archiver.ownership import Claim
@@ -162,7 +163,7 @@ class Verifier:
         for is_second_look in (False, True):
             manifest = Manifest.read(self._location)
             versions = list_files(self._location)
-            planner = Planner(self._location.url, list(versions), Manifest(end=written_end))
+            planner = Planner(self._location.url, list(versions), self._claim.manifest._replace(end=written_end))
             losses = {span.missing for span in planner.spans if span.missing}
             losses.update(base.name for base in _intact_bases(self._verdicts)[-1:] if base not in versions)
             if manifest is None:
@@ -232,7 +233,10 @@ class Verifier:
         """Read a file back, and check that it is intact and belongs to the cluster's history."""
         self._check_running()
         try:
-            if file.kind == "base":
+            if file.kind == "base" and file.label:
+                with self._location.fetched(file.name) as path, path.open("rb") as encrypted:
+                    runs = runs_of(verify_encrypted(self._location, file, encrypted, present.header.cluster_id))
+            elif file.kind == "base":
                 with self._location.fetched(file.name) as path:
                     state, runs, *_ = verify_backup(path)
                 check_base_name(

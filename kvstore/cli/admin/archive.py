@@ -18,9 +18,16 @@ from prometheus_client import REGISTRY
 from kvstore.admin.archive import Archive
 from kvstore.admin.archiver.metrics import ArchiveMetrics
 from kvstore.admin.archiver.steps import ArchiveFlawed, Archiver
+from kvstore.admin.encryption import Identities, IdentityNeeded, Recipients, decrypt_bytes, encrypt_bytes
 from kvstore.admin.errors import AdminError, require_suitable_sqlite
 from kvstore.admin.object_store import Location
-from kvstore.cli.admin.options import check_destination, connection_options, endpoints_argument
+from kvstore.cli.admin.options import (
+    check_destination,
+    connection_options,
+    encrypt_to_option,
+    endpoints_argument,
+    identity_option,
+)
 from kvstore.cli.admin.output import activities, warn
 from kvstore.cli.exit_status import NegativeResult
 from kvstore.cli.metrics_server import serving_metrics
@@ -33,6 +40,14 @@ def _refuse_nan(_ctx: click.Context, _parameter: click.Parameter, number: float 
     if number is not None and math.isnan(number):
         raise click.BadParameter("nan is not a number")
     return number
+
+
+def _check_drill_identities(recipients: Recipients, identities: Identities) -> None:
+    """Refuse at the start if every drill would fail."""
+    try:
+        decrypt_bytes(encrypt_bytes(b"", recipients), identities, name="the archive")
+    except IdentityNeeded as error:
+        raise click.UsageError(f"--drill-hours restores the archive, but {error}") from None
 
 
 @click.command(
@@ -62,6 +77,8 @@ def _refuse_nan(_ctx: click.Context, _parameter: click.Parameter, number: float 
     help="Bring the archive up to date, run any job that is due (such as a full backup), and exit. The exit status is "
     "1 if the latest state was archived, but a gap arose, a file is damaged, or old files could not be deleted.",
 )
+@encrypt_to_option
+@identity_option
 @connection_options
 def archive(
     *,
@@ -72,6 +89,8 @@ def archive(
     drill_hours: float,
     metrics_port: int | None,
     once: bool,
+    recipients: Recipients,
+    identities: Identities,
     credentials: CredentialOptions,
 ) -> None:
     """Back up a cluster continuously to URL.
@@ -80,8 +99,15 @@ def archive(
     default to $KV_ENDPOINTS, or to the endpoints of the saved context. If authentication is enabled, the user needs the
     role root.
 
+    An archive that was begun with --encrypt-to needs that option at every start. Only the trial restores of
+    --drill-hours need --identity.
+
     To restore the state at any archived point in time, run `kv-admin restore URL --to MOMENT`.
     """
+    if identities and not recipients:
+        raise click.UsageError("--identity only decrypts; to encrypt the archive, pass a public key with --encrypt-to")
+    if drill_hours and recipients:
+        _check_drill_identities(recipients, identities)
     require_suitable_sqlite()
     context = click.get_current_context()
     context.with_resource(stderr_in_background())
@@ -103,6 +129,8 @@ def archive(
             base_interval_s=base_hours * 3600,
             keep_s=None if keep_hours is None else keep_hours * 3600,
             drill_interval_s=drill_hours * 3600,
+            recipients=recipients,
+            identities=identities,
         )
         if metrics_port is not None:
             for collector in (ArchiveMetrics(archiver), DroppedLines()):
@@ -122,19 +150,20 @@ def archive(
 @click.command(epilog="\b\nExample:\n  kv-admin spans s3://backups/kvstore --verify")
 @click.argument("url", type=PathOrUrl())
 @click.option("--verify", is_flag=True, help="Also replay the archive in a temporary directory, checking every file.")
-def spans(*, url: str, verify: bool) -> None:
+@identity_option
+def spans(*, url: str, verify: bool, identities: Identities) -> None:
     """List the time ranges that an archive covers.
 
     URL is the archive. `kv-admin restore URL --to MOMENT` can restore any point in time within these ranges.
 
     The exit status is 1 if a file of the archive is missing. With --verify, it is also 1 if a file is damaged, or if
-    this release cannot replay it.
+    this release cannot replay it. For an encrypted archive, --verify needs --identity.
     """
     if verify:
         require_suitable_sqlite()
     problems: list[str] = []
     with activities() as progress:
-        archive = Archive(Location(url, warn, progress), problems.append)
+        archive = Archive(Location(url, warn, progress), problems.append, identities=identities)
         if verify:
             archive.verify(partial(progress, "replaying segments"))
     planner = archive.planner()

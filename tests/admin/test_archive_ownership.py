@@ -15,8 +15,8 @@ import pytest
 from kvclient import Client, PermissionDenied, Unavailable
 from kvclient.errors import AuthenticationFailed, Code
 
-from kvstore.admin.archive import MANIFEST, RETENTION, Manifest, read_retention_s
-from kvstore.admin.archiver import Archiver
+from kvstore.admin.archive_files import MANIFEST, RETENTION, Manifest, read_retention_s
+from kvstore.admin.archiver.steps import Archiver
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import StorageRefused
 from kvstore.net.ports import free_base_port
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.kv_cluster(nodes=1, auto_compaction_retention="0")
 
 @pytest.fixture(autouse=True)
 def _patient_commands(monkeypatch):
-    monkeypatch.setattr("kvstore.cli.admin.Client", partial(Client, timeout=WAIT_S))
+    monkeypatch.setattr("kvstore.cli.admin.archive.Client", partial(Client, timeout=WAIT_S))
 
 
 @pytest.fixture

@@ -21,10 +21,10 @@ import json
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from io import BytesIO
+from io import BufferedIOBase, BytesIO
 from pathlib import Path
 from time import sleep
-from typing import BinaryIO, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvclient.api.history import format_time
 from kvproto.log_pb2 import LogReadResponse
@@ -224,18 +224,18 @@ def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
     return dict(sorted(files.items()))
 
 
-def add_label(file: File, label: Label, encrypted: BinaryIO) -> File:
+def add_label(file: File, label: Label, encrypted: BufferedIOBase) -> File:
     """Return `file` with the name under which to store the age file `encrypted`. This adds the checksum to `label`."""
     return file._replace(label=str(label._replace(checksum=_checksum(file, label, encrypted))))
 
 
-def _checksum(file: File, label: Label, encrypted: BinaryIO) -> str:
+def _checksum(file: File, label: Label, encrypted: BufferedIOBase) -> str:
     """Return a hash of an encrypted file's contents, and of all parts of its name but the checksum."""
     name = file._replace(label=str(label._replace(checksum=""))).name
-    return hashlib.file_digest(encrypted, lambda: hashlib.sha256(name.encode())).hexdigest()[:32]  # type: ignore[arg-type]
+    return hashlib.file_digest(encrypted, lambda: hashlib.sha256(name.encode())).hexdigest()[:32]
 
 
-def verify_encrypted(location: Location, file: File, encrypted: BinaryIO, cluster_id: int) -> LogReadResponse:
+def verify_encrypted(location: Location, file: File, encrypted: BufferedIOBase, cluster_id: int) -> LogReadResponse:
     """Verify the contents of an encrypted file without decrypting them. Return the label's facts, as a page of the log.
 
     Raises:

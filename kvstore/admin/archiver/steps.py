@@ -383,7 +383,7 @@ class Archiver:
         After each job, `reconcile` checks the archive again to find out which jobs are still due. A job that stays due
         is repeated in later calls, with exponential backoff, even if it seemed to succeed.
         """
-        failed = {}
+        failed: dict[str, str] = {}
         for name in NAMES:
             report = self.report
             if name in report.due and self.jobs.is_ready(name):

@@ -8,7 +8,7 @@ COPY kvstore /src/kvstore
 COPY protos /src/protos
 COPY simulator /src/simulator
 RUN python3 -m venv /opt/kvstore && \
-    /opt/kvstore/bin/pip install --no-cache-dir --constraint /src/requirements.lock "/src[s3]"
+    /opt/kvstore/bin/pip install --no-cache-dir --constraint /src/requirements.lock "/src[s3,age]"
 
 FROM ${BASE}
 COPY --from=build /opt/kvstore /opt/kvstore

@@ -8,6 +8,7 @@ The client must not import the server, so this module repeats the few facts abou
 from `kvstore.peers.snapshot.stream`, `kvstore.state.slots.timeline` and `kvstore.api.maintenance.BackupTrailer`.
 """
 
+import errno
 import json
 import os
 import secrets
@@ -21,7 +22,9 @@ from zlib import crc32
 AGE_MAGIC: Final = b"age-encryption.org/v1\n"  # how an encrypted backup begins
 _MAGIC: Final = b"kvstore snapshot"
 _FRAME_HEADER: Final = struct.Struct(">cQI")  # the kind, length and CRC-32 of the payload
-_TRAILER: Final = struct.Struct(">8sQ32x")  # a tag, the cluster's id, and a checksum
+_TRAILER: Final = struct.Struct(">8sQ8sQ32x")  # the time and the cluster's id, each after a tag, and a checksum
+TRAILER_BYTES: Final = _TRAILER.size
+_TAKEN_TAG: Final = b"takenms:"
 _CLUSTER_TAG: Final = b"cluster:"
 _FRAME_BYTES_MAX: Final = 1 << 30
 
@@ -30,20 +33,24 @@ ReadRange: TypeAlias = Callable[[int, int], bytes]
 
 
 class Position(NamedTuple):
-    """The point in a cluster's history that a backup holds. All fields are empty if the file does not show it."""
+    """The point in a cluster's history that a backup holds. A field is empty if the file does not show it."""
 
     cluster_id: int = 0
     revision: int = 0
     applied_end: int = 0  # the number of slots of the cluster's log that the backup includes
     # The first slot and the digest of each *run*: the slots that one leader proposed. A digest covers all earlier runs.
     runs: tuple[tuple[int, bytes], ...] = ()
+    taken_ms: int = 0  # the Unix time at which the backup was taken
+    is_encrypted: bool = False  # if so, only the backup's manifest shows the other fields; see `kvstore.admin.manifest`
 
     def continues(self, older: "Position") -> bool:
         """Return whether this backup has every write that `older` has.
 
-        The result is also true if neither file shows its position, as with two snapshots of etcd.
+        The result is also true if neither file shows its position, as with two unencrypted snapshots of etcd.
         """
         end = older.applied_end
+        if not end and (self.is_encrypted or older.is_encrypted):
+            return False
         last_runs = [run for run in self.runs if run[0] < end][-1:]
         return self.cluster_id == older.cluster_id and self.applied_end >= end and last_runs == [*older.runs[-1:]]
 
@@ -64,17 +71,24 @@ def read_position(read: ReadRange, size_bytes: int) -> Position:
             raise ValueError("the frame is damaged")
         return payload
 
-    if size_bytes < len(_MAGIC) + _TRAILER.size or read(0, len(_MAGIC)) != _MAGIC:
-        return Position()
+    first_bytes = read(0, min(len(AGE_MAGIC), size_bytes))
+    if size_bytes < len(_MAGIC) + _TRAILER.size or not first_bytes.startswith(_MAGIC):
+        return Position(is_encrypted=first_bytes == AGE_MAGIC)
     try:
-        tag, cluster_id = _TRAILER.unpack(read(size_bytes - _TRAILER.size, size_bytes))
+        taken_tag, taken_ms, cluster_tag, cluster_id = _TRAILER.unpack(read(size_bytes - _TRAILER.size, size_bytes))
         summary = json.loads(read_frame())
         runs = []
         with closing(sqlite3.connect(":memory:")) as tables:
             if hasattr(tables, "deserialize"):  # SQLite lacks it before version 3.36
                 tables.deserialize(read_frame())
                 runs = tables.execute("SELECT first_slot, digest FROM runs ORDER BY first_slot").fetchall()
-        return Position(cluster_id if tag == _CLUSTER_TAG else 0, summary["revision"], summary["applied_end"], (*runs,))
+        return Position(
+            cluster_id=cluster_id if cluster_tag == _CLUSTER_TAG else 0,
+            revision=summary["revision"],
+            applied_end=summary["applied_end"],
+            runs=tuple(runs),
+            taken_ms=taken_ms if taken_tag == _TAKEN_TAG else 0,
+        )
     except (ValueError, KeyError, struct.error, sqlite3.Error):
         return Position()
 
@@ -97,6 +111,19 @@ def find_position(path: Path) -> Position | None:
         return Position()
 
 
+def refuse_encrypted(where: str, old: Position | None) -> None:
+    """Raise `FileExistsError` if an unencrypted backup is about to take the place of the encrypted backup `old`.
+
+    Whoever encrypted the old backup does not trust its storage with the keys.
+    """
+    if old is not None and old.is_encrypted:
+        reason = (
+            "the file is encrypted, and the new backup would not be; "
+            "use `kv-admin backup` with --encrypt-to, or choose another file"
+        )
+        raise FileExistsError(errno.EEXIST, reason, where)
+
+
 def name_to_keep(name: str) -> str:
     """Return an unused name for the backup `name`, such as `backup.kept-9f3a01bc.db` for `backup.db`."""
     stem, suffix = os.path.splitext(name)
@@ -105,6 +132,8 @@ def name_to_keep(name: str) -> str:
 
 def describe_kept(where: str, old: Position, new: Position) -> str:
     """Return the message which says that the backup at position `old` was kept as `where`."""
+    if old.is_encrypted and not old.revision:
+        return f"kept the previous file as {where}, because it is encrypted, and no manifest shows which writes it has"
     if not old.revision:
         return f"kept the previous file as {where}, because it is not a readable backup of this cluster"
     relation = "is from another cluster" if old.cluster_id != new.cluster_id else "has writes that the cluster has lost"

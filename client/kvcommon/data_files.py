@@ -12,7 +12,7 @@ from typing import Final
 _NODE_FILE: Final = re.compile(
     r"(acceptor\.db|high-water|state\.db)([.-].*)?|state-(clean-shutdown|corrupt|from-backup|was-restored)|diverged"
     r"|(owners\.)?lock|node\.(lock|sock)|(audit|node)\.log(\.\d+)?|(embedded|settings)\.toml|reserve"
-    r"|log-rolled-back|reset-root-password|new-cluster|old-cluster-\d+"
+    r"|last-backup|log-rolled-back|reset-root-password|new-cluster|old-cluster-\d+"
 )
 
 

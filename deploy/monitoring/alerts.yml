@@ -224,3 +224,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use the TLS files of its {{ $labels.port }} port."
           runbook: docs/guides/runbook.md#kvstorecertificatereloadfailed
+
+  - name: kvstore-backups
+    rules:
+      - alert: KvstoreBackupOverdue
+        # A node has the metric once `kv-admin backup` has stored a backup. `last_over_time` remembers nodes that are
+        # down or were replaced. The limit of 26 hours suits backups that are taken at least once a day.
+        expr: |
+          time() - max by (job, namespace) (
+            last_over_time(kvstore_last_backup_timestamp_seconds{job=~".*kvstore.*"}[7d])
+          ) > 26 * 3600
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "The last backup of cluster {{ $labels.job }} was stored {{ $value | humanizeDuration }} ago."
+          runbook: docs/guides/runbook.md#kvstorebackupoverdue

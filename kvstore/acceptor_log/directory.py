@@ -42,6 +42,7 @@ _OWN_PREFIXES = (
     "diverged",
     "embedded.toml",
     "high-water",
+    "last-backup",
     "lock",
     "log-rolled-back",  # marks the acceptor log as an outdated copy
     "new-cluster",
@@ -121,6 +122,7 @@ class DataDirectory:
         self.state = path / "state.db"
         self.staged_new_cluster = path / "new-cluster"  # exists while `kv-admin force-new-cluster` swaps the files
         self.diverged_marker = path / "diverged"  # exists if the node's history has diverged from its cluster's
+        self.last_backup = path / "last-backup"  # the time of the cluster's last backup, for a metric
         self._lock_file = path / "lock"
         self._lock_fd: int | None = None
         # What `may_have_changed` last saw of the directory, and the time until which it cannot rely on that.

@@ -13,11 +13,14 @@ import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import psutil
+from kvclient.api.history import format_time
+from kvcommon.backup_files import Position, find_position
 
 from kvstore.acceptor_log.directory import holds_store, is_state_lost, open_state_read_only, pending_replacement
 from kvstore.acceptor_log.errors import StorageError
@@ -31,7 +34,8 @@ from kvstore.acceptor_log.opening import (
 )
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS, format_sqlite_error
 from kvstore.admin.errors import AdminError, UnusableBackup, describe_kept_states, require_file
-from kvstore.admin.restore import read_cluster_id, restore
+from kvstore.admin.restore import restore
+from kvstore.admin.retention import time_in_name_ms
 from kvstore.api.auth.root_reset import RESET_FILE_NAME, read_root_password_reset
 from kvstore.recovery.replica import (
     advise_on_read_error,
@@ -47,6 +51,7 @@ from kvstore.state.restore import describe_restored_backup
 from kvstore.system.read_errors import ReadFailed, check_readable, rule_out_read_errors
 from kvstore.system.sqlite import find_page_error, is_disk_full
 
+_CLOCK_OFFSET_MAX: Final = timedelta(minutes=5)  # between a node and the machine that checks its backup
 _COPY_ATTEMPTS: Final = 10
 _PID_MAX: Final = 2**31 - 1
 _ROWS_PER_STEP: Final = 10_000
@@ -78,13 +83,17 @@ class BackupStatus(CheckResult):
     size_bytes: int  # the size of the backup file
     hash: str
     cluster_id: str | None  # in hexadecimal; None if the backup does not record it
+    taken: str | None  # an ISO 8601 time; None if neither the backup nor its name records it
 
 
-def check_backup(backup: Path, *, progress: Callable[[int], None] = lambda _bytes: None) -> BackupStatus:
+def check_backup(
+    backup: Path, *, progress: Callable[[int], None] = lambda _bytes: None, name: str = ""
+) -> BackupStatus:
     """Verify a backup by restoring it into a temporary directory, so that it passes only if `restore` accepts it.
 
     Args:
         progress: Called with the size in bytes of each chunk that is read.
+        name: The name under which the backup is stored. It gives the time of a backup that does not record its time.
 
     Raises:
         UnusableBackup: If the file is missing, damaged or not a backup.
@@ -98,19 +107,37 @@ def check_backup(backup: Path, *, progress: Callable[[int], None] = lambda _byte
         summary = restore(backup, Path(scratch) / "trial", bump_revision=0, progress=progress)
     size_bytes = backup.stat().st_size
     state_hash = summary.state_hash.hex()[:16]
-    cluster_id = read_cluster_id(backup)
-    cluster = f"{cluster_id:016x}" if cluster_id else None
+    position = find_position(backup) or Position()
+    cluster = f"{position.cluster_id:016x}" if position.cluster_id else None
+    taken_ms = position.taken_ms or time_in_name_ms(name)
+    taken = format_time(taken_ms) if taken_ms else None
     contents = f"revision {summary.revision}, {summary.keys} keys, {size_bytes} bytes, hash {state_hash}"
     return BackupStatus(
         name="backup",
         ok=True,
-        detail=f"{contents}, cluster {cluster or 'not recorded'}",
+        detail=f"{contents}, cluster {cluster or 'not recorded'}, taken {taken or 'at an unrecorded time'}",
         revision=summary.revision,
         keys=summary.keys,
         size_bytes=size_bytes,
         hash=state_hash,
         cluster_id=cluster,
+        taken=taken,
     )
+
+
+def check_age(backup: BackupStatus, age_max: timedelta) -> CheckResult:
+    """Check that a backup is known to have been taken within the last `age_max`."""
+    if backup.taken is None:
+        return CheckResult(name="age", ok=False, detail="the backup does not record when it was taken")
+    age = timedelta(seconds=round((datetime.now(UTC) - datetime.fromisoformat(backup.taken)).total_seconds()))
+    # A backup from the future would otherwise pass for years.
+    if age < -_CLOCK_OFFSET_MAX:
+        detail = f"the backup's time is {-age} in the future; correct the clock of this machine or of the nodes"
+        return CheckResult(name="age", ok=False, detail=detail)
+    if age > age_max:
+        detail = f"the backup is {age} old, and the limit is {age_max}; check the job that takes backups"
+        return CheckResult(name="age", ok=False, detail=detail)
+    return CheckResult(name="age", ok=True, detail=f"the backup is {max(age, timedelta())} old")
 
 
 @contextmanager

@@ -5,23 +5,33 @@ that decrypts. `kvstore.cli.admin.options` has the options `--encrypt-to` and `-
 """
 
 import io
+import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
-from typing import IO, Any, Final, TypeAlias
+from typing import IO, Any, Final, Protocol, TypeAlias
 
 from kvcommon.backup_files import AGE_MAGIC
 from kvcommon.limits import read_limited
 
 from kvstore.admin.errors import AdminError, UnusableBackup
+from kvstore.system.threads import start_in_own_thread
 
 # pyrage's objects. It is optional, and has no type annotations.
 Recipients: TypeAlias = Sequence[Any]
 Identities: TypeAlias = Sequence[Any]
 
 _IDENTITY_FILE_BYTES_MAX: Final = 1 << 20
+_PIPE_BYTES: Final = 1 << 16
+
+
+class Writable(Protocol):
+    """A destination for bytes, such as a buffered file."""
+
+    def write(self, data: bytes, /) -> int:
+        """Take all of `data`, and return its length."""
 
 
 class IdentityNeeded(AdminError):
@@ -84,7 +94,7 @@ class _Streams:
     ignores an error in its last write.
     """
 
-    def __init__(self, source: IO[bytes], target: IO[bytes]) -> None:
+    def __init__(self, source: IO[bytes], target: Writable) -> None:
         self._source = source
         self._target = target
         self._error: BaseException | None = None
@@ -103,7 +113,7 @@ class _Streams:
         return self._call(self._target.write, data)
 
     def flush(self) -> None:
-        self._call(self._target.flush)
+        pass  # left to the owner of the target
 
     def _call(self, method: Callable[..., Any], *arguments: object) -> Any:
         try:
@@ -113,10 +123,31 @@ class _Streams:
             raise
 
 
-def encrypt(source: IO[bytes], target: IO[bytes], recipients: Recipients) -> None:
+def encrypt(source: IO[bytes], target: Writable, recipients: Recipients) -> None:
     """Encrypt the rest of `source` into `target`, in constant memory."""
     with _Streams(source, target) as streams:
         _pyrage().encrypt_io(streams, streams, list(recipients))
+
+
+@contextmanager
+def encrypting(target: Writable, recipients: Recipients) -> Iterator[IO[bytes]]:
+    """Yield a stream that encrypts what is written to it into `target`, which is complete when the block ends.
+
+    pyrage can only pull its input, so it runs in a thread that reads from a pipe. If the thread fails, writes to the
+    stream fail too, and leaving the block raises the thread's error.
+    """
+    read_end, write_end = os.pipe()
+
+    def run() -> None:
+        with open(read_end, "rb", buffering=_PIPE_BYTES) as source:
+            encrypt(source, target, recipients)
+
+    result = start_in_own_thread(run)
+    try:
+        with suppress(BrokenPipeError), open(write_end, "wb") as stream:
+            yield stream
+    finally:
+        result.result()
 
 
 def decrypt(source: IO[bytes], target: IO[bytes], identities: Identities, *, name: str) -> None:
@@ -183,7 +214,11 @@ def decrypted(path: Path, identities: Identities, *, name: str) -> Iterator[Path
         plain = Path(directory, path.name)
         with path.open("rb") as source, plain.open("wb") as target:
             decrypt(source, target, identities, name=name)
-        yield plain
+        try:
+            yield plain
+        except AdminError as error:
+            error.args = (str(error).replace(str(plain), name),)
+            raise
 
 
 def is_encrypted_file(path: Path) -> bool:

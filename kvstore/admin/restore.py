@@ -137,12 +137,6 @@ def verify_backup(backup: Path, *, only_identity: bool = False) -> BackupIdentit
     return identity
 
 
-def read_cluster_id(backup: Path) -> int:
-    """Return the cluster id that a backup records, or 0 if it records none. The backup is not verified."""
-    with backup.open("rb") as source:
-        return _read_cluster_id(source)
-
-
 def _read_cluster_id(source: BinaryIO) -> int:
     offset = os.fstat(source.fileno()).st_size - BackupTrailer.SIZE_MIN_BYTES
     if offset < 0 or os.pread(source.fileno(), len(SNAPSHOT_MAGIC), 0) != SNAPSHOT_MAGIC:

@@ -1,109 +1,130 @@
-"""Chooses names for the backups in a directory, and deletes old backups, for `kv-admin backup --keep`.
+"""A folder of backups, on a disk or in object storage: names for new backups, the newest backup, and expiry.
 
-A backup's name has its time in UTC, its cluster's id and a random number, as in
-`kvstore-20250131T120000Z-5f1c0d9e8b7a6543-9f3a01bc.db`. A name may lack the cluster id, or both the cluster id and the
-random number. Files with other names are never touched.
+The name of a backup from `kv-admin backup --keep` has its time in UTC, its cluster's id and a random number, as in
+`kvstore-20250131T120000Z-5f1c0d9e8b7a6543-9f3a01bc.db`, followed by `.age` if the backup is encrypted. A name may lack
+the cluster id, or both the cluster id and the random number. Files with other names are never deleted.
 
-Several runs may use one directory at once, without a lock. Each run deletes only backups that existed before it began,
+Several runs may use one folder at once, without a lock. Each run deletes only backups that existed before it began,
 so two runs never delete each other's new backups.
 """
 
 import re
 import secrets
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
+from kvcommon.backup_files import Position
 from kvcommon.partial_files import remove_abandoned
 
-from kvstore.acceptor_log.directory import holds_store, sync_directory
+from kvstore.acceptor_log.directory import holds_store
 from kvstore.admin.errors import AdminError, UnusableBackup
-from kvstore.admin.restore import read_cluster_id, verify_backup
+from kvstore.admin.manifest import MANIFEST_SUFFIX, find_stored_position, read_manifest
+from kvstore.admin.object_store import Location, StorageRefused, Warn
+from kvstore.admin.restore import verify_backup
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 
-_NAME: Final = re.compile(r"kvstore-\d{8}T\d{6}Z((-[0-9a-f]{16})?-[0-9a-f]{8})?\.db")
+_NAME: Final = re.compile(r"kvstore-(\d{8}T\d{6}Z)((-[0-9a-f]{16})?-[0-9a-f]{8})?\.db(\.age)?")
 _TIME: Final = "%Y%m%dT%H%M%SZ"
 
 
-def list_backups(directory: Path) -> list[Path]:
-    """Return the backups in `directory`, whichever cluster they are from, sorted by name."""
-    return sorted(path for path in directory.iterdir() if _NAME.fullmatch(path.name))
+class StoredBackup(NamedTuple):
+    """A backup in a folder. Its position is empty if the file is damaged, or is encrypted and has no manifest."""
+
+    name: str
+    position: Position
+    time_ms: int  # when it was taken, or failing that, when its file was last changed
 
 
-def refuse_folder_of_backups(directory: Path) -> None:
-    """Raise `AdminError` if `directory` holds backups and is not a node's data directory.
+def list_backups(folder: Location) -> list[str]:
+    """Return the sorted names of the backups that `--keep` has saved in `folder`, whichever cluster they are from."""
+    return sorted(filter(_NAME.fullmatch, folder.versions()))
 
-    This catches a user who passes a folder of backups instead of one backup. The message tells the user which backup is
-    the newest. That is decided by the backups' positions in the log, since a clock can be wrong. If the backups are
-    from different histories, such as different clusters, the message lists the newest backup of each history.
+
+def new_backup_name(*, is_encrypted: bool) -> str:
+    """Return a name without a cluster id, which is not known before the download. `add_cluster_to_name` adds it."""
+    return f"kvstore-{datetime.now(UTC):{_TIME}}-{secrets.token_hex(4)}.db{'.age' if is_encrypted else ''}"
+
+
+def add_cluster_to_name(name: str, cluster_id: int) -> str:
+    """Insert a cluster id, unless it is 0, in a name from `new_backup_name`."""
+    start, _, end = name.rpartition("-")
+    return f"{start}-{cluster_id:016x}-{end}" if cluster_id else name
+
+
+def time_in_name_ms(name: str) -> int:
+    """Return the Unix time in a name from `new_backup_name`, or 0 for any other name."""
+    if match := _NAME.fullmatch(name):
+        with suppress(ValueError):
+            return int(datetime.fromisoformat(match[1]).timestamp() * 1000)
+    return 0
+
+
+def remove_unfinished(directory: Path) -> None:
+    """Delete the partial files of killed runs."""
+    remove_abandoned(directory, f"{_NAME.pattern}({re.escape(MANIFEST_SUFFIX)})?")
+
+
+def find_newest(folder: Location) -> list[StoredBackup]:
+    """Return the backups in `folder` that no other backup there is known to supersede, latest first.
+
+    These are the newest backup of each history, and the backups whose position is unknown. Within one history, the
+    position in the log decides, since a clock can be wrong.
+    """
+    backups = []
+    for name, version in folder.versions().items():
+        if name.endswith((".part", MANIFEST_SUFFIX)):
+            continue
+        try:
+            position = find_stored_position(folder, name) or Position()
+            if not (position.applied_end or _looks_like_backup(folder, name, position)):
+                continue
+        except StorageRefused:
+            if not _NAME.fullmatch(name):  # another user's file, which may be anything
+                continue
+            position = Position()
+        # A damaged backup may show no time. Prefer the later guess, so that it is not passed over for an older backup.
+        time_ms = position.taken_ms or max(time_in_name_ms(name), int((version.modified_s or 0) * 1000))
+        backups.append(StoredBackup(name, position, time_ms))
+
+    newest: list[StoredBackup] = []
+    for backup in sorted(backups, key=lambda each: (each.position.applied_end, each.time_ms), reverse=True):
+        if not backup.position.applied_end or not any(later.position.continues(backup.position) for later in newest):
+            newest.append(backup)
+    return sorted(newest, key=lambda each: each.time_ms, reverse=True)
+
+
+def _looks_like_backup(folder: Location, name: str, position: Position) -> bool:
+    if _NAME.fullmatch(name):
+        return True
+    if position.is_encrypted:
+        return ".db" in name or folder.size(name + MANIFEST_SUFFIX) is not None
+    return bool(folder.size(name)) and folder.read_range(name, 0, len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC
+
+
+def refuse_folder_of_backups(folder: Location) -> None:
+    """Raise `AdminError`, with the names of the newest backups, if `folder` holds backups.
 
     `kv-admin restore` does not choose the newest backup by itself. All nodes must be restored from the same file, and a
     newer backup could appear between the restores of two nodes.
     """
-    if holds_store(directory):
+    if folder.local_path is not None and holds_store(folder.local_path):
         return
-    identities = {}
-    problems = []
-    for path in sorted(filter(_is_backup, directory.glob("*.db")), reverse=True):
-        try:
-            identities[path] = verify_backup(path, only_identity=True)
-        except (UnusableBackup, OSError) as error:
-            problems.append(str(error))
-    newest: list[Path] = []
-    for path in sorted(identities, key=lambda path: -identities[path].progress.applied_end):
-        if not any(identities[later].continues(identities[path]) for later in newest):
-            newest.append(path)
-
-    hints = []
-    if newest:
-        which = (
-            "the newest is"
-            if len(newest) == 1
-            else "the backups are from different clusters, or from diverged copies of one cluster. To choose, compare "
-            "the cluster and revision that `kv-admin check FILE` prints for the newest backup of each:"
-        )
-        hints.append(f"{which} {', '.join(map(str, newest))}")
-    if hints or problems:
-        raise AdminError(
-            "; ".join([f"{directory} is a folder of backups, so specify one of its files", *hints, *problems])
-        )
+    newest = [folder.describe(backup.name) for backup in find_newest(folder)]
+    if not newest:
+        return
+    which = (
+        "the newest is"
+        if len(newest) == 1
+        else "the backups are from different clusters or from diverged copies of one cluster, or cannot be compared. "
+        "To choose, compare the cluster and revision that `kv-admin check FILE` prints for each of these:"
+    )
+    raise AdminError(f"{folder.url} is a folder of backups, so specify one of its files; {which} {', '.join(newest)}")
 
 
-def _is_backup(path: Path) -> bool:
-    """Return whether a file has the name of a backup, or begins like a backup."""
-    if _NAME.fullmatch(path.name):
-        return True
-    with suppress(OSError):
-        if path.is_file():
-            with path.open("rb") as file:
-                return file.read(len(SNAPSHOT_MAGIC)) == SNAPSHOT_MAGIC
-    return False
-
-
-def prepare_backup_path(directory: Path) -> Path:
-    """Delete the partial downloads of killed runs, and return the path for a new backup.
-
-    The name has no cluster id, which is not known before the download. `add_cluster_to_name` adds it.
-    """
-    remove_abandoned(directory, _NAME.pattern)
-    return directory / f"kvstore-{datetime.now(UTC):{_TIME}}-{secrets.token_hex(4)}.db"
-
-
-def add_cluster_to_name(saved: Path) -> Path:
-    """Rename the backup `saved` so that its name includes the cluster id, and return the new path.
-
-    `saved` is a path that `prepare_backup_path` returned. A backup that records no cluster id keeps its name.
-    """
-    cluster_id = read_cluster_id(saved)
-    if not cluster_id:
-        return saved
-    start, _, end = saved.name.rpartition("-")
-    return saved.rename(saved.with_name(f"{start}-{cluster_id:016x}-{end}"))
-
-
-def prune_backups(saved: Path, earlier: Iterable[Path], *, keep: int, warn: Callable[[str], None]) -> list[Path]:
+def prune_backups(folder: Location, saved: str, earlier: Iterable[str], *, keep: int, warn: Warn) -> list[str]:
     """Delete the oldest backups in `earlier` until `keep` backups remain, counting the new backup `saved`.
 
     A backup is counted or deleted only if it is intact and holds an earlier state of the same history as `saved`. So if
@@ -114,25 +135,53 @@ def prune_backups(saved: Path, earlier: Iterable[Path], *, keep: int, warn: Call
         earlier: The result of `list_backups` from before the download of `saved` began.
 
     Returns:
-        The deleted paths.
+        The names of the deleted backups.
     """
-    newest = verify_backup(saved)
-    sync_directory(saved.parent)  # the new backup must be durable before an old one is deleted
+    newest = _verified_position(folder, saved)
+    if newest is None:
+        return []  # a later run has superseded it
     ancestors = []
-    for path in earlier:
+    for name in earlier:
         try:
-            older = verify_backup(path)
-            if newest.continues(older):
-                ancestors.append((older.progress.applied_end, path))
-            else:
-                warn(f"{path} is from another cluster, or has writes that this cluster has lost; this run keeps it")
-        except FileNotFoundError:
-            continue  # another run has deleted it
-        except (UnusableBackup, OSError) as error:
+            older = _verified_position(folder, name)
+        except (UnusableBackup, StorageRefused, OSError) as error:
             warn(f"{error}; it is never deleted")
+            continue
+        if older is None:
+            continue  # another run has deleted it
+        if newest.continues(older):
+            ancestors.append((older.applied_end, older.taken_ms, name))
+        else:
+            where = folder.describe(name)
+            warn(f"{where} is from another cluster, or has writes that this cluster has lost; this run keeps it")
 
-    newest_first = [path for _, path in sorted(ancestors, reverse=True)]
+    newest_first = [name for *_, name in sorted(ancestors, reverse=True)]
     expired = newest_first[keep - 1 :]  # `saved` counts towards `keep`
-    for path in expired:
-        path.unlink(missing_ok=True)
+    for name in expired:
+        folder.delete(name)
+        if name.endswith(".age"):
+            folder.delete(name + MANIFEST_SUFFIX)
     return expired
+
+
+def _verified_position(folder: Location, name: str) -> Position | None:
+    """Return the position of a backup, or None if the file is gone. Raise `UnusableBackup` if it is not intact.
+
+    A backup on a disk is read whole. In object storage, which has checksums of its own and charges for downloads, only
+    the backup's beginning and end are read.
+    """
+    position = find_stored_position(folder, name) or Position()
+    try:
+        if folder.local_path is not None and position.is_encrypted:
+            if manifest := read_manifest(folder, name):
+                manifest.verify(folder.local_path / name)
+        elif folder.local_path is not None:
+            verify_backup(folder.local_path / name)
+    except FileNotFoundError:
+        return None
+    if position.applied_end:
+        return position
+    if folder.size(name) is None:
+        return None
+    problem = "has no manifest that matches it" if position.is_encrypted else "is not a valid backup"
+    raise UnusableBackup(f"{folder.describe(name)} {problem}")

@@ -58,15 +58,17 @@ class BackupTrailer:
     """Computes the bytes that follow the snapshot in a backup: padding and a checksum.
 
     etcd's clients expect the data to be padded to a multiple of 512 bytes, and to be followed by its SHA-256. The last
-    bytes of the padding hold the cluster's id, or 0 if the id is unknown. Every release of kvstore ignores the padding
-    when it restores a backup.
+    bytes of the padding hold the Unix time at which the backup was taken and the cluster's id, each 0 if it is unknown.
+    Every release of kvstore ignores the padding when it restores a backup.
     """
 
     _CLUSTER_TAG = b"cluster:"
-    _CLUSTER = struct.Struct(">8sQ")  # the tag and the id
-    SIZE_MIN_BYTES = _CLUSTER.size + sha256().digest_size
+    _TAKEN_TAG = b"takenms:"
+    _FIELD = struct.Struct(">8sQ")  # a tag and its number
+    SIZE_MIN_BYTES = _FIELD.size + sha256().digest_size
 
-    def __init__(self, cluster_id: int = 0) -> None:
+    def __init__(self, cluster_id: int = 0, *, taken_ms: int = 0) -> None:
+        self._taken_ms = taken_ms
         self._cluster_id = cluster_id
         self._digest = sha256()
         self._size_bytes = 0
@@ -78,15 +80,16 @@ class BackupTrailer:
 
     def finish(self) -> tuple[bytes, bytes]:
         """Return the padding, and the digest that follows it."""
-        cluster = self._CLUSTER.pack(self._CLUSTER_TAG, self._cluster_id)
-        padding = bytes(-(self._size_bytes + len(cluster)) % 512) + cluster
+        fields = self._FIELD.pack(self._TAKEN_TAG, self._taken_ms)
+        fields += self._FIELD.pack(self._CLUSTER_TAG, self._cluster_id)
+        padding = bytes(-(self._size_bytes + len(fields)) % 512) + fields
         self._digest.update(padding)
         return padding, self._digest.digest()
 
     @classmethod
     def parse_cluster_id(cls, end: bytes) -> int:
         """Return the cluster id in the last `SIZE_MIN_BYTES` of a backup, or 0 if there is none."""
-        tag, cluster_id = cls._CLUSTER.unpack_from(end)
+        tag, cluster_id = cls._FIELD.unpack_from(end)
         return int(cluster_id) if tag == cls._CLUSTER_TAG else 0
 
 
@@ -213,7 +216,7 @@ class MaintenanceService(Service):
         await context.account.wait_until(context.account.can_build_large_response)
 
         store = self._backend.store
-        trailer = BackupTrailer(self._backend.header_fields().cluster_id)
+        trailer = BackupTrailer(self._backend.header_fields().cluster_id, taken_ms=self._backend.time_ms())
         revision = store.revision
         remaining_bytes = store.used_pages_bytes()
         with closing(Reservation(context.account, _BACKUP_BYTES)):

@@ -1,6 +1,5 @@
 """The invariant *Last copy*: no sequence of repairs destroys a key, and the guide's recipes get the keys back."""
 
-import base64
 import itertools
 import json
 import os
@@ -386,7 +385,7 @@ def test_guide_gets_the_keys_out_of_a_damaged_file(survivor: Path, tmp_path: Pat
         assert {key: client.get(key).value for key in KEYS} == KEYS
 
 
-def test_guide_gets_what_is_readable_whichever_page_is_zeroed(tmp_path: Path, monkeypatch, capsys) -> None:
+def test_salvage_gets_what_is_readable_whichever_page_is_zeroed(tmp_path: Path) -> None:
     keys = {b"key/%d" % number: b"%d" % number * 20 for number in range(500)} | {b"large": b"x" * 40_000}
     with kvstore.open(tmp_path / "store", timeout=WAIT_S) as client:
         client.put_many(keys)
@@ -394,18 +393,15 @@ def test_guide_gets_what_is_readable_whichever_page_is_zeroed(tmp_path: Path, mo
     with closing(sqlite3.connect(tmp_path / "store/state.db")) as connection:
         (root,) = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = 'revisions'").fetchone()
         (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
-    script = find_recipe("kv-client import").partition("<<'END'\n")[2].partition("\nEND\n")[0]
-    monkeypatch.setattr(sys, "argv", ["-", str(tmp_path / "damaged")])
 
     for offset in range(0, len(content), 4096):
         (tmp_path / "damaged").write_bytes(content[:offset] + bytes(4096) + content[offset + 4096 :])
-        exec(script, variables := {})
-        variables["database"].close()
-        output, report = capsys.readouterr()
-        lines = map(json.loads, output.splitlines())
-        found = {base64.b64decode(line["key_base64"]): base64.b64decode(line["value_base64"]) for line in lines}
+        result = admin("salvage-keys", tmp_path / "damaged")
+        report = result.stderr
+        found = {line["key"].encode(): line["value"].encode() for line in map(json.loads, result.stdout.splitlines())}
         assert found.items() <= keys.items(), offset
         lost = len(keys) - len(found)
+        assert result.exit_code == (1 if lost or "unknown" in report else 0), offset
         if "unknown" in report:  # the counters were hit
             assert lost == 0 or offset < page_bytes
         else:

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from kvclient import Client
 
+from kvstore.admin.object_store import Location
 from kvstore.admin.retention import list_backups, prune_backups
 from tests.admin.archives import foreign_backup
 from tests.cli.test_admin import admin
@@ -29,7 +30,9 @@ def create_backups(directory: Path, *years: int, client: Client | None = None) -
 
 
 def prune(saved: Path, **options) -> list[Path]:
-    return prune_backups(saved, [path for path in list_backups(saved.parent) if path != saved], **options)
+    folder = Location(str(saved.parent))
+    earlier = [name for name in list_backups(folder) if name != saved.name]
+    return [saved.with_name(name) for name in prune_backups(folder, saved.name, earlier, **options)]
 
 
 @pytest.mark.slow

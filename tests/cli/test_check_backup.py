@@ -147,10 +147,9 @@ def test_backup_of_an_earlier_release_matches_its_data_directory(fixture: Path, 
     assert (saved["revision"], saved["keys"]) == (stopped["revision"], stopped["keys"])
 
 
-@pytest.mark.parametrize("command", [["check"], ["restore", "--data-dir=restored"]], ids=lambda words: words[0])
-def test_folder_of_backups_is_refused_with_the_newest_of_each_cluster(backup: Path, monkeypatch, command) -> None:
+def test_restore_refuses_a_folder_and_names_the_newest_backup_of_each_cluster(backup: Path, monkeypatch) -> None:
     def run(source: Path):
-        return CliRunner().invoke(cli, [*command, str(source)])
+        return CliRunner().invoke(cli, ["restore", "--data-dir=restored", str(source)])
 
     def named_backups() -> list[Path]:
         result = run(folder)
@@ -172,9 +171,11 @@ def test_folder_of_backups_is_refused_with_the_newest_of_each_cluster(backup: Pa
     write_backup(folder.parent / "state.db", newer := folder / "kvstore-20200101T000000Z-01234567.db")
     os.utime(newer, (0, 0))
     assert named_backups() == [newer]
+    assert check(folder)["detail"].startswith(str(newer))
 
     (foreign := folder / "z.db").write_bytes(foreign_backup(slots=1))
     assert named_backups() == [newer, foreign]
     older.write_bytes(older.read_bytes()[:100])  # it is now unknown how new this backup is, so the message names it
     assert named_backups() == [newer, older, foreign]
+    assert not check(folder)["ok"]
     assert run(newer).exit_code == 0

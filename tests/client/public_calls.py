@@ -189,6 +189,8 @@ def inspect_the_cluster(client) -> None:
     client.maintenance.callers()
     client.maintenance.usage()
     client.maintenance.read_log(0)
+    client.maintenance.download_snapshot(len, restart=list)
+    client.maintenance.record_backup(client.status()[0].cluster_id)
 
 
 @use

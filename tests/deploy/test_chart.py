@@ -311,6 +311,30 @@ def test_retention_of_the_archive_changes_only_if_it_is_set(values: dict[str, in
     assert flags == [f"--keep-hours={hours}" for hours in values.values()]
 
 
+def test_backups_and_the_archive_are_encrypted_to_each_recipient() -> None:
+    recipients = ["age1first", "ssh-ed25519 AAAA ada: work"]
+    job = render("kv-backup", backup={"encryptTo": recipients})["CronJob"]["spec"]["jobTemplate"]
+    archiver = render("kv-archive", archive={"url": "s3://bucket/prefix", "encryptTo": recipients})["Deployment"]
+    for workload in (job, archiver):
+        (container,) = workload["spec"]["template"]["spec"]["containers"]
+        assert {f"--encrypt-to={recipient}" for recipient in recipients} < set(container["args"])
+
+    drills = {"url": "s3://bucket/prefix", "encryptTo": recipients, "drillHours": "0.5"}
+    for values in ({"backup": {"encryptTo": []}}, {"backup": {"encryptTo": [""]}}, {"archive": drills}):
+        with pytest.raises(subprocess.CalledProcessError):
+            render(**values)
+
+
+def test_only_the_restore_gets_the_private_key() -> None:
+    objects = render(replicas=1, restoreFrom="backup.db.age", restoreIdentitySecret="key")
+    pod = objects["StatefulSet"]["spec"]["template"]["spec"]
+    (volume,) = (each["name"] for each in pod["volumes"] if each.get("secret", {}).get("secretName") == "key")
+    (restore,), (node,) = pod["initContainers"], pod["containers"]
+    (path,) = (mount["mountPath"] for mount in restore["volumeMounts"] if mount["name"] == volume)
+    assert f"--identity={path}/identity" in restore["args"]
+    assert volume not in [mount["name"] for mount in node["volumeMounts"]]
+
+
 def test_prometheus_scrapes_the_archiver() -> None:
     archive = {"url": "s3://bucket/prefix"}
     objects = render("kv-archive", archive=archive, serviceMonitor={"enabled": True, "labels": {"release": "metrics"}})

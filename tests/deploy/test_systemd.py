@@ -63,7 +63,7 @@ def test_commands_form_a_cluster_and_back_it_up(tmp_path: Path) -> None:
 
         host.env = dict(pair.split("=") for pair in settings(BACKUP, "Environment"))
         host.run("kv-client", "--endpoints=kv1:2379", "put", "greeting", "hello from kv1")
-        host.run(*settings(BACKUP, "ExecStart"))
+        host.run("sh", "-c", " ".join(settings(BACKUP, "ExecStart")))  # which expands the variables as systemd does
         (backup,) = (machine / "kvstore-backups").iterdir()
         assert b"hello from kv1" in backup.read_bytes()
         host.stop()

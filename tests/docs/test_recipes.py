@@ -406,9 +406,8 @@ def test_one_folder_comes_back_from_a_backup_byte_for_byte(kv_client):
     kv_client.delete("shop/", prefix=True)
     kv_client.put_many({"shop/text": "new", "shop/added": "new", "shop2/other": "new"})
 
-    assert run("kv-admin restore monday.db --data-dir scratch") == 0
-    command = find_command("python folder.py", Page(ROOT / "docs/guides/backup.md")) + " --prune --yes"
-    assert run(command.replace("scratch shop/", "scratch typo/")) == 2
+    command = find_command("kv-admin export monday.db", Page(ROOT / "docs/guides/backup.md")) + " --prune --yes"
+    assert run(command.replace("monday.db shop/", "monday.db typo/")) == 1
     assert run(command) == 0
     assert read_folder(kv_client, "shop/") == saved
     assert kv_client.get("shop2/other").value == b"new"

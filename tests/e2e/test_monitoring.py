@@ -16,6 +16,7 @@ from kvclient import Client
 
 from kvstore.net.ports import free_base_port
 from kvstore.system.processes import wait_until
+from tests.cli.test_admin import admin
 from tests.docs.pages import ROOT, Page
 from tests.e2e.clusters import SHORT_ELECTION_TIMEOUT, fill_disk, run_cluster
 from tests.waiting import WAIT_S
@@ -94,6 +95,17 @@ SCENARIOS = [
     ("ClientCertificateExpiring", {"kvstore_tls_expiring_clients{}": "2"}),
     ("", {"kvstore_tls_expiring_clients{}": "0x9 1"}),  # a renewal is a few minutes late
     ("CertificateReloadFailed", {"kvstore_tls_reload_failed{}": "1"}),
+    # The scenarios begin at time 0, so -100000 is 28 hours ago.
+    ("BackupOverdue", {"kvstore_last_backup_timestamp_seconds{}": "-100000"}),
+    ("BackupOverdue", {"kvstore_last_backup_timestamp_seconds{}": "-100000 stale _"}),  # the node was replaced
+    ("", {"kvstore_last_backup_timestamp_seconds{}": "-86400"}),
+    (
+        "",
+        {
+            'kvstore_last_backup_timestamp_seconds{pod="missed the last backup"}': "-100000",
+            'kvstore_last_backup_timestamp_seconds{pod="gone"}': "0 stale _",
+        },
+    ),
 ]
 
 HEALTHY = {
@@ -198,6 +210,7 @@ def test_prometheus_answers_every_query_and_fires_on_killed_node_and_full_disk(t
         run_prometheus(tmp_path, cluster) as query,
         Client(cluster.endpoints, timeout=WAIT_S, **cluster.client_options) as client,
     ):
+        client.maintenance.record_backup(client.status()[0].cluster_id)
         unanswered = list(all_queries())
 
         def all_are_answered():
@@ -229,3 +242,19 @@ def test_prometheus_answers_every_query_and_fires_on_killed_node_and_full_disk(t
         wait_for_alerts("NodeDown", "NoFailureTolerance", "PeerUnresponsive")
         cluster.kill(2)
         wait_for_alerts("NodeDown", "NoLeader", "NodeNotVoting")
+
+
+def test_alert_fires_when_backups_stop_and_ends_with_the_next_stored_backup(tmp_path):
+    (tmp_path / "cluster").mkdir()
+    with run_cluster(tmp_path / "cluster") as cluster:
+        assert admin("backup", cluster.endpoint(1), tmp_path / "backup.db").exit_code == 0
+        records = list((tmp_path / "cluster").glob("*/last-backup"))
+        assert len(records) == 3
+        for record in records:  # let 27 hours pass; `run_prometheus` restarts the nodes
+            record.write_text(str(int(record.read_text()) - 27 * 3600))
+
+        with run_prometheus(tmp_path, cluster) as query:
+            overdue = 'ALERTS{alertname="KvstoreBackupOverdue",alertstate="firing"}'
+            assert poll(lambda: query(overdue))
+            assert admin("backup", cluster.endpoint(2), tmp_path / "backup.db").exit_code == 0
+            assert poll(lambda: query("up") and not query(overdue))

@@ -63,6 +63,7 @@ backup:
   enabled: true
   schedule: "17 */6 * * *"
   keep: 8
+  encryptTo: null # a list of public keys, such as [age1...]; see docs/guides/backup.md
   # The volume must hold one more backup than `keep`. A backup of a full, busy store can take 2.5 times the quota.
   size: 180Gi
   className: ""
@@ -73,6 +74,7 @@ backup:
 archive:
   url: "" # such as s3://bucket/prefix; empty disables the archiver
   secret: "" # a Secret with environment variables, such as AWS_ACCESS_KEY_ID or KV_USER
+  encryptTo: null # as for backups; it needs a new `url`, and drillHours: 0
   # The retention: how far back a restore must be possible. With null, an existing archive keeps the retention that it
   # has recorded, and a new archive gets 48 hours.
   keepHours: null
@@ -81,6 +83,7 @@ archive:
 
 # A file on the backup volume from which to create the cluster. Needs replicas: 1 and an empty data volume.
 restoreFrom: ""
+restoreIdentitySecret: "" # for an encrypted backup: a Secret whose key `identity` holds the private key
 
 # Needs the Prometheus Operator. With archive.url, this also adds a PodMonitor for the archiver.
 serviceMonitor:

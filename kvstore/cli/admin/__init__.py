@@ -14,7 +14,7 @@ from kvcommon.limits import InputTooLarge
 
 from kvstore.acceptor_log.errors import StorageError
 from kvstore.admin.errors import AdminError
-from kvstore.cli.admin import archive, backup, check, doctor, import_etcd, inspection, repair, restore
+from kvstore.cli.admin import archive, backup, check, doctor, export, import_etcd, inspection, repair, restore
 from kvstore.cli.admin.options import Refused
 from kvstore.cli.certs import certs
 from kvstore.cli.exit_status import ReportingGroup
@@ -36,9 +36,9 @@ class _Cli(ReportingGroup):
     cls=_Cli,
     sections={
         "Check and inspect": "doctor check sql dump-log",
-        "Back up and restore": "backup restore archive spans",
+        "Back up and restore": "backup restore export archive spans",
         "Set up": "certs import-etcd",
-        "Repair": "rebuild reset-root-password force-new-cluster",
+        "Repair": "rebuild reset-root-password force-new-cluster salvage-keys",
     },
     context_settings={"help_option_names": ["-h", "--help"], "show_default": True},
     epilog="""ENDPOINTS are client addresses such as HOST:PORT, separated by commas. They default to $KV_ENDPOINTS,
@@ -61,6 +61,8 @@ cli.add_command(backup.backup)
 cli.add_command(certs)
 cli.add_command(check.check)
 cli.add_command(doctor.doctor)
+cli.add_command(export.export)
+cli.add_command(export.salvage_keys_command)
 cli.add_command(import_etcd.import_etcd_command)
 cli.add_command(inspection.dump_log)
 cli.add_command(inspection.sql)

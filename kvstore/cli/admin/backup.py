@@ -2,22 +2,29 @@
 
 import logging
 from pathlib import Path
+from typing import Final
 
 import click
-from kvclient import Client
+from kvclient import Client, KvError
 from kvclient.cli.parsing.credentials import CredentialOptions
+from kvclient.errors import Code
 
+from kvstore.admin.backup import BackupJob
+from kvstore.admin.encryption import Recipients
 from kvstore.admin.errors import require_suitable_sqlite
-from kvstore.admin.object_store import hide_secrets, is_local, saving_to
-from kvstore.admin.retention import add_cluster_to_name, list_backups, prepare_backup_path, prune_backups
-from kvstore.cli.admin.options import check_destination, connection_options, endpoints_argument
+from kvstore.admin.object_store import Location, Progress, hide_secrets, is_local
+from kvstore.admin.retention import list_backups, prune_backups
+from kvstore.cli.admin.options import check_destination, connection_options, encrypt_to_option, endpoints_argument
 from kvstore.cli.admin.output import activities, showing_warnings, warn
 from kvstore.cli.paths import PathOrUrl
 from kvstore.system.safe_paths import resolve_directory
 
+_RECORD_TIMEOUT_S: Final = 3.0  # a member that is down delays the end of the command by this long
+
 
 @click.command(
-    epilog="\b\nExamples:\n  kv-admin backup 127.0.0.1:2379 backup.db\n  kv-admin backup db1:2379 /backups --keep 7"
+    epilog="\b\nExamples:\n  kv-admin backup 127.0.0.1:2379 backup.db\n  kv-admin backup db1:2379 /backups --keep 7\n"
+    "  kv-admin backup db1:2379 s3://bucket/nightly --keep 7 --encrypt-to age1..."
 )
 @endpoints_argument
 @click.argument("path", type=PathOrUrl(), callback=check_destination)
@@ -25,11 +32,15 @@ from kvstore.system.safe_paths import resolve_directory
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="Treat PATH as a directory. Save the backup in it as kvstore-TIME-CLUSTER-RANDOM.db, and delete all but the "
-    "newest N backups of this cluster.",
+    help="Treat PATH as a folder, on a disk or in object storage. Save the backup in it as "
+    "kvstore-TIME-CLUSTER-RANDOM.db, and delete all but the newest "
+    "N backups of this cluster.",
 )
+@encrypt_to_option
 @connection_options
-def backup(*, endpoints: str, path: str, keep: int | None, credentials: CredentialOptions) -> None:
+def backup(
+    *, endpoints: str, path: str, keep: int | None, recipients: Recipients, credentials: CredentialOptions
+) -> None:
     """Save a backup of a running cluster to PATH.
 
     PATH is a file, a URL such as s3://bucket/name, or - for standard output. The backup comes from the first node in
@@ -40,34 +51,45 @@ def backup(*, endpoints: str, path: str, keep: int | None, credentials: Credenti
     store has come back empty, it is kept under another name, which the command prints.
     """
     is_directory = is_local(path) and Path(path).is_dir()
-    if is_directory != bool(keep) or (path.endswith("/") and not keep):
-        raise click.UsageError(
-            f"with --keep, {hide_secrets(path)} must be an existing directory; without --keep, it must be a file name"
-        )
-    target = path
-    earlier_backups = []
-    if keep:
-        require_suitable_sqlite()
-        resolve_directory(Path(path))  # refuses a directory in which another user could delete or replace the backups
-        earlier_backups = list_backups(Path(path))
-        target = str(prepare_backup_path(Path(path)))
+    if keep and not is_directory and (is_local(path) or path == "-"):
+        raise click.UsageError(f"with --keep, {path} must be an existing directory or a URL")
+    if not keep and (is_directory or path.endswith("/")):
+        raise click.UsageError(f"{hide_secrets(path)} is a folder; give a file name, or add --keep N")
 
-    with (
-        activities() as progress,
-        showing_warnings(logging.getLogger("kvclient.api.maintenance")),
-        saving_to(target, warn, progress) as backup,
-        credentials.connect(Client, endpoints) as client,
-    ):
-        size_bytes = client.maintenance.snapshot(
-            backup, progress=lambda done, remaining: progress("downloading a snapshot", done, done + remaining)
-        )
-        if keep:
-            target = str(add_cluster_to_name(backup))
+    with credentials.connect(Client, endpoints) as client:
+        with activities() as progress, showing_warnings(logging.getLogger("kvclient.api.maintenance")):
+            job = BackupJob(client, recipients, warn, progress)
+            if keep:
+                folder = _open_folder(path, progress)
+                earlier = list_backups(folder)
+                name, saved = job.save_in(folder)
+                destination = folder.describe(name)
+            else:
+                saved = job.save(path)
+                destination = "standard output" if path == "-" else hide_secrets(path)
+        source = f" from the context {credentials.context_name}" if credentials.context_name else ""
+        click.echo(f"saved {saved.size_bytes} bytes{source} to {destination}", err=path == "-")
+        # What becomes of standard output is unknown: the next command of a pipeline may yet fail to upload it.
+        if path != "-" and saved.position.cluster_id:
+            _record(client, saved.position.cluster_id)
 
-    is_stdout = path == "-"
-    destination = "standard output" if is_stdout else hide_secrets(target)
-    source = f" from the context {credentials.context_name}" if credentials.context_name else ""
-    click.echo(f"saved {size_bytes} bytes{source} to {destination}", err=is_stdout)
     if keep:
-        for old in prune_backups(Path(target), earlier_backups, keep=keep, warn=warn):
-            click.echo(f"deleted {old}")
+        for old in prune_backups(folder, name, earlier, keep=keep, warn=warn):
+            click.echo(f"deleted {folder.describe(old)}")
+
+
+def _open_folder(path: str, progress: Progress) -> Location:
+    require_suitable_sqlite()
+    folder = Location(path, warn, progress)
+    if folder.local_path is not None:
+        resolve_directory(folder.local_path)  # refuses a directory in which another user could replace the backups
+    return folder
+
+
+def _record(client: Client, cluster_id: int) -> None:
+    """Tell the nodes about the backup. A failure is only a warning, because the backup is safe."""
+    try:
+        client.maintenance.record_backup(cluster_id, timeout=_RECORD_TIMEOUT_S)
+    except KvError as error:
+        if error.code is not Code.UNIMPLEMENTED:  # nodes of an earlier release have no metric to set
+            warn(f"the backup is saved, but no node has recorded that, so KvstoreBackupOverdue may fire: {error}")

@@ -1,41 +1,65 @@
 """`kv-admin check`."""
 
 import json
-from dataclasses import asdict
+from contextlib import suppress
+from dataclasses import asdict, replace
+from datetime import timedelta
 from pathlib import Path
 
 import click
+from kvclient.api.history import parse_moment
 from kvclient.cli.common import ExitCode
 from rich.markup import escape
 
-from kvstore.acceptor_log.directory import refuse_outdated_data
-from kvstore.admin.check import CheckResult, check_backup, check_log, check_root_password_reset, check_state
-from kvstore.admin.errors import UnusableBackup, require_suitable_sqlite
-from kvstore.admin.object_store import fetched, is_local
-from kvstore.admin.retention import refuse_folder_of_backups
-from kvstore.cli.admin.options import output_option
+from kvstore.acceptor_log.directory import holds_store, refuse_outdated_data
+from kvstore.admin.archive_files import MANIFEST
+from kvstore.admin.check import CheckResult, check_age, check_backup, check_log, check_root_password_reset, check_state
+from kvstore.admin.encryption import Identities, decrypted
+from kvstore.admin.errors import AdminError, UnusableBackup, require_suitable_sqlite
+from kvstore.admin.object_store import Location, StorageRefused, fetched, hide_secrets, is_local
+from kvstore.admin.retention import find_newest
+from kvstore.cli.admin.options import identity_option, output_option
 from kvstore.cli.admin.output import activities, print_rows, progress_bar, reading, warn
 from kvstore.cli.paths import PathOrUrl
 
 
-@click.command(epilog="\b\nExamples:\n  kv-admin check backup.db\n  kv-admin check kv-data/1")
+def _parse_age(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> timedelta | None:
+    if text is None:
+        return None
+    with suppress(ValueError):
+        if isinstance(age := parse_moment(text), timedelta):
+            return age
+    raise click.BadParameter(f"{text!r} is not a duration such as 26h")
+
+
+@click.command(
+    epilog="\b\nExamples:\n  kv-admin check backup.db\n  kv-admin check kv-data/1\n"
+    "  kv-admin check s3://bucket/nightly --max-age 26h --identity key.txt"
+)
 @click.argument("source", type=PathOrUrl())
+@click.option(
+    "--max-age",
+    "age_max",
+    metavar="DURATION",
+    callback=_parse_age,
+    help="Fail unless the backup was taken within this time, such as 26h.",
+)
+@identity_option
 @output_option
 @click.pass_context
-def check(ctx: click.Context, *, source: str, output: str) -> None:
+def check(ctx: click.Context, *, source: str, age_max: timedelta | None, identities: Identities, output: str) -> None:
     """Verify a backup or a data directory.
 
-    SOURCE is a node's data directory, or a backup. A backup can be a file, a URL such as s3://bucket/name, or - for
-    standard input. SOURCE is only read, so the node may be running. To verify an archive, use `kv-admin spans --verify`
-    instead.
+    SOURCE is a node's data directory, a backup, or a folder of backups, of which the newest is verified. A backup can
+    be a file, a URL such as s3://bucket/name, or - for standard input. SOURCE is only read, so the node may be running.
+    To verify an archive, use `kv-admin spans --verify` instead.
 
     A backup is verified by restoring it into $TMPDIR, which needs enough free disk space for that. The command then
-    prints the backup's revision, number of keys, size, hash and cluster.
+    prints the backup's revision, number of keys, size, hash and cluster, and when it was taken.
 
     The exit status is 1 if a check finds a problem, and 3 if a check cannot be run.
     """
-    is_directory = is_local(source) and Path(source).is_dir()
-    results = _check_directory(Path(source)) if is_directory else [_check_backup(source)]
+    results = _check(source, identities, age_max)
     if output == "json":
         click.echo(json.dumps([asdict(result) for result in results]))
     else:
@@ -44,9 +68,38 @@ def check(ctx: click.Context, *, source: str, output: str) -> None:
     ctx.exit(0 if all(result.ok for result in results) else ExitCode.NEGATIVE_RESULT)
 
 
+def _check(source: str, identities: Identities, age_max: timedelta | None) -> list[CheckResult]:
+    if not _is_folder(source):
+        return _check_backup(source, identities, age_max)
+    if is_local(source) and holds_store(Path(source)):
+        if age_max is not None:
+            raise click.UsageError(f"--max-age is for backups, but {source} is a node's data directory")
+        return _check_directory(Path(source))
+
+    folder = Location(source, warn)
+    if folder.size(MANIFEST) is not None:
+        raise AdminError(f"{folder.url} is an archive; verify it with `kv-admin spans --verify`")
+    if backups := find_newest(folder):
+        newest = f"{source.rstrip('/')}/{backups[0].name}"
+        first, *others = _check_backup(newest, identities, age_max)
+        return [replace(first, detail=f"{hide_secrets(newest)}: {first.detail}") if first.ok else first, *others]
+    if is_local(source) and age_max is None:
+        return _check_directory(Path(source))  # which says what a data directory lacks
+    return [CheckResult(name="backup", ok=False, detail=f"{folder.url} has no backups")]
+
+
+def _is_folder(source: str) -> bool:
+    if is_local(source):
+        return Path(source).is_dir()
+    if source == "-" or source.startswith(("http://", "https://")):
+        return False
+    with suppress(StorageRefused):  # reading one backup needs no permission to list
+        return source.endswith("/") or Location(source, warn).is_directory()
+    return False
+
+
 def _check_directory(directory: Path) -> list[CheckResult]:
     refuse_outdated_data(directory)
-    refuse_folder_of_backups(directory)
     with progress_bar() as progress:
         task = progress.add_task(f"verifying {escape(str(directory))}", total=None)
         return [
@@ -56,10 +109,15 @@ def _check_directory(directory: Path) -> list[CheckResult]:
         ]
 
 
-def _check_backup(source: str) -> CheckResult:
+def _check_backup(source: str, identities: Identities, age_max: timedelta | None) -> list[CheckResult]:
     require_suitable_sqlite()
     try:
-        with activities() as progress, fetched(source, warn, progress) as backup:
-            return check_backup(backup, progress=reading(backup, progress))
+        with (
+            activities() as progress,
+            fetched(source, warn, progress) as file,
+            decrypted(file, identities, name=str(file)) as backup,
+        ):
+            status = check_backup(backup, progress=reading(backup, progress), name=source.rpartition("/")[2])
     except UnusableBackup as error:
-        return CheckResult(name="backup", ok=False, detail=str(error))
+        return [CheckResult(name="backup", ok=False, detail=str(error))]
+    return [status] if age_max is None else [status, check_age(status, age_max)]

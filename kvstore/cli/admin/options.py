@@ -115,3 +115,10 @@ identity_option = click.option(
     callback=_read_identities,
     help="Decrypt with the private key in this file, which is from age-keygen or is an SSH key. May be repeated.",
 )
+moment_option = click.option(
+    "--to",
+    "moment",
+    metavar="MOMENT",
+    help="The point in an archive to restore: a revision, an ISO 8601 time, or a duration such as 15m, which means "
+    "that long ago. A time without a zone is local time.  [default: the latest]",
+)

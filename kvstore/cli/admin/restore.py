@@ -8,17 +8,18 @@ import click
 from kvclient.api.history import format_time, parse_moment
 
 from kvstore.admin.archive import Archive
+from kvstore.admin.encryption import Identities, decrypted
 from kvstore.admin.errors import require_suitable_sqlite
 from kvstore.admin.object_store import Location, StorageUnavailable, fetched, hide_secrets
-from kvstore.admin.restore import hold_for_restore, restore
+from kvstore.admin.restore import RestoreSummary, hold_for_restore, restore
 from kvstore.admin.retention import refuse_folder_of_backups
-from kvstore.cli.admin.options import DIRECTORY
+from kvstore.cli.admin.options import DIRECTORY, identity_option, moment_option
 from kvstore.cli.admin.output import activities, reading, warn
 from kvstore.cli.paths import PathOrUrl
 from kvstore.system.sqlite import is_database
 
 
-def parse_to(text: str | None) -> int | datetime | None:
+def _parse_to(text: str | None) -> int | datetime | None:
     """Return the revision or the time that the option --to gives."""
     if text is None:
         return None
@@ -29,15 +30,44 @@ def parse_to(text: str | None) -> int | datetime | None:
         raise click.BadParameter(str(error), param_hint="'--to'") from None
 
 
+def restore_source(
+    source: str, data_dir: Path, *, moment: str | None, identities: Identities, bump_revision: int | None
+) -> tuple[RestoreSummary, int | str | None]:
+    """Restore a backup or an archive, and show the progress.
+
+    Returns:
+        The summary and, for an archive, the revision or the formatted time that was restored.
+    """
+    require_suitable_sqlite()
+    to = _parse_to(moment)
+    with activities() as progress:
+        location = None if source == "-" else Location(source, warn, progress)
+        if location is not None and location.is_directory():
+            stored = Archive(location, warn, identities=identities)
+            if not stored.planner().bases:
+                refuse_folder_of_backups(location)
+            on_replayed = partial(progress, "replaying segments")
+            summary, last_file = stored.restore(to, data_dir, bump_revision=bump_revision, progress=on_replayed)
+            return summary, to if isinstance(to, int) else format_time(to or last_file.time_ms)
+        if to is not None:
+            raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
+
+        with fetched(source, warn, progress) as file, decrypted(file, identities, name=str(file)) as backup:
+            if source == "-" and not backup.stat().st_size:
+                raise StorageUnavailable("standard input is empty; check the command that writes to it")
+            summary = restore(backup, data_dir, bump_revision=bump_revision, progress=reading(backup, progress))
+            if is_database(backup):
+                warn(
+                    "a state.db lacks the last writes unless its node had stopped cleanly; if in doubt, make a "
+                    "backup from the node's directory with `kv-admin force-new-cluster DIR --to-backup FILE`"
+                )
+        return summary, None
+
+
 @click.command("restore", epilog="\b\nExample:\n  kv-admin restore backup.db --data-dir restored/1")
 @click.argument("source", type=PathOrUrl())
-@click.option(
-    "--to",
-    "moment",
-    metavar="MOMENT",
-    help="The point in an archive to restore: a revision, an ISO 8601 time, or a duration such as 15m, which means "
-    "that long ago. A time without a zone is local time.  [default: the latest]",
-)
+@moment_option
+@identity_option
 @click.option("--data-dir", metavar="DIR", type=DIRECTORY, required=True, help="New or empty data directory.")
 @click.option(
     "--bump-revision",
@@ -51,6 +81,7 @@ def restore_command(
     *,
     source: str,
     moment: str | None,
+    identities: Identities,
     data_dir: Path,
     bump_revision: int | None,
     skip_existing: bool,
@@ -70,35 +101,16 @@ def restore_command(
         click.echo(f"{data_dir} already has a database; nothing was restored")
         return
 
-    last_file = None  # set only when restoring from an archive
-    with hold_for_restore(data_dir), activities() as progress:
-        require_suitable_sqlite()
-        # Parse --to here instead of in a click callback, so that `hold_for_restore` has already marked the directory as
-        # an unfinished restore. If --to has a typo, the marker then keeps a node from starting empty there.
-        to = parse_to(moment)
-        location = None if source == "-" else Location(source, warn, progress)
-        if location is not None and location.is_directory():
-            on_replayed = partial(progress, "replaying segments")
-            stored = Archive(location, warn)
-            if location.local_path is not None and not stored.planner().bases:
-                refuse_folder_of_backups(location.local_path)
-            summary, last_file = stored.restore(to, data_dir, bump_revision=bump_revision, progress=on_replayed)
-        elif to is not None:
-            raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
-        else:
-            with fetched(source, warn, progress) as backup:
-                if source == "-" and not backup.stat().st_size:
-                    raise StorageUnavailable("standard input is empty; check the command that writes to it")
-                summary = restore(backup, data_dir, bump_revision=bump_revision, progress=reading(backup, progress))
-                if is_database(backup):
-                    warn(
-                        "a state.db lacks the last writes unless its node had stopped cleanly; if in doubt, make a "
-                        "backup from the node's directory with `kv-admin force-new-cluster DIR --to-backup FILE`"
-                    )
+    # --to is parsed in this block, not in a click callback, so that the directory is already marked as an unfinished
+    # restore. If --to has a typo, the marker then keeps a node from starting empty there.
+    with hold_for_restore(data_dir):
+        summary, restored_at = restore_source(
+            source, data_dir, moment=moment, identities=identities, bump_revision=bump_revision
+        )
 
-    if last_file is not None and not isinstance(to, int):
-        click.echo(f"restored the state at {format_time(to or last_file.time_ms)}; use that as --to for other nodes")
-    if last_file is not None:
+    if restored_at is not None:
+        if not isinstance(restored_at, int):
+            click.echo(f"restored the state at {restored_at}; use that as --to for other nodes")
         click.echo(f"authentication is {'enabled' if summary.auth_enabled else 'disabled'} in the restored store")
     if bump_revision is None:
         click.echo("the revision will be bumped and history marked compacted when the cluster first starts")

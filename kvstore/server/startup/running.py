@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from kvstore.api import Method, all_methods
 from kvstore.api.auth.audit import AuditLog
 from kvstore.api.backend import NodeLimits
+from kvstore.api.last_backup import LastBackup
 from kvstore.callers.write_window import WriteWindow
 from kvstore.peers.bootstrap.divergence import Divergence
 from kvstore.peers.snapshot.install import SnapshotFetcher
@@ -113,6 +114,8 @@ async def run_node(
     # Register this listener first, because listeners run in the order in which they were added. It checks whether the
     # newly applied slots diverge from a peer's history, and must do so before a watch shows them to a client.
     node.add_apply_listener(transport.on_applied)
+    last_backup = LastBackup(node, log.directory.last_backup)
+    port.metrics.register(last_backup)
     methods = all_methods(
         node,
         peer_scheme=config.peer_scheme,
@@ -120,6 +123,7 @@ async def run_node(
         token_ttl_s=config.auth_token_ttl_s,
         audit=audit,
         metrics=port.request_metrics,
+        last_backup=last_backup,
     )
 
     divergence = Divergence(log.acceptor_id)

@@ -22,6 +22,7 @@ WRITES = {
 }
 # These ask for no read index. They show only the node's own state, under the permissions in that state.
 LOCAL = {"Status", "Hash", "HashKV", "CallerList", "Defragment", "Downgrade", "MoveLeader", "Watch", "LeaseKeepAlive"}
+LOCAL |= {"BackupRecord"}
 READS = {name: fields for name, fields in REQUESTS.items() if name not in {*WRITES, *LOCAL, "Stream"}} | {
     "Alarm": {"action": "GET"},
     "MemberList": {"linearizable": True},

@@ -1,4 +1,7 @@
 {{- if (.Values.archive).url }}
+{{- if and .Values.archive.encryptTo (float64 .Values.archive.drillHours) }}
+  {{- fail "a trial restore needs the private key, which the archiver does not have; with archive.encryptTo, set archive.drillHours=0" }}
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -28,6 +31,9 @@ spec:
             - --keep-hours={{ .Values.archive.keepHours }}
             {{- end }}
             - --drill-hours={{ .Values.archive.drillHours | default 0 }}
+            {{- range .Values.archive.encryptTo }}
+            - {{ print "--encrypt-to=" . | quote }}
+            {{- end }}
             - --metrics-port=2382
           ports:
             - { name: metrics, containerPort: 2382 }

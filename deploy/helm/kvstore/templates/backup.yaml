@@ -21,7 +21,13 @@ spec:
             - name: backup
               {{- include "kvstore.container" . | nindent 14 }}
               command: [kv-admin, backup]
-              args: ["{{ include "kvstore.clientHost" . }}:2379", /backups, --keep={{ .Values.backup.keep }}]
+              args:
+                - "{{ include "kvstore.clientHost" . }}:2379"
+                - /backups
+                - --keep={{ .Values.backup.keep }}
+                {{- range .Values.backup.encryptTo }}
+                - {{ print "--encrypt-to=" . | quote }}
+                {{- end }}
               env:
                 {{- if .Values.tls.enabled }}
                 {{- include "kvstore.rootEnv" . | nindent 16 }}

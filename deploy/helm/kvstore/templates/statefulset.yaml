@@ -50,12 +50,21 @@ spec:
         - name: restore
           {{- include "kvstore.container" . | nindent 10 }}
           command: [kv-admin, restore]
-          args: ["/backups/{{ .Values.restoreFrom }}", --data-dir=/var/lib/kvstore, --skip-existing]
+          args:
+            - "/backups/{{ .Values.restoreFrom }}"
+            - --data-dir=/var/lib/kvstore
+            - --skip-existing
+            {{- if .Values.restoreIdentitySecret }}
+            - --identity=/etc/kvstore/restore/identity
+            {{- end }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - { name: data, mountPath: /var/lib/kvstore }
             - { name: tmp, mountPath: /tmp }
             - { name: backups, mountPath: /backups, readOnly: true }
+            {{- if .Values.restoreIdentitySecret }}
+            - { name: restore-identity, mountPath: /etc/kvstore/restore, readOnly: true }
+            {{- end }}
       {{- end }}
       containers:
         - name: kvstore
@@ -147,6 +156,10 @@ spec:
         {{- end }}
         {{- if .Values.restoreFrom }}
         {{- include "kvstore.backupVolume" . | nindent 8 }}
+        {{- with .Values.restoreIdentitySecret }}
+        - name: restore-identity
+          secret: { secretName: {{ quote . }}, defaultMode: 0440 }
+        {{- end }}
         {{- end }}
         {{- range .Values.extraVolumes }}
         - {{ toJson . }}

@@ -6,9 +6,10 @@ To repeat a run: `python -m tests.admin.test_archive_faults URL SEED ROUNDS`.
 import subprocess
 import sys
 from collections import Counter
-from contextlib import suppress
+from contextlib import closing, suppress
 from random import Random
 
+import boto3
 import pytest
 from kvclient import Client, Compacted
 from pyrage import x25519
@@ -216,6 +217,23 @@ def test_commands_with_s3(kv_cluster, kv_client, tmp_path, bucket):
     assert "has 1 keys" in kv_admin("restore", f"{bucket}/archive", "--data-dir", tmp_path / "latest")
     kv_admin("backup", kv_cluster.endpoint(1), f"{bucket}/backup.db")
     assert "has 1 keys" in kv_admin("restore", f"{bucket}/backup.db", "--data-dir", tmp_path / "plain")
+
+
+@pytest.mark.needs("weed")
+@pytest.mark.kv_cluster(nodes=1)
+def test_encrypted_archive_on_s3_after_an_archiver_died_in_an_upload(kv_cluster, kv_client, tmp_path, bucket):
+    identity, url = x25519.Identity.generate(), f"{bucket}/encrypted"
+    (tmp_path / "key").write_text(str(identity))
+    with closing(boto3.Session().client("s3")) as s3:
+        name = bucket.removeprefix("s3://")
+        for key in (File(1, 1, 1, 1, "base").name, "video.mp4"):
+            s3.create_multipart_upload(Bucket=name, Key=f"encrypted/{key}")
+        for value in ("first", "second"):
+            kv_client.put("app/k", value)
+            kv_admin("archive", kv_cluster.endpoint(1), url, "--once", "--encrypt-to", identity.to_public())
+        uploads = s3.list_multipart_uploads(Bucket=name, Prefix="encrypted/")["Uploads"]
+    assert [upload["Key"] for upload in uploads] == ["encrypted/video.mp4"]
+    assert "second" in kv_admin("export", url, "app/", "--identity", tmp_path / "key")
 
 
 @pytest.mark.needs("weed")

@@ -11,6 +11,7 @@ the manifest before each write, and exits if it finds another owner there. Anoth
   `Archiver._may_replace`.
 """
 
+import logging
 import secrets
 import socket
 from collections.abc import Callable, Iterator
@@ -32,6 +33,8 @@ from kvstore.admin.archive_files import (
 )
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable
+
+logger = logging.getLogger(__name__)
 
 # How the files that an archiver replaces begin.
 _BEGINNINGS: Final = {MANIFEST: b'{"cluster_id": ', RETENTION: b'{"keep_s": '}
@@ -267,8 +270,10 @@ def refuse_unrelated_files(location: Location) -> None:
 
 def delete_unfinished_files(location: Location) -> None:
     """Delete what the interrupted writes of earlier archivers have left."""
-    with suppress(StorageUnavailable):
+    try:
         for name in location.unfinished_files():
             is_archive_file = name.startswith((MANIFEST, RETENTION, TAKEOVER_REQUEST)) or name[:16].isdigit()
             if is_archive_file:
                 location.delete(name)
+    except StorageUnavailable as error:
+        logger.warning("unfinished uploads of earlier archivers may still take up space: %s", error)

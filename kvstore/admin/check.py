@@ -80,7 +80,7 @@ class BackupStatus(CheckResult):
 
     revision: int
     keys: int
-    size_bytes: int  # the size of the backup file
+    size_bytes: int  # the size of the backup file, after any decryption
     hash: str
     cluster_id: str | None  # in hexadecimal; None if the backup does not record it
     taken: str | None  # an ISO 8601 time; None if neither the backup nor its name records it

@@ -4,6 +4,7 @@ The terms are age's. A *recipient* is a public key, which is all that a writer n
 that decrypts. `kvstore.cli.admin.options` has the options `--encrypt-to` and `--identity`.
 """
 
+import importlib
 import io
 import os
 import tempfile
@@ -40,11 +41,9 @@ class IdentityNeeded(AdminError):
 
 def _pyrage() -> ModuleType:
     try:
-        import pyrage  # noqa: PLC0415  # it is optional
+        return importlib.import_module("pyrage")
     except ImportError:
         raise AdminError("encryption needs the package's extra `age`: pip install 'paxos-kvstore[age]'") from None
-    module: ModuleType = pyrage
-    return module
 
 
 def parse_recipient(text: str) -> Any:

@@ -407,7 +407,7 @@ def test_one_folder_comes_back_from_a_backup_byte_for_byte(kv_client):
     kv_client.put_many({"shop/text": "new", "shop/added": "new", "shop2/other": "new"})
 
     command = find_command("kv-admin export monday.db", Page(ROOT / "docs/guides/backup.md")) + " --prune --yes"
-    assert run(command.replace("monday.db shop/", "monday.db typo/")) == 1
+    assert run(command.replace("monday.db shop/", "monday.db typo/")) == 2
     assert run(command) == 0
     assert read_folder(kv_client, "shop/") == saved
     assert kv_client.get("shop2/other").value == b"new"

@@ -21,8 +21,10 @@ WRITES = {
     *("RoleAdd", "RoleDelete", "RoleGrantPermission", "RoleRevokePermission"),
 }
 # These ask for no read index. They show only the node's own state, under the permissions in that state.
-LOCAL = {"Status", "Hash", "HashKV", "CallerList", "Defragment", "Downgrade", "MoveLeader", "Watch", "LeaseKeepAlive"}
-LOCAL |= {"BackupRecord"}
+LOCAL = {
+    *("Status", "Hash", "HashKV", "CallerList", "Defragment", "Downgrade", "MoveLeader", "Watch", "LeaseKeepAlive"),
+    "BackupRecord",
+}
 READS = {name: fields for name, fields in REQUESTS.items() if name not in {*WRITES, *LOCAL, "Stream"}} | {
     "Alarm": {"action": "GET"},
     "MemberList": {"linearizable": True},

@@ -1,37 +1,22 @@
-"""Defines the format of an archive, and restores from an archive. `kvstore.admin.archiver` writes archives.
+"""Restores from an archive. `kvstore.admin.archive_files` defines its format, and `kvstore.admin.archiver` writes it.
 
-An archive has *bases*, which are ordinary backups, and *segments*, which hold the decided values of consecutive slots.
-Applying is deterministic, so replaying segments on a base rebuilds the whole state. These files never change. There is
-no index file, because the file names say what each file holds. The *manifest*, `archive.json`, identifies the cluster
-and the current archiver, and records how much of the log has been copied. `retention.json` records how far back the
-archive must be able to restore.
-
-A file is named FIRST-END-REVISION-TIME.KIND (see `File`). For example, with the numbers shortened:
-
-    100-100-40-T1.base    the state before slot 100, at revision 40
-    100-130-55-T2.log     slots 100 to 129, which lead to revision 55
-    130-170-90-T3.log     slots 130 to 169, which lead to revision 90
-
-A base and the unbroken chain of segments after it form a *span*. The span in the example can restore revisions 40 to
-90. `Planner` chooses the files for a restore, and `Archive` reads and replays them. In both classes, the argument `to`
-is the point in the history to restore: a revision, a time, or None for the latest state.
+A base and the unbroken chain of segments after it form a *span*, which can restore every revision from the base's to
+the last segment's. `Planner` chooses the files for a restore, and `Archive` reads and replays them. In both classes,
+the argument `to` is the point in the history to restore: a revision, a time, or None for the latest state.
 
 Changes to users, roles and authentication (*auth changes*) do not raise the revision. A restore to revision 50 includes
 the auth changes that were made before the write of revision 51. The replay ends at the last of them, not at that write.
 It thus gives the same result for each node of a new cluster, even if an idle cluster's log is archived in between.
 """
 
-import hashlib
-import json
-import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import pairwise, takewhile
 from math import inf
 from pathlib import Path
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from kvclient.api.history import format_time
 from kvproto.command_pb2 import CommandBatch, Entry
@@ -39,7 +24,21 @@ from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.acceptor_log.errors import OutdatedData
 from kvstore.acceptor_log.records import decode_value
+from kvstore.admin.archive_files import (
+    MANIFEST,
+    RENEWAL_INTERVAL_S,
+    File,
+    Manifest,
+    check_base_name,
+    describe_lost_manifest,
+    fetched_base,
+    list_files,
+    pause_before_second_look,
+    read_segment,
+    runs_of,
+)
 from kvstore.admin.background import map_ahead
+from kvstore.admin.encryption import Identities, IdentityNeeded
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.object_store import Location, StorageRefused, Version, Warn, temporary_file
 from kvstore.admin.restore import RestoreSummary, restore, verify_backup
@@ -52,163 +51,20 @@ from kvstore.state.errors import UnknownCommand
 from kvstore.state.mvcc.clock_jumps import JumpFinder
 from kvstore.state.mvcc.stamps import describe_ambiguous_time
 from kvstore.state.resumable import finish
-from kvstore.state.slots.timeline import Run, TimelineTail
+from kvstore.state.slots.timeline import TimelineTail
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
 from kvstore.state.transactions.put_batch import split_entry
 
-MANIFEST: Final = "archive.json"
-RETENTION: Final = "retention.json"
-# An archiver that cannot read the cluster's log appends this to its id in the manifest's `owner` field.
-CUT_OFF_SUFFIX: Final = "/cut-off"
+T = TypeVar("T")
+
 # The times in file names come from the clocks of several nodes, which never agree exactly. A time is taken as a sign of
 # a wrong clock only if it is off by this much or more.
 CLOCK_TOLERANCE_MS: Final = 60_000
-_NAME: Final = re.compile(r"(\d{16})-(\d{16})-(\d+)-(\d{1,14})\.(base|log|start)")
-_DIGEST_BYTES: Final = 32  # the SHA-256 at the end of a segment
 _GARBAGE_ROWS: Final = 10_000  # compacted rows to delete in one step
 # A running archiver writes a segment every second. If a segment's time is further than this from the previous segment's
 # time, the names do not show how the clock behaved in between.
 _STEADY_STEP_MAX_MS: Final = 10_000
-
-
-class Manifest(NamedTuple):
-    """The contents of `archive.json`, which the archiver rewrites every second."""
-
-    cluster_id: int = 0
-    owner: str = ""  # the id of the archiver that writes the archive; empty after a clean exit
-    # The number of rewrites. It makes the manifest change even while the cluster is idle, which shows other archivers
-    # that the owner is alive.
-    renewals: int = 0
-    # All slots below this one have been archived. If the segments end earlier, the newest segments have been lost.
-    end: int = 0
-    time_ms: int = 0  # the last time at which the archive was seen to hold the cluster's whole log
-    # The names of *foreign* files, separated by spaces. These files are intact, but do not belong to the archived
-    # cluster's history. Only the archiver can detect that, by comparing them with the running cluster. It lists them
-    # here so that a restore knows to ignore them.
-    foreign: str = ""
-    drill_ms: int = 0  # The point in time to which the last successful drill (trial restore) restored the archive.
-
-    @classmethod
-    def read(cls, location: Location) -> "Manifest | None":
-        """Return the manifest, or None if it is missing or damaged."""
-        content = location.read(MANIFEST)
-        if content is None:
-            return None
-        with suppress(ValueError, TypeError):
-            manifest = cls(**json.loads(content))
-            has_right_types = list(map(type, manifest)) == list(map(type, cls()))
-            if manifest.cluster_id and has_right_types:
-                return manifest
-        return None
-
-    @property
-    def is_cut_off(self) -> bool:
-        """Whether the archiver that owns the archive has reported that it cannot read the cluster's log.
-
-        Another archiver may then take over the archive.
-        """
-        return self.owner.endswith(CUT_OFF_SUFFIX)
-
-    def write(self, location: Location) -> None:
-        """Replace the stored manifest. Raises the errors of `Location.write`."""
-        location.write(MANIFEST, json.dumps(self._asdict()).encode())
-
-
-def read_retention_s(location: Location) -> float | None:
-    """Return the archive's retention, or None if `retention.json` is missing, is damaged or access is refused."""
-    with suppress(ValueError, TypeError, KeyError, StorageRefused):
-        keep_s = json.loads(location.read(RETENTION) or b"")["keep_s"]
-        if type(keep_s) in (int, float) and keep_s >= 0:
-            return float(keep_s)
-    return None
-
-
-def write_retention(location: Location, keep_s: float) -> None:
-    """Record the archive's retention. Raises the errors of `Location.write`."""
-    location.write(RETENTION, json.dumps({"keep_s": keep_s}).encode())
-
-
-def describe_lost_manifest(location: Location) -> str:
-    """Return the warning for an archive that has files, but no usable manifest."""
-    return f"{location.describe(MANIFEST)} is missing or damaged, so a loss of the newest segments would go unnoticed"
-
-
-class File(NamedTuple):
-    """The parsed name of a file that holds the slots in [`first`, `end`).
-
-    `kind` is "base", "log" for a segment, or "start". A *start file* marks where the archiver began to copy the log,
-    either in a new archive or after it had missed slots. Bases and start files have `first == end`.
-
-    `revision` is a lower bound for the store's revision once all slots below `end` are applied. `time_ms` is an upper
-    bound for the timestamps in the file, measured on the cluster's clock.
-    """
-
-    first: int
-    end: int
-    revision: int
-    time_ms: int
-    kind: str
-
-    @property
-    def name(self) -> str:
-        """The file's name, which sorts by slot."""
-        return f"{self.first:016}-{self.end:016}-{self.revision}-{self.time_ms}.{self.kind}"
-
-    @property
-    def moment(self) -> str:
-        """The revision and time that this file reaches, as text for messages."""
-        return f"revision {self.revision} ({format_time(self.time_ms)})"
-
-    def digest(self, content: bytes) -> bytes:
-        """Return the checksum that is stored at the end of a segment. It covers both `self.name` and `content`."""
-        checksum = hashlib.sha256(self.name.encode())
-        checksum.update(content)  # concatenating the name and the content would copy several megabytes
-        return checksum.digest()
-
-
-def list_files(location: Location, first_slot: int = 0) -> dict[File, Version]:
-    """List the archive's files that begin at `first_slot` or later, sorted by slot. Ignore unrelated files."""
-    files = {}
-    after = f"{first_slot:016}" if first_slot else ""
-    for name, version in location.versions(after).items():
-        if match := _NAME.fullmatch(name):
-            file = File(int(match[1]), int(match[2]), int(match[3]), int(match[4]), match[5])
-            if file.name == name:  # skips a name whose revision or time has leading zeros
-                files[file] = version
-    return dict(sorted(files.items()))
-
-
-def read_segment(location: Location, file: File, cluster_id: int) -> LogReadResponse:
-    """Read and verify a segment or a start file.
-
-    Raises:
-        UnusableBackup: If the file is missing, damaged, or not from `cluster_id`. An id of 0 accepts any cluster.
-        StorageUnavailable: If the storage fails.
-    """
-    content = location.read(file.name) or b""
-    digest = content[-_DIGEST_BYTES:]
-    content = content[:-_DIGEST_BYTES]
-    if file.digest(content) != digest:
-        raise UnusableBackup(f"{location.describe(file.name)} is missing, truncated or altered")
-    segment = LogReadResponse.FromString(content)
-    if cluster_id not in (0, segment.header.cluster_id):
-        raise UnusableBackup(f"{location.describe(file.name)} is from cluster {segment.header.cluster_id:x}")
-    return segment
-
-
-def runs_of(page: LogReadResponse) -> tuple[Run, ...]:
-    """Return the timeline that a segment or a node's response holds. `kvstore.state.slots.timeline` explains runs."""
-    return tuple(Run(run.first_slot, run.digest) for run in page.runs)
-
-
-def check_base_name(location: Location, base: File, *, end: int, revision: int, time_ms: int) -> None:
-    """Raise `UnusableBackup` unless a base's name agrees with the values that were read from its contents.
-
-    The check is needed because a base's checksum does not cover its name.
-    """
-    if (base.first, base.end, base.revision) != (end, end, revision) or base.time_ms < time_ms:
-        raise UnusableBackup(f"{location.describe(base.name)} holds another backup, of revision {revision}")
 
 
 @dataclass(slots=True)
@@ -278,7 +134,8 @@ class Planner:
         else:
             if written_end <= end:
                 return span
-        span.missing = f"{self._url}/{end:016}-*.log, the segment with slot {end}, is missing or unusable"
+        suffix = ".age" if base.label else ""
+        span.missing = f"{self._url}/{end:016}-*.log{suffix}, the segment with slot {end}, is missing or unusable"
         return span
 
     def describe(self) -> str:
@@ -424,6 +281,14 @@ class _SetBack(NamedTuple):
     first_in_doubt: int | None
 
 
+class _Locked(IdentityNeeded):
+    """None of the given identities decrypts `file`."""
+
+    def __init__(self, file: File, cause: IdentityNeeded) -> None:
+        super().__init__(str(cause))
+        self.file = file
+
+
 class _RefusedBase(StorageRefused):
     """The storage refuses to serve a base. The restore may still succeed from an older base."""
 
@@ -433,25 +298,36 @@ class _Unreplayable(AdminError):
 
 
 class Archive:
-    """An archive to restore from. Its files are listed once, by the constructor. Methods raise `AdminError`.
+    """An archive to restore from. Its files are listed by the constructor. Methods raise `AdminError`.
 
     If the storage is unreachable, methods raise `StorageUnavailable`. An outage of the storage never causes a file to
-    be treated as unusable.
+    be treated as unusable, and neither does a single wrong answer.
 
     Args:
         warn: Receives a message about each file that turns out to be unusable. That file is then ignored.
         end: If given, treat the archive as if it held only the slots below `end`. One of its files must end exactly
             there.
+        identities: The private keys for an encrypted archive. `restore` and `verify` raise `IdentityNeeded` if they
+            need a file that none of these keys decrypts.
     """
 
-    def __init__(self, location: Location, warn: Warn = lambda _text: None, *, end: int | None = None) -> None:
+    def __init__(
+        self,
+        location: Location,
+        warn: Warn = lambda _text: None,
+        *,
+        end: int | None = None,
+        identities: Identities = (),
+    ) -> None:
         self._location = location
         self._warn = warn
+        self._identities = identities
         self.ignored: list[File] = []
-        # Read the manifest before listing the files. Otherwise the manifest could count a segment that was written
-        # after the listing, and that segment would seem to be lost.
-        manifest = Manifest.read(location)
-        self._versions = list_files(location)
+        self._suspected_bases: set[File] = set()
+        manifest, self._versions = _list_archive(location)
+        if self._seems_incomplete(manifest):
+            pause_before_second_look(location)
+            manifest, self._versions = _list_archive(location)
         self._files = [file for file in self._versions if end is None or file.end <= end]
         self._has_manifest = manifest is not None
         if manifest is None:
@@ -461,6 +337,14 @@ class Archive:
             manifest = Manifest(end=max(segment_ends, default=0))
         self._manifest = manifest if end is None else manifest._replace(end=end)
         self._ignore_misleading_files(manifest)
+
+    def _seems_incomplete(self, manifest: Manifest | None) -> bool:
+        """Return whether the listing lacks a file, or shows one as empty."""
+        if manifest is None:
+            return bool(self._versions)
+        spans = Planner(self._location.url, list(self._versions), manifest).spans
+        has_empty_file = not all(version.size_bytes for version in self._versions.values())
+        return has_empty_file or not spans or any(span.missing for span in spans)
 
     def _ignore_misleading_files(self, manifest: Manifest) -> None:
         """Ignore the files that could mislead the planner.
@@ -478,21 +362,46 @@ class Archive:
             if later.first < earlier.end:
                 overlapping |= {earlier, later}
 
+        suspicious = []
         for file in self._files.copy():
             if file.name in manifest.foreign:
                 self._ignore(file, f"{location.describe(file.name)} is not from the archived cluster's history")
             elif not self._versions[file].size_bytes:
                 self._ignore(file, f"{location.describe(file.name)} is empty")
             elif file.kind != "base" and (file in overlapping or file.end > manifest.end):
-                try:
-                    read_segment(location, file, manifest.cluster_id)
-                except UnusableBackup as error:
-                    self._ignore(file, str(error))
+                suspicious.append(file)
+        for file, problem in zip(suspicious, self._read_ahead(self._find_problem, suspicious), strict=True):
+            if problem:
+                self._ignore(file, problem)
+
+        # The manifest of an archiver that is running, or was killed, does not count the newest segments yet. If the
+        # last of them is unusable, the latest state is lost all the same.
+        end = max((file.end for file in self._files if file.kind != "base"), default=0)
+        for file in self.ignored:
+            is_recent = 0 < file.time_ms - manifest.time_ms <= 2 * RENEWAL_INTERVAL_S * 1000
+            if manifest.owner and file.kind == "log" and file.first == end and is_recent:
+                self._manifest = self._manifest._replace(end=max(self._manifest.end, file.end))
+
+    def _find_problem(self, file: File) -> str:
+        try:
+            self._read_twice(file, None)
+        except UnusableBackup as error:
+            return str(error)
+        return ""
 
     def _ignore(self, file: File, reason: str) -> None:
         self._files.remove(file)
         self.ignored.append(file)
         self._warn(f"{reason}; ignoring it")
+
+    def _blame(self, error: _UnusableFile) -> None:
+        """Ignore the file that made a restore fail, unless it is a base that should be fetched a second time."""
+        file = error.file
+        if file.kind == "base" and file not in self._suspected_bases:
+            self._suspected_bases.add(file)
+            pause_before_second_look(self._location)
+        else:
+            self._ignore(file, str(error))
 
     def planner(self) -> Planner:
         """Return the planner for the files that are not known to be unusable."""
@@ -523,15 +432,15 @@ class Archive:
             The summary, and the last file that was planned for the restore. The replay may have stopped before that
             file.
         """
-        refusal = None
+        refusal: AdminError | None = None
         next_write = None  # where the write after the revision `to` is, once an attempt has run into that write
         while True:
             try:
                 files = self.planner().plan(to)
             except AdminError as error:
                 # The remaining files cannot reach `to`. If an earlier attempt failed because the storage refused to
-                # serve a base (for lack of permission, say), report that refusal. The base may be intact, so the
-                # planner's error would be misleading.
+                # serve a base (for lack of permission, say), or for lack of an identity, report that. The file may be
+                # intact, so the planner's error would be misleading.
                 raise refusal or error from None
             if to is None and not self._has_manifest:
                 raise AdminError(
@@ -546,10 +455,30 @@ class Archive:
             except _EnabledLater as enabled:
                 to = enabled.revision
             except _UnusableFile as error:
-                self._ignore(error.file, str(error))
+                self._blame(error)
             except _RefusedBase as error:
                 refusal = refusal or error
                 self._ignore(files[0], str(error))
+            except _Locked as error:
+                refusal = self._leave_out_recipients(error)
+            except UnknownAccessControl as error:
+                raise (refusal if isinstance(refusal, IdentityNeeded) else error) from None
+
+    def _leave_out_recipients(self, error: _Locked) -> IdentityNeeded:
+        """Plan without the files for the recipients of `error.file`. Return the error for the case that this fails.
+
+        If the recipients were changed, the given identities may decrypt the other files.
+        """
+        end = max((file.end for file in self._files if file.kind != "base"), default=0)
+        self._manifest = self._manifest._replace(end=max(self._manifest.end, end))  # an older state is not the latest
+        self._files = [file for file in self._files if file.recipients_id != error.file.recipients_id]
+        planner = self.planner()
+        if not planner.spans:
+            return error
+        return IdentityNeeded(
+            f"{error}. The recipients were changed: the files for other recipients reach {planner.describe()}, "
+            "and --to takes any of those times"
+        )
 
     def verify(self, progress: Callable[[int, int], None]) -> None:
         """Restore each base in a temporary directory and replay it up to the next base. Warn of files that fail."""
@@ -564,7 +493,8 @@ class Archive:
                 with temporary_file() as data_dir:
                     self._build(files, None, data_dir, progress, {})
             except _UnusableFile as error:
-                self._ignore(error.file, str(error))
+                self._blame(error)
+                replayed.remove(files)  # if no file was ignored, this plan is tried again
             except OutdatedData as error:
                 base = files[0]
                 if self.planner().bases == [base]:  # no other base is left to verify
@@ -632,7 +562,7 @@ class Archive:
         try:
             with ExitStack() as cleanup:
                 try:
-                    backup = cleanup.enter_context(location.fetched(base.name))
+                    backup = cleanup.enter_context(self._fetched(base))
                 except StorageRefused as error:
                     raise _RefusedBase(str(error)) from None
                 progress(0, len(files) - 1)
@@ -644,7 +574,24 @@ class Archive:
             raise OutdatedData(location.describe(base.name)) from None
 
     def _read(self, file: File) -> LogReadResponse:
-        return read_segment(self._location, file, self._manifest.cluster_id)
+        with _decrypting(file):
+            return self._read_twice(file, self._identities)
+
+    def _read_twice(self, file: File, identities: Identities | None) -> LogReadResponse:
+        """Call `read_segment`, and call it again if the file seems to be unusable."""
+        with suppress(UnusableBackup):
+            return read_segment(self._location, file, self._manifest.cluster_id, identities)
+        pause_before_second_look(self._location)
+        return read_segment(self._location, file, self._manifest.cluster_id, identities)
+
+    @contextmanager
+    def _fetched(self, base: File) -> Iterator[Path]:
+        if base.label and not self._identities:  # say so before the download
+            raise IdentityNeeded(
+                f"{self._location.url} is encrypted; give the file with its private key as --identity FILE"
+            )
+        with _decrypting(base), fetched_base(self._location, base, self._identities) as path:
+            yield path
 
     def _read_if_possible(self, file: File) -> LogReadResponse:
         """Read a segment that the replay may not need. An unusable segment counts as empty."""
@@ -652,7 +599,7 @@ class Archive:
             return self._read(file)
         return LogReadResponse()
 
-    def _read_ahead(self, read: Callable[[File], LogReadResponse], files: Sequence[File]) -> Iterator[LogReadResponse]:
+    def _read_ahead(self, read: Callable[[File], T], files: Sequence[File]) -> Iterator[T]:
         return map_ahead(read, files, lambda file: self._versions[file].size_bytes)
 
     # Wrong clocks
@@ -778,7 +725,7 @@ class Archive:
             return
         for base in self.planner().bases:
             if base.end > last.end:
-                with suppress(UnusableBackup, StorageRefused), self._location.fetched(base.name) as path:
+                with suppress(UnusableBackup, StorageRefused), self._fetched(base) as path:
                     if verify_backup(path, only_identity=True).auth_version == (
                         store.auth.is_enabled,
                         store.auth.revision,
@@ -790,6 +737,23 @@ class Archive:
             f"authentication changed before the next write. To accept the state at that time, restore with "
             f"--to {format_time(last.time_ms)}, and check the access control before clients can reach the new cluster"
         )
+
+
+@contextmanager
+def _decrypting(file: File) -> Iterator[None]:
+    """Add `file` to an `IdentityNeeded` that names no file yet."""
+    try:
+        yield
+    except _Locked:
+        raise
+    except IdentityNeeded as error:
+        raise _Locked(file, error) from None
+
+
+def _list_archive(location: Location) -> tuple[Manifest | None, dict[File, Version]]:
+    # Read the manifest before listing the files. Otherwise the manifest could count a segment that was written after
+    # the listing, and that segment would seem to be lost.
+    return Manifest.read(location), list_files(location)
 
 
 class _Replay:

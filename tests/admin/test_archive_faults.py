@@ -6,13 +6,16 @@ To repeat a run: `python -m tests.admin.test_archive_faults URL SEED ROUNDS`.
 import subprocess
 import sys
 from collections import Counter
-from contextlib import suppress
+from contextlib import closing, suppress
 from random import Random
 
+import boto3
 import pytest
 from kvclient import Client, Compacted
+from pyrage import x25519
 
-from kvstore.admin.archive import MANIFEST, AmbiguousTime, File, UnknownAccessControl, list_files
+from kvstore.admin.archive import AmbiguousTime, UnknownAccessControl
+from kvstore.admin.archive_files import MANIFEST, File, list_files
 from kvstore.admin.object_store import StorageUnavailable
 from tests.admin.archives import Rig, foreign_backup, rigged, to_datetime
 from tests.docs.pages import ROOT
@@ -150,12 +153,13 @@ class Trial:
         assert self.outcomes["whole"]
 
 
-def run_trial(url: str, seed: int, rounds: int) -> None:
+def run_trial(url: str, seed: int, rounds: int, **options: object) -> None:
     with (
         InProcessCluster(nodes=1, log_retention_slots=100, auto_compaction_retention="0") as cluster,
         Client(cluster.endpoints, timeout=WAIT_S) as client,
         rigged(client, url) as rig,
     ):
+        rig.options |= options
         Trial(rig, seed).run(rounds)
 
 
@@ -163,6 +167,23 @@ def run_trial(url: str, seed: int, rounds: int) -> None:
 @pytest.mark.parametrize(("seed", "rounds"), [(1, 30), fresh("generated", 60)])
 def test_directory(tmp_path, seed, rounds):
     run_trial(str(tmp_path / "archive"), seed, rounds)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("seed", "rounds"), [(2, 15), fresh("generated", 60)])
+def test_manifest_that_lags(tmp_path, seed, rounds):
+    run_trial(str(tmp_path / "archive"), seed, rounds, renewal_interval_s=60)
+
+
+@pytest.mark.long
+@pytest.mark.kv_cluster(nodes=1, log_retention_slots=100, auto_compaction_retention="0")
+@pytest.mark.parametrize(("seed", "rounds"), [(3, 15), fresh("generated", 60)])
+def test_encrypted(kv_client, tmp_path, seed, rounds):
+    identity = x25519.Identity.generate()
+    with rigged(kv_client, str(tmp_path / "archive")) as rig:
+        rig.identities = [identity]
+        rig.options = {"recipients": [identity.to_public()], "identities": [identity]}
+        Trial(rig, seed).run(rounds)
 
 
 @pytest.mark.long
@@ -196,6 +217,23 @@ def test_commands_with_s3(kv_cluster, kv_client, tmp_path, bucket):
     assert "has 1 keys" in kv_admin("restore", f"{bucket}/archive", "--data-dir", tmp_path / "latest")
     kv_admin("backup", kv_cluster.endpoint(1), f"{bucket}/backup.db")
     assert "has 1 keys" in kv_admin("restore", f"{bucket}/backup.db", "--data-dir", tmp_path / "plain")
+
+
+@pytest.mark.needs("weed")
+@pytest.mark.kv_cluster(nodes=1)
+def test_encrypted_archive_on_s3_after_an_archiver_died_in_an_upload(kv_cluster, kv_client, tmp_path, bucket):
+    identity, url = x25519.Identity.generate(), f"{bucket}/encrypted"
+    (tmp_path / "key").write_text(str(identity))
+    with closing(boto3.Session().client("s3")) as s3:
+        name = bucket.removeprefix("s3://")
+        for key in (File(1, 1, 1, 1, "base").name, "video.mp4"):
+            s3.create_multipart_upload(Bucket=name, Key=f"encrypted/{key}")
+        for value in ("first", "second"):
+            kv_client.put("app/k", value)
+            kv_admin("archive", kv_cluster.endpoint(1), url, "--once", "--encrypt-to", identity.to_public())
+        uploads = s3.list_multipart_uploads(Bucket=name, Prefix="encrypted/")["Uploads"]
+    assert [upload["Key"] for upload in uploads] == ["encrypted/video.mp4"]
+    assert "second" in kv_admin("export", url, "app/", "--identity", tmp_path / "key")
 
 
 @pytest.mark.needs("weed")

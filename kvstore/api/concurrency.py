@@ -68,7 +68,7 @@ from kvstore.api.method import Context
 from kvstore.api.pipeline.write_path import random_lease_id
 from kvstore.api.request import DirectRequest, MeasuredWrite
 from kvstore.api.watch import WatchService
-from kvstore.callers import UNMETERED, Account, Group, Reservation, drop_tracebacks, write_units
+from kvstore.callers import UNMETERED, Account, ParentAccount, Reservation, drop_tracebacks, write_units
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.errors import Compacted
 from kvstore.state.limits.state_limits import SMALL_COMMAND_BYTES
@@ -154,7 +154,7 @@ class WaitQueues(Service):
         self._watches = watches
         # The memory that each caller's running cleanup tasks hold (see `_clean_up`). It is counted by caller, and not
         # by connection, because a cleanup may outlive its connection.
-        self._cleanup_bytes: Counter[Group] = Counter()
+        self._cleanup_bytes: Counter[ParentAccount] = Counter()
         self._kv_without_timeout = KvService.create(backend, request_timeout_s=math.inf)
         self._cleanups: set[asyncio.Task[None]] = set()
         self._pending_deletes: set[tuple[bytes, int, int]] = set()
@@ -270,7 +270,7 @@ class WaitQueues(Service):
         put = _queue_put(name, lease, value)
         account = context.account
         request = TxnRequest(success=[RequestOp(request_put=put), _range(RangeRequest(key=put.key, keys_only=True))])
-        ticket = await self._kv.writes.enter_window(account, [MeasuredWrite(DirectRequest(request, context))])
+        ticket = await self._kv.writes.admission.enter_window(account, [MeasuredWrite(DirectRequest(request, context))])
         enqueue = account.spawn(self._enqueue(name, request, context.principal))
 
         def leave_window(task: asyncio.Task[_QueueEntry]) -> None:

@@ -88,9 +88,10 @@ from kvstore.replica.requests.cluster_clock import ClusterClock
 from kvstore.replica.requests.delegation import AgeQueries, Delegation
 from kvstore.replica.requests.leases import LeaseManager
 from kvstore.replica.requests.linearizable_reads import LinearizableReads
+from kvstore.replica.requests.proposals import Proposals
 from kvstore.replica.requests.router import Router
 from kvstore.replica.requests.stopwatch import Downtime, Stopwatch
-from kvstore.replica.requests.writes import Proposals, WriteTracker
+from kvstore.replica.requests.writes import WriteTracker
 from kvstore.replica.steps import ReadLog, ReportLeadership, Respond, Send, Step
 from kvstore.replica.storage.corruption import CorruptionCheck, corrupt_alarm_entry
 from kvstore.replica.storage.disk_scheduler import DiskScheduler
@@ -424,7 +425,7 @@ class Replica:
     def _observe_ballot_of_state(self) -> None:
         """Make Paxos campaign only in ballots above the highest ballot of any batch that the state has applied.
 
-        If this node led in a lower ballot, the state would treat its batches as *fenced*, that is, as coming from a
+        If this node led in a lower ballot, the state would treat its batches as *stale*, that is, as coming from a
         deposed leader. This matters after a restore: the new cluster's ballots start low, while the restored state
         still records a ballot of the old cluster.
         """

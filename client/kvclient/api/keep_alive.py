@@ -35,6 +35,7 @@ from kvclient._connection.calls import Call, new_lease_id, range_, revoke_call
 from kvclient._connection.context import RevisionRead, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient._connection.retry import TIMEOUT_MAX_S, Failure
+from kvclient.api._many_leases import SharedRequests
 from kvclient.api.cancel_scope import CancelScope
 from kvclient.api.renewal import Renewer, renew_once
 from kvclient.errors import (
@@ -98,6 +99,7 @@ class KeepAlive:
         self.key: bytes | None = None  # the key that must stay attached to the lease; set by `follow`
         self._create_revision = 0  # the create revision that `key` must have, or 0 for any
         self._renewer = Renewer(connections, self.lease_id)
+        self._shared: SharedRequests  # set when the renewals start
         self._key_check: asyncio.Task[None] | None = None
         self._scopes: WeakSet[CancelScope] = WeakSet()  # the blocks to cancel if the lease is lost
 
@@ -239,6 +241,7 @@ class KeepAlive:
 
     def _start_renewing(self) -> None:
         self._task = self._connections.spawn(self._renew_loop())
+        self._shared = SharedRequests.join(self._connections)
         self._task.add_done_callback(self._on_renewal_ended)  # runs even if the task is cancelled before it starts
         self._connections.context.cluster.id_change_listeners.add(self._on_cluster_changed)
 
@@ -257,9 +260,11 @@ class KeepAlive:
         """Read `key`, and give up the lease if the key was deleted or replaced."""
         requested_at = clock()
         try:
-            result = await self._connections.run_unary(
-                range_(single_key(key)), self.ttl_s, cluster_id=self.cluster_id, patience_s=BACKGROUND_PATIENCE_S
-            )
+            result = await self._shared.read(key, self.ttl_s, cluster_id=self.cluster_id)
+            if result is None:
+                result = await self._connections.run_unary(
+                    range_(single_key(key)), self.ttl_s, cluster_id=self.cluster_id, patience_s=BACKGROUND_PATIENCE_S
+                )
         except (KvError, asyncio.CancelledError):  # the key is checked again with the next renewal
             return
         self._connections.context.latest_key_check = RevisionRead(result.revision, requested_at)
@@ -389,9 +394,8 @@ class KeepAlive:
 
     async def _renew(self) -> None:
         requested_at = clock()
-        left_s = remaining_s(self._deadline.expires_at, requested_at)
         try:
-            ttl_s = await self._renewer.renew(left_s, cluster_id=self.cluster_id, patience_s=self._patience_s)
+            ttl_s = await self._send_renewal()
         except ClusterBehind as error:
             self._deadline.reset(0, requested_at=requested_at)
             self._failure = Failure(error.code, error.message, error.endpoint)
@@ -410,11 +414,22 @@ class KeepAlive:
             if not ttl_s:
                 self._failure = Failure(Code.NOT_FOUND, "expired or revoked on the server", self._failure.endpoint)
 
+    async def _send_renewal(self) -> int:
+        """Renew the lease together with the client's other leases, or else alone. Return its TTL in seconds, or 0."""
+        left_s = remaining_s(self._deadline.expires_at, clock())
+        ttl_s = await self._shared.renew(self.lease_id, left_s, cluster_id=self.cluster_id)
+        if ttl_s is not None:
+            self._renewer.on_renewed_elsewhere()
+            return ttl_s
+        left_s = remaining_s(self._deadline.expires_at, clock())
+        return await self._renewer.renew(left_s, cluster_id=self.cluster_id, patience_s=self._patience_s)
+
     # Losing the lease
 
     def _on_renewal_ended(self, _task: object) -> None:
         self._connections.context.cluster.id_change_listeners.discard(self._on_cluster_changed)
         self._renewer.close()
+        self._shared.leave()
         if self._key_check is not None:
             self._key_check.cancel()
         self._mark_lost()

@@ -90,6 +90,11 @@ class Renewer:
             self.close()
         return answer.result
 
+    def on_renewed_elsewhere(self) -> None:
+        """Forget the last failure, and close the stream, because another stream has renewed the lease."""
+        self.failure = None
+        self.close()
+
     def _on_failure(self, failure: Failure) -> None:
         self.failure = more_informative_failure(self.failure, failure)
 

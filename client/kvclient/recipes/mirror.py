@@ -30,8 +30,9 @@ from kvclient.model.arguments import Duration, Moment, to_wait_s
 from kvclient.model.keys import Text, prefix_range, single_key
 from kvclient.model.results import KeyValue, V
 from kvclient.model.values import Codec, UndecodableValue, decode_value
+from kvclient.recipes._overlay import SnapshotEntries
 from kvclient.recipes._slash import explain_mirror_miss
-from kvclient.recipes.informer import Entries, Informer, request_timeout_s, to_name
+from kvclient.recipes.informer import Informer, request_timeout_s, to_name
 from kvclient.shared.process import reset_clients_if_forked
 
 _POLL_INTERVAL_S: Final = 0.005  # how often `wait_for` looks at the snapshot
@@ -42,8 +43,10 @@ _WATCH_STALL_TIMEOUT_S: Final = 2.0  # a watch that is behind and silent for thi
 class MirrorSnapshot(Mapping[str, V]):
     """The unchanging contents of a `Mirror` at one `revision`."""
 
-    def __init__(self, entries: Entries[bytes], revision: int, codec: Codec[V], hinted: set[tuple[str, bytes]]) -> None:
-        self._good = entries.good.copy()
+    def __init__(
+        self, entries: SnapshotEntries, revision: int, codec: Codec[V], hinted: set[tuple[str, bytes]]
+    ) -> None:
+        self._good = entries.snapshot()
         self._errors = entries.errors.copy()
         self._codec = codec
         self._prefix = entries.prefix
@@ -103,8 +106,8 @@ class MirrorUpdater(Generic[V]):
             raise ValueError(f"check_interval must be a positive number of seconds, not {interval_s}")
         self.snapshot: MirrorSnapshot[V] | None = None
         self.confirmed_at = -math.inf
-        entries = Entries(prefix, partial(_require_decodable, values))
-        self.informer = Informer(connections, entries, timeout_s)
+        self._entries = SnapshotEntries(prefix, partial(_require_decodable, values))
+        self.informer = Informer(connections, self._entries, timeout_s)
         self._codec = values
         self._connections = connections
         self._interval_s = interval_s
@@ -298,7 +301,7 @@ class MirrorUpdater(Generic[V]):
 
     def _publish(self) -> None:
         hinted = self._connections.context.slash_hints
-        self.snapshot = MirrorSnapshot(self.informer.entries, self.informer.watch.revision, self._codec, hinted)
+        self.snapshot = MirrorSnapshot(self._entries, self.informer.watch.revision, self._codec, hinted)
         self.confirmed_at = self.informer.confirmed_at
 
 

@@ -107,7 +107,8 @@ class WatchService(Service):
         return sum(call.stream.watch_count for call in self._calls)
 
     def wake(self) -> None:
-        """Schedule a step if the hub has work and no step is scheduled yet."""
+        """Handle a change in the hub: report whether it has watches, and schedule a step if it has work."""
+        self._backend.report_watches(has_watches=self._hub.has_watches)
         if not self._is_step_scheduled and self._hub.has_work:
             self._is_step_scheduled = True
             asyncio.get_running_loop().call_soon(self._account.run, self._step)

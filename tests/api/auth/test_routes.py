@@ -8,9 +8,9 @@ from google.protobuf.json_format import MessageToJson
 from kvproto.command_pb2 import Entry
 
 from kvstore.api import Policy
-from kvstore.api.frontend.gateway.connection import ROUTES
 from kvstore.api.frontend.gateway.console import console_responses
 from kvstore.api.frontend.gateway.probes import PUBLIC_PATHS
+from kvstore.api.frontend.gateway.routes import ROUTES
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.state.accounts import DENIED, INVALID_TOKEN, NO_USER

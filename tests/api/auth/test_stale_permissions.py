@@ -9,7 +9,7 @@ import pytest
 from kvproto.log_pb2 import LogReadResponse
 from kvproto.session_pb2 import ClientBatch
 
-from kvstore.api.pipeline.write_path import WritePath
+from kvstore.api.pipeline.write_admission import WriteAdmission
 from tests.api.auth.helpers import SecuredNode, secured_node
 from tests.api.auth.test_routes import ANY_USER, KEY, REQUESTS, store_secret
 from tests.state.accounts import DENIED, INVALID_TOKEN, auth_entry
@@ -152,7 +152,7 @@ async def test_write_that_loses_its_permission_while_it_waits_gets_no_dry_run(mo
     """The duration of a dry run depends on the data."""
     async with secured_node() as node:
         make_root(node)
-        measure = WritePath._measure
+        measure = WriteAdmission._measure
 
         async def revoke_and_measure(*arguments):
             node.apply(LOSE_ROOT)
@@ -164,6 +164,6 @@ async def test_write_that_loses_its_permission_while_it_waits_gets_no_dry_run(mo
         assert await node.outcome("nobody", "DeleteRange", **request) == "ok"
         dry_run.assert_called()
         dry_run.reset_mock()
-        monkeypatch.setattr(WritePath, "_measure", revoke_and_measure)
+        monkeypatch.setattr(WriteAdmission, "_measure", revoke_and_measure)
         assert await node.outcome("nobody", "DeleteRange", **request) == DENIED
         dry_run.assert_not_called()

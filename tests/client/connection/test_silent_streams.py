@@ -5,7 +5,8 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 from kvclient import AsyncClient, KvError
-from kvclient._connection.grpc import Connection, Stream
+from kvclient._connection.grpc import Connection
+from kvclient._connection.stream import Stream
 
 from kvstore.api.watch.stream import WatchStream
 from tests.client.etcd import etcd
@@ -42,8 +43,8 @@ class Balancer:
             if stream not in self._silent:
                 send(stream, *arguments, **options)
             else:  # the balancer takes the request, and acknowledges the marks before it
-                stream.marks_ahead = stream.connection._marks_sent
-                stream.connection._bytes_sent_since_receive += len(arguments[0])
+                stream.marks_ahead = stream.connection._liveness._marks_sent
+                stream.connection._liveness._bytes_sent_since_receive += len(arguments[0])
 
         def receive_unless_silent(stream, *arguments):
             if stream not in self._silent:
@@ -239,7 +240,7 @@ async def test_quiet_watches_are_left_alone(virtual_cluster, balancer):
 @pytest.mark.needs("etcd")
 async def test_quiet_watches_of_etcd_are_left_alone(balancer, monkeypatch):
     monkeypatch.setattr("kvclient.api.watch.IDLE_PROBE_AFTER_S", 3)
-    monkeypatch.setattr("kvclient._connection.grpc.PROBE_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr("kvclient._connection.liveness.PROBE_TIMEOUT_S", WAIT_S)
     with etcd("--experimental-watch-progress-notify-interval=1h") as server:
         async with AsyncClient(server.endpoint(1), timeout=WAIT_S) as client:
             await check_that_quiet_watches_are_left_alone(client, balancer)

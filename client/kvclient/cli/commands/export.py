@@ -22,7 +22,6 @@ import click
 from kvcommon.limits import InputTooLarge, read_limited
 from kvcommon.shell import quote
 
-from kvclient.api.history import Moment
 from kvclient.api.plan import Plan, split_into_steps
 from kvclient.blocking.client import Client
 from kvclient.cli import denials, files, formats
@@ -45,6 +44,7 @@ from kvclient.cli.formats.tree import Table
 from kvclient.cli.output import plans, render, undo
 from kvclient.cli.processes.runner import interrupt_on_termination
 from kvclient.errors import KvError, PartlyApplied
+from kvclient.model.arguments import Moment
 from kvclient.model.results import KeyValue
 
 

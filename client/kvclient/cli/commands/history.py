@@ -9,7 +9,7 @@ from typing import Final
 
 import click
 
-from kvclient.api.history import Moment, format_time, parse_moment
+from kvclient.api.history import format_time, parse_moment
 from kvclient.api.plan import Plan
 from kvclient.blocking.client import Client
 from kvclient.cli import denials
@@ -29,7 +29,9 @@ from kvclient.cli.common import (
     to_folder,
 )
 from kvclient.cli.output import plans, render, undo
+from kvclient.cli.output.tables import print_table
 from kvclient.errors import Compacted, NotFound, PermissionDenied
+from kvclient.model.arguments import Moment
 from kvclient.model.keys import to_printable
 
 _FOLDER_OPTION: Final = click.option(
@@ -135,7 +137,7 @@ def history(settings: Settings, key: bytes, *, prefix: bool, since: Moment | Non
             click.echo("\t".join(row))
 
     if rows:
-        render.print_table(("revision", "time", "author", "event", "key", "value"), rows)
+        print_table(("revision", "time", "author", "event", "key", "value"), rows)
 
 
 @click.command()

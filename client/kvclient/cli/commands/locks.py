@@ -110,17 +110,20 @@ async def _read_queues(
                 if queue and queue.key.startswith(prefix):
                     keys_by_queue[queue].append(kv.key)
 
-    queues = {}
     unreadable = []
     for queue in sorted(keys_by_queue):
-        name = queue.key.removesuffix(b"/")
         if not any(_intersect(queue, keys) == queue for keys in ranges):
-            unreadable.append(name)
-            continue
-        # Read the keys one by one, because the lock's whole range may also hold unrelated keys with large values.
-        kvs = await read_keys(connections, keys_by_queue[queue], revision=revision)
-        if contenders := await list_contenders(connections, queue, sorted(kvs, key=lambda kv: kv.create_revision)):
-            queues[name] = contenders
+            unreadable.append(queue.key.removesuffix(b"/"))
+            del keys_by_queue[queue]
+
+    # Read the keys by name, because a lock's whole range may also hold unrelated keys with large values.
+    names = [key for keys in keys_by_queue.values() for key in keys]
+    stored = {kv.key: kv for kv in await read_keys(connections, names, revision=revision)}
+    queues = {}
+    for queue in sorted(keys_by_queue):
+        kvs = sorted((stored[key] for key in keys_by_queue[queue]), key=lambda kv: kv.create_revision)
+        if contenders := await list_contenders(connections, queue, kvs):
+            queues[queue.key.removesuffix(b"/")] = contenders
     return queues, unreadable
 
 

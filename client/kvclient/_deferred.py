@@ -28,11 +28,12 @@ if TYPE_CHECKING:
 __all__ = ["history", "lease", "load", "mirror", "plan", "renewal", "watch"]
 
 _MODULES_BY_PACKAGE: Final = {
-    "kvclient.api": "_guards _task_state auth cancel_scope changes cluster history keep_alive lease maintenance plan "
-    "renewal watch",
+    "kvclient.api": "_guards _many_leases _task_state auth cancel_scope changes cluster history keep_alive lease "
+    "maintenance plan renewal watch",
     "kvclient.blocking": "api auth cluster maintenance recipes",
     "kvclient.model": "reports",
-    "kvclient.recipes": "_description _put_once _slash group informer locks mirror semaphore",
+    "kvclient.recipes": "_contenders _description _overlay _put_once _queue_cache _slash group informer locks mirror "
+    "semaphore",
     "kvcommon": "backup_files data_files",
 }
 

@@ -1,8 +1,8 @@
 """Reads and writes backups and archives, in a local directory or in object storage.
 
 `Location` wraps a `kvstore.admin.file_systems.Directory`. It adds retries, translates the storage library's errors, and
-keeps the secrets in a URL out of messages. No other layer retries requests to object storage. `saving_to` and `fetched`
-handle a single backup that the user gives as a path, a URL or `-`.
+keeps the secrets in a URL out of messages. No other layer retries requests to object storage. `fetched` handles a
+single backup that the user gives as a path, a URL or `-`.
 """
 
 import errno
@@ -24,8 +24,6 @@ import fsspec
 from fsspec.implementations.dirfs import DirFileSystem
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import infer_storage_options
-from kvcommon.backup_files import Position, describe_kept, find_position, name_to_keep, read_position
-from kvcommon.data_files import refuse_node_file
 from kvcommon.limits import read_limited
 from tenacity import RetryCallState, Retrying, retry_if_exception, wait_random_exponential
 
@@ -36,8 +34,6 @@ from kvstore.admin.remote.file_servers import ServerDirectory
 from kvstore.admin.remote.ftp import FtpConnection
 from kvstore.admin.remote.web import WebDirectory
 from kvstore.system.safe_paths import resolve_directory
-from kvstore.system.sqlite import is_database
-from kvstore.system.volumes import require_mounted
 
 T = TypeVar("T")
 
@@ -156,14 +152,6 @@ class Location:
         """Return the size of a file in bytes, or None if it is missing."""
         with self._errors(name), suppress(FileNotFoundError):
             return self._directory.size(partial(self._retry, name), name)
-        return None
-
-    def find_position(self, name: str) -> Position | None:
-        """Return the position of the backup `name` in its cluster's history, or None if it is missing or empty."""
-        retry = partial(self._retry, name)
-        with self._errors(name), suppress(FileNotFoundError):
-            if size_bytes := self._directory.size(retry, name):
-                return read_position(partial(self._directory.read_range, retry, name), size_bytes)
         return None
 
     @contextmanager
@@ -321,67 +309,6 @@ def temporary_file() -> Iterator[Path]:
     """Yield an unused path in a private temporary directory."""
     with TemporaryDirectory(prefix="kv-admin-") as directory:
         yield Path(directory) / "backup.db"
-
-
-@contextmanager
-def saving_to(target: str, warn: Warn, progress: Progress) -> Iterator[Path]:
-    """Yield a path to write a backup to. If `target` is a URL or `-` (standard output), send the file there afterwards.
-
-    At a URL, an old backup that the new backup does not continue is kept under another name, and `warn` says so. For a
-    local path, the client's `snapshot` does the same.
-
-    Raises:
-        AdminError: If `target` is an existing database, or an existing object that cannot be read.
-        PermissionError: If `target` is a name that is reserved for a node's files in its data directory.
-    """
-    if is_local(target):
-        _check_replaceable(Path(target))
-        yield Path(target)
-    elif target == "-":
-        with temporary_file() as path:
-            yield path
-            with path.open("rb") as file:
-                shutil.copyfileobj(file, sys.stdout.buffer)
-            sys.stdout.buffer.flush()
-    else:
-        location, name = split_url(target, warn, progress)
-        if location.local_path is not None:
-            _check_replaceable(location.local_path / name)
-        with _uploading(location, name, warn) as path:
-            yield path
-
-
-@contextmanager
-def _uploading(location: Location, name: str, warn: Warn) -> Iterator[Path]:
-    """Yield a path to write a backup to, and then upload the backup without destroying writes that it lacks."""
-    old = refusal = None
-    try:
-        old = location.find_position(name)
-    except StorageRefused as error:  # a backup job may be allowed only to write, which is enough for a new name
-        refusal = error
-
-    with temporary_file() as path:
-        yield path
-        if refusal is not None:
-            if not location.create(name, path):
-                raise AdminError(
-                    f"{location.describe(name)} exists, and may have writes that the new backup lacks; allow this "
-                    f"command to read it, or give each backup a new name ({refusal})"
-                )
-            return
-        if old is not None and not (new := find_position(path) or Position()).continues(old):
-            kept = name_to_keep(name)
-            with location.fetched(name) as copy:
-                location.write(kept, copy)
-            warn(describe_kept(location.describe(kept), old, new))
-        location.write(name, path)
-
-
-def _check_replaceable(path: Path) -> None:
-    require_mounted(path.parent)
-    refuse_node_file(path)
-    if is_database(path):
-        raise AdminError(f"{path} is a database, which a backup would overwrite; choose another file")
 
 
 def check_url(url: str) -> None:

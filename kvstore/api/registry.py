@@ -19,6 +19,7 @@ from kvstore.api.cluster import ClusterService
 from kvstore.api.concurrency import ElectionService, LockService, WaitQueues
 from kvstore.api.history import HistoryService
 from kvstore.api.kv import KvService
+from kvstore.api.last_backup import LastBackup
 from kvstore.api.lease import LeaseService
 from kvstore.api.maintenance import MaintenanceService
 from kvstore.api.method import BatchHandler, Method, Policy
@@ -36,6 +37,7 @@ def all_methods(
     token_ttl_s: int = TOKEN_TTL_S,
     audit: AuditLog | None = None,
     metrics: RequestMetrics | None = None,
+    last_backup: LastBackup | None = None,
 ) -> dict[str, Method]:
     """Create the etcd v3 services and the session stream.
 
@@ -117,6 +119,7 @@ def all_methods(
         _method("Auth/RoleDelete", Policy.ROOT, auth.change),
         _method("Auth/RoleGrantPermission", Policy.ROOT, auth.change),
         _method("Auth/RoleRevokePermission", Policy.ROOT, auth.change),
+        _method("Backups/BackupRecord", Policy.ROOT, (last_backup or LastBackup(backend)).record),
         _method("Callers/CallerList", Policy.ROOT, list_callers),
         _method("Upgrade/UpgradeFinalize", Policy.ROOT, cluster.finalize_upgrade),
         _method("Log/LogRead", Policy.ROOT, maintenance.read_log),

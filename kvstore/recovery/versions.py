@@ -42,8 +42,8 @@ def _versions_in_log(log: sqlite3.Connection) -> list[int]:
 
 
 def _versions_in_state(state: sqlite3.Connection) -> list[int]:
-    rows = CONFIGURATIONS.read(state, "ORDER BY from_slot")
-    return [ClusterConfiguration.of(decode_value(encoded)).version for _, encoded in rows]
+    values = (decode_value(encoded) for _, encoded in CONFIGURATIONS.read(state, "ORDER BY from_slot"))
+    return [value.version for value in values if isinstance(value, ClusterConfiguration)]
 
 
 def _try_read(read: _ReadVersions, connection: sqlite3.Connection) -> list[int]:

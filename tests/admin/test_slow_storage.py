@@ -23,7 +23,7 @@ from kvclient.cli.common import ExitCode
 from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.admin.background import CONCURRENCY, map_ahead
 from kvstore.admin.errors import AdminError
-from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, fetched, saving_to
+from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, fetched, split_url
 from kvstore.net.ports import free_base_port
 from tests.admin.archives import rigged
 from tests.admin.http_proxy import FAULTS, Proxy, running_proxy
@@ -429,7 +429,7 @@ def has_ipv6_loopback() -> bool:
 
 @pytest.mark.parametrize("url", ["s3://bucket", "gs://backup.db", "sftp://host", "file://name", "file:///name"])
 def test_url_without_a_directory_and_a_file_is_not_taken_for_a_local_path(url):
-    with pytest.raises(AdminError, match="and then a file"), saving_to(url, print, print):
-        pass
+    with pytest.raises(AdminError, match="and then a file"):
+        split_url(url, print, print)
     with pytest.raises(AdminError, match="and then a file"), fetched(url, print, print):
         pass

@@ -10,13 +10,15 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import fields
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError, Message
-from kvcommon.backup_files import Position, describe_kept, find_position, name_to_keep
+from kvcommon.backup_files import Position, describe_kept, find_position, name_to_keep, refuse_encrypted
 from kvcommon.data_files import refuse_node_file
 from kvcommon.partial_files import PartialFile, remove_abandoned
+from kvproto.backups_pb2 import BackupRecordRequest, BackupRecordResponse
 from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.history_pb2 import UsageRequest, UsageResponse
@@ -88,12 +90,17 @@ class _TrailingDigest:
         return self._digest.digest() == self._tail
 
 
-async def _download(connections: ConnectionManager, file: BinaryIO, progress: Progress | None) -> int:
+async def _download(
+    connections: ConnectionManager,
+    write: Callable[[bytes], object],
+    restart: Callable[[], object],
+    progress: Progress | None,
+) -> int:
     """Download a snapshot from the first endpoint that can provide one, and return its size."""
     failover = connections.context.new_failover()
     deadline = monotonic() + connections.context.timeout_s
     while True:
-        result = await _download_from(connections, failover.endpoint, file, progress)
+        result = await _download_from(connections, failover.endpoint, write, progress)
         if not isinstance(result, Failure):
             return result
 
@@ -102,14 +109,18 @@ async def _download(connections: ConnectionManager, file: BinaryIO, progress: Pr
         else:
             pause_s = failover.on_failure(result, Request.READ, left_s=deadline - monotonic())
             await asyncio.sleep(pause_s)
-        file.seek(0)
-        file.truncate()
+        await run_in_thread(restart)
+
+
+def _empty(file: BinaryIO) -> None:
+    file.seek(0)
+    file.truncate()
 
 
 async def _download_from(
-    connections: ConnectionManager, endpoint: str, file: BinaryIO, progress: Progress | None
+    connections: ConnectionManager, endpoint: str, write: Callable[[bytes], object], progress: Progress | None
 ) -> int | Failure:
-    """Download a snapshot from one endpoint into `file` and verify it. Return its size in bytes, or the failure."""
+    """Download a snapshot from one endpoint and verify it. Return its size in bytes, or the failure."""
     size = 0
     digest = _TrailingDigest()
     pool = connections.pool()
@@ -127,7 +138,7 @@ async def _download_from(
             except DecodeError as error:
                 return Failure(Code.INTERNAL, f"malformed response: {error}", endpoint)
             digest.update(response.blob)
-            await run_in_thread(file.write, response.blob)
+            await run_in_thread(write, response.blob)
             size += len(response.blob)
             if progress is not None:
                 progress(size, response.remaining_bytes)
@@ -378,19 +389,58 @@ class AsyncMaintenance:
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
 
         Raises:
-            OSError: If the file cannot be written, or if `path` is in a node's data directory and has a name that the
-                node uses for its own files.
+            OSError: If the file cannot be written, if it holds an encrypted backup, or if `path` is in a node's data
+                directory and has a name that the node uses for its own files.
         """
         with await run_in_thread(_begin_backup, Path(path)) as partial_file:
             # Read the old backup first. A backup that appears during the download may rightly be newer than this one.
             old = await run_in_thread(find_position, Path(path))
-            size = await _download(self._connections, partial_file.file, progress)
+            refuse_encrypted(os.fspath(path), old)
+            size = await _download(
+                self._connections, partial_file.file.write, partial(_empty, partial_file.file), progress
+            )
             await run_in_thread(_sync, partial_file.file)
             if old is not None:
                 await run_in_thread(_keep_unless_continued, Path(path), old, Path(partial_file.file.name))
             partial_file.publish()
         await run_in_thread(_sync_directory, Path(path).parent)
         return size
+
+    async def download_snapshot(
+        self, write: Callable[[bytes], object], *, restart: Callable[[], object], progress: Progress | None = None
+    ) -> int:
+        """Pass a backup to `write` in chunks, and return its size in bytes.
+
+        The backup is complete and verified only if the call returns. `write` and `restart` run in a worker thread.
+
+        Args:
+            restart: Must discard the chunks so far. It is called when a download has failed and begins again.
+            progress: Called on the client's event loop with the bytes received and the bytes remaining.
+        """
+        return await _download(self._connections, write, restart, progress)
+
+    async def record_backup(self, cluster_id: int, *, timeout: Duration | None = None) -> None:
+        """Tell the nodes that a backup has reached its storage, for the alert `KvstoreBackupOverdue`.
+
+        `kv-admin backup` makes this call. It goes to the client's endpoints and to the other members, and succeeds if
+        any node records it. It needs the root role, and is not available on etcd.
+
+        Args:
+            cluster_id: The cluster that the backup is from, as in `status`. Nodes of other clusters record nothing.
+        """
+        context = self._connections.context
+        timeout_s = context.timeout_or_default(timeout)
+        nodes = await self._connections.run_unary(members(serializable=True), timeout_s)
+        advertised = context.allowed_addresses(url for node in nodes for url in node.client_urls)
+        method = PATHS["Backups/BackupRecord"]
+        request = BackupRecordRequest(cluster_id=cluster_id)
+        # Like a read, the call is safe to repeat.
+        call = Call(method, request, BackupRecordResponse, lambda _: None, is_read=True, needs_leader=False)
+        endpoints = dict.fromkeys([*context.endpoints, *advertised])
+        results = await asyncio.gather(*(self._connections.call_endpoint(call, each, timeout_s) for each in endpoints))
+        failures = [result for result in results if isinstance(result, Failure)]
+        if len(failures) == len(results):
+            raise to_error(failures[0])
 
     async def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
         """Return a page of the replicated log, for `kv-admin archive`.

@@ -1,6 +1,7 @@
 """`Maintenance`, the blocking twin of `AsyncMaintenance`."""
 
 import os
+from collections.abc import Callable
 
 from kvproto.log_pb2 import LogReadResponse
 
@@ -121,7 +122,31 @@ class Maintenance(Blocking[AsyncMaintenance]):
             progress: Called on the client's event loop with the bytes received and the bytes remaining.
 
         Raises:
-            OSError: If the file cannot be written, or if `path` is in a node's data directory and has a name that the
-                node uses for its own files.
+            OSError: If the file cannot be written, if it holds an encrypted backup, or if `path` is in a node's data
+                directory and has a name that the node uses for its own files.
         """
         return self._run(self._inner.snapshot(path, progress=progress))
+
+    def download_snapshot(
+        self, write: Callable[[bytes], object], *, restart: Callable[[], object], progress: Progress | None = None
+    ) -> int:
+        """Pass a backup to `write` in chunks, and return its size in bytes.
+
+        The backup is complete and verified only if the call returns. `write` and `restart` run in a worker thread.
+
+        Args:
+            restart: Must discard the chunks so far. It is called when a download has failed and begins again.
+            progress: Called on the client's event loop with the bytes received and the bytes remaining.
+        """
+        return self._run(self._inner.download_snapshot(write, restart=restart, progress=progress))
+
+    def record_backup(self, cluster_id: int, *, timeout: Duration | None = None) -> None:
+        """Tell the nodes that a backup has reached its storage, for the alert `KvstoreBackupOverdue`.
+
+        `kv-admin backup` makes this call. It goes to the client's endpoints and to the other members, and succeeds if
+        any node records it. It needs the root role, and is not available on etcd.
+
+        Args:
+            cluster_id: The cluster that the backup is from, as in `status`. Nodes of other clusters record nothing.
+        """
+        self._run(self._inner.record_backup(cluster_id, timeout=timeout))

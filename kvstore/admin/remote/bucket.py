@@ -146,7 +146,7 @@ class Bucket(Downloads):
 
     def unfinished_files(self, retry: Retry) -> Iterator[str]:
         """Yield a name for each multipart upload that has been neither completed nor aborted."""
-        position: dict[str, str] = {}
+        position: dict[str, Any] = {}
         while True:
             page = self._client.call(retry, "list_multipart_uploads", Prefix=self._prefix, **position)
             for upload in page.get("Uploads", ()):
@@ -205,7 +205,7 @@ class Bucket(Downloads):
 class _Upload:
     """The upload of one object. boto3's transfer manager uses it as its client, and calls the public methods."""
 
-    def __init__(self, client: _Client, retry: Retry, key: str, progress: Transferred, **condition: str) -> None:
+    def __init__(self, client: _Client, retry: Retry, key: str, progress: Transferred, **condition: Any) -> None:
         self.meta = client.meta
         self._client = client
         self._call = partial(client.call, retry)

@@ -421,7 +421,7 @@ def open_batch(
     has_room = not account.scheduler.memory.is_under_pressure or account.can_build_large_response()
     may_span_connections = method.batch_handler is not None and is_alone and is_small and has_room
     owner = account.caller if may_span_connections else connection
-    key: Hashable = (owner, headers, caller.common_name, caller.has_server_certificate, caller.needs_auth)
+    key: tuple[object, ...] = (owner, headers, caller.common_name, caller.has_server_certificate, caller.needs_auth)
 
     batch: CallBatch | None = dispatcher.open_batches.get(key)
     if batch is not None:

@@ -11,7 +11,7 @@ from kvclient.api.history import parse_moment
 from kvclient.cli.common import ExitCode
 from rich.markup import escape
 
-from kvstore.acceptor_log.directory import holds_store, refuse_outdated_data
+from kvstore.acceptor_log.directory import holds_store
 from kvstore.admin.archive_files import MANIFEST
 from kvstore.admin.check import CheckResult, check_age, check_backup, check_log, check_root_password_reset, check_state
 from kvstore.admin.encryption import Identities, decrypted
@@ -21,6 +21,7 @@ from kvstore.admin.retention import find_newest
 from kvstore.cli.admin.options import identity_option, output_option
 from kvstore.cli.admin.output import activities, print_rows, progress_bar, reading, warn
 from kvstore.cli.paths import PathOrUrl
+from kvstore.recovery.versions import refuse_outdated_data
 
 
 def _parse_age(_ctx: click.Context, _parameter: click.Parameter, text: str | None) -> timedelta | None:

@@ -10,11 +10,11 @@ import click
 from kvclient.cli.common import OUTPUT_FORMATS
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
 
-from kvstore.acceptor_log.directory import refuse_outdated_data
 from kvstore.admin.encryption import Identities, Recipients, parse_recipient, read_identities
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import check_url, hide_secrets, is_local
 from kvstore.cli.paths import UserPath
+from kvstore.recovery.versions import refuse_outdated_data
 from kvstore.system.volumes import describe_missing_volume
 
 

@@ -54,7 +54,9 @@ def backup(
     if keep and not is_directory and (is_local(path) or path == "-"):
         raise click.UsageError(f"with --keep, {path} must be an existing directory or a URL")
     if not keep and (is_directory or path.endswith("/")):
-        raise click.UsageError(f"{hide_secrets(path)} is a folder; give a file name, or add --keep N")
+        raise click.UsageError(
+            f"{hide_secrets(path)} names a folder; give a file name, or --keep N with an existing directory or a URL"
+        )
 
     with credentials.connect(Client, endpoints) as client:
         with activities() as progress, showing_warnings(logging.getLogger("kvclient.api.maintenance")):

@@ -55,6 +55,16 @@ class Position(NamedTuple):
         return self.cluster_id == older.cluster_id and self.applied_end >= end and last_runs == [*older.runs[-1:]]
 
 
+def position_at_risk(before: Position | None, after: Position | None, new: Position) -> Position | None:
+    """Return the position that the backup `new` must continue, given its target's positions around its download.
+
+    A backup of the same cluster that appears during the download may rightly be newer, and is replaced. Any other file
+    that appears is treated like an old file.
+    """
+    is_foreign = after is not None and after.cluster_id != new.cluster_id
+    return after if is_foreign else before
+
+
 def read_position(read: ReadRange, size_bytes: int) -> Position:
     """Return the position of a backup. Only the beginning and the end of the file are read."""
     import sqlite3  # noqa: PLC0415  # most programs never need it

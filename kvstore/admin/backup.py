@@ -19,6 +19,7 @@ from kvcommon.backup_files import (
     describe_kept,
     find_position,
     name_to_keep,
+    position_at_risk,
     read_position,
     refuse_encrypted,
 )
@@ -115,6 +116,8 @@ class BackupJob:
 
         with temporary_file() as path:
             backup = self._download(path)
+            if refusal is None:
+                old = position_at_risk(old, find_stored_position(folder, name), backup.position)
             if old is not None and not backup.position.continues(old):
                 kept = name_to_keep(name)
                 with folder.fetched(name) as copy:
@@ -142,12 +145,7 @@ class BackupJob:
     def _download_encrypted(self, path: Path) -> Backup:
         remove_abandoned(path.parent, f"{re.escape(path.name)}({re.escape(MANIFEST_SUFFIX)})?")
         with PartialFile(path) as part:
-            # Read the old backup first. A backup that appears during the download may rightly be newer than this one.
-            old, old_manifest = find_position(path), None
-            if old is not None and old.is_encrypted:
-                old_manifest = read_manifest(Location(str(path.parent)), path.name)
-                old = old_manifest.position if old_manifest else old
-
+            before, _ = _read_local(path)
             with _EncryptedDownload(part.file, self._recipients) as download:
                 self._client.maintenance.download_snapshot(
                     download.write, restart=download.restart, progress=self._show_download
@@ -156,6 +154,8 @@ class BackupJob:
             platform.fsync(part.file.fileno())
             manifest = download.manifest()
 
+            after, old_manifest = _read_local(path)
+            old = position_at_risk(before, after, manifest.position)
             if old is not None and not manifest.position.continues(old):
                 with suppress(FileNotFoundError):  # another backup of the same cluster has just renamed it
                     kept = path.rename(path.with_name(name_to_keep(path.name)))
@@ -174,6 +174,15 @@ def _check_replaceable(path: Path) -> None:
     refuse_node_file(path)
     if is_database(path):
         raise AdminError(f"{path} is a database, which a backup would overwrite; choose another file")
+
+
+def _read_local(path: Path) -> tuple[Position | None, Manifest | None]:
+    """Return the position of the backup at `path`, and its manifest if it is encrypted."""
+    position = find_position(path)
+    if position is None or not position.is_encrypted:
+        return position, None
+    manifest = read_manifest(Location(str(path.parent)), path.name)
+    return manifest.position if manifest else position, manifest
 
 
 def _write_manifest(folder: Location, name: str, manifest: Manifest | None) -> None:

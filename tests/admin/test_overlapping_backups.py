@@ -17,12 +17,14 @@ from types import SimpleNamespace
 
 import pytest
 from kvclient import Client
+from pyrage import x25519
 
 from kvstore.admin import restore
 from kvstore.admin.errors import AdminError
 from kvstore.admin.quorum_loss import salvage
 from kvstore.admin.restore import verify_backup
 from kvstore.cli.admin import cli
+from kvstore.system import platform
 from tests.cli.test_admin import admin
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S
@@ -171,3 +173,23 @@ def test_all_nodes_back_up_to_one_directory(kv_cluster, kv_client, directory, ca
     jobs[0]()
     assert len(list(directory.iterdir())) == 1
     assert "warning" not in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("is_url", [False, True])
+def test_other_programs_file_that_appears_during_a_backup_is_kept(kv_cluster, directory, is_url, is_encrypted):
+    file = directory / "backup.db"
+    options = ["--encrypt-to", x25519.Identity.generate().to_public()] if is_encrypted else []
+    sync = platform.fsync if is_encrypted else os.fsync
+
+    def write_and_sync(descriptor: int) -> None:
+        if not any(directory.glob("backup.*db")):
+            file.write_text("not a backup")
+        sync(descriptor)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(platform if is_encrypted else os, "fsync", write_and_sync)
+        back_up(kv_cluster.endpoint(1), file.as_uri() if is_url else file, *options)()
+    assert [kept.read_text() for kept in directory.glob("backup.kept-*.db")] == ["not a backup"]
+    assert file.stat().st_size > 1000

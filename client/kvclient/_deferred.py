@@ -38,9 +38,10 @@ _MODULES_BY_PACKAGE: Final = {
 }
 
 
-def _read(name: str) -> tuple[ModuleSpec, CodeType]:
+def _read(name: str) -> tuple[ModuleSpec, CodeType | None]:
+    """Return a module's spec and its bytecode. The loader of an import hook, such as pytest's, may not provide that."""
     spec: Any = find_spec(name)
-    return spec, spec.loader.get_code(name)
+    return spec, spec.loader.get_code(name) if hasattr(spec.loader, "get_code") else None
 
 
 _NAMES: Final = [f"{package}.{name}" for package, names in _MODULES_BY_PACKAGE.items() for name in names.split()]
@@ -52,6 +53,8 @@ def load(name: str) -> ModuleType:
     if name in sys.modules:
         return importlib.import_module(name)  # waits if another thread is running an `import` statement for the module
     spec, code = _BYTECODE[name]
+    if code is None:
+        return importlib.import_module(name)
     for imported in code.co_names:  # these include the module name of each `import` statement
         if imported in _BYTECODE:
             load(imported)

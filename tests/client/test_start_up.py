@@ -8,6 +8,7 @@ import typing
 import kvclient
 import pytest
 
+from tests.environment import USER_ENVIRONMENT
 from tests.waiting import WAIT_S
 
 pytestmark = pytest.mark.slow
@@ -102,3 +103,13 @@ def test_names_can_be_listed_and_annotations_resolved():
     run("import kvclient; assert set(kvclient.types.__all__) <= set(dir(kvclient)) & set(dir(kvclient.types))")
     assert typing.get_type_hints(kvclient.Client.lock)["return"] is kvclient.Lock
     assert not hasattr(kvclient, "Lok")
+
+
+def test_client_loads_under_the_import_hook_of_pytest(tmp_path) -> None:
+    """pytest rewrites all modules of an installed wheel that has a plugin, as the server's wheel does."""
+    (tmp_path / "conftest.py").write_text("import pytest\npytest.register_assert_rewrite('kvclient', 'kvcommon')\n")
+    (tmp_path / "test_app.py").write_text("def test_lock():\n    from kvclient.types import Lock\n")
+    command = [sys.executable, "-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+    environment = USER_ENVIRONMENT | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout

@@ -34,7 +34,7 @@ _MODULES_BY_PACKAGE: Final = {
     "kvclient.model": "reports",
     "kvclient.recipes": "_contenders _description _overlay _put_once _queue_cache _slash group informer locks mirror "
     "semaphore",
-    "kvcommon": "backup_files data_files",
+    "kvcommon": "backup_files data_files durations",
 }
 
 

@@ -58,7 +58,8 @@ def _describe_keys(keys: list[tuple[bytes, bool]]) -> str:
         kind = "prefix" if is_prefix else "key"
         names.append(f"the {kind} '{to_printable(key)}'")
     more = f" and {len(keys) - len(names)} more" if len(keys) > len(names) else ""
-    return ", ".join(names) + more
+    listing = ", ".join(names) + more
+    return listing if len(keys) == 1 else f"at least one of {listing}"
 
 
 def _keys_in_arguments(ctx: click.Context) -> list[tuple[bytes, bool]]:

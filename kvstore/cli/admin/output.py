@@ -11,12 +11,13 @@ import click
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import Progress
-from rich.table import Table
+from rich.table import Column, Table
 
 from kvstore.admin import object_store
 
 _PROGRESS_LINE_INTERVAL_S: Final = 5.0
 
+_PIPE_WIDTH: Final = 10_000
 _console: Final = Console(highlight=False, emoji=False, soft_wrap=True)
 _errors: Final = Console(stderr=True, highlight=False, emoji=False)
 
@@ -48,10 +49,12 @@ def print_rows(columns: Iterable[str], rows: Iterable[Sequence[str]], output: st
         for row in rows:
             click.echo("\t".join(row))
         return
-    table = Table(*map(escape, columns), box=None)
+    # A cell may hold a name that the user must copy, so wrap it instead of cutting it off, and only on a terminal.
+    table = Table(*(Column(escape(column), overflow="fold") for column in columns), box=None)
     for row in rows:
         table.add_row(*map(escape, row))
-    _console.print(table)
+    console = _console if _console.is_terminal else Console(highlight=False, emoji=False, width=_PIPE_WIDTH)
+    console.print(table)
 
 
 def progress_bar() -> Progress:

@@ -31,7 +31,8 @@ def test_lines_are_read_as_a_shell_reads_them(cli, tmp_path, start, line_end):
 
 
 @pytest.mark.parametrize(
-    ("line", "code"), [("get missing", 1), ("del --prefix ''", 2), ("incr text", 3), ("get text --rev 99", 3)]
+    ("line", "code"),
+    [("get missing", 1), ("rollback --prefix '' --to 1", 2), ("incr text", 3), ("get text --rev 99", 3)],
 )
 def test_first_failure_gives_its_status_and_line(cli, line, code):
     result = cli("batch", stdin=f"put text 'a\nb'\n\n{line}\nput later 1\n".encode())
@@ -61,6 +62,8 @@ def test_first_failure_gives_its_status_and_line(cli, line, code):
             "get k -o",
         ),
         *("put k -", "txn", "txn -", "import", "import -", "watch k", "lock a -- true", "elect a b", "edit k", "batch"),
+        *("role grant-permission r read --prefix shop", "role grant-permission r read shop/", "get a b"),
+        *("put --ttl 5 --lease 1a k hunter2", "del --prefix ''", "del --prefix 'shop/*'"),
         *("exec -- true", "group join a b", "group list a --watch", "lease keep-alive 1a", "context use a", "bench"),
     ],
 )

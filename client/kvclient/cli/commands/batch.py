@@ -4,9 +4,9 @@ import io
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from difflib import get_close_matches
-from typing import Any, BinaryIO, Final
+from typing import Any, BinaryIO, Final, NoReturn
 
 import click
 
@@ -51,6 +51,9 @@ _ALWAYS_REFUSED: Final = (
     "user passwd",
     "watch",
 )
+# These commands check their arguments, and do nothing else, until they first use their client. So the batch can run
+# that part of each before it runs any line.
+_CHECK_ARGUMENTS_FIRST: Final = ("cas", "del", "get", "put", "role grant-permission", "role revoke-permission")
 _LINE_OPTIONS: Final = click.Command("kv-client", params=[click.Option(["-o", "--output"], type=OUTPUT_FORMATS)])
 
 
@@ -88,6 +91,7 @@ def batch(ctx: click.Context, file: BinaryIO) -> None:
         raise click.UsageError("the input is empty")
     root = ctx.find_root()
     settings: Settings = ctx.obj
+    meta = dict(ctx.meta)
     with _empty_stdin():
         try:
             for line_number, words in split_commands(script):
@@ -96,7 +100,6 @@ def batch(ctx: click.Context, file: BinaryIO) -> None:
             fail(ExitCode.USAGE, f"{error}; no command was run")
 
     client = settings.connect(writes=False)  # this may prompt for the password, so it needs the real standard input
-    meta = dict(ctx.meta)
     with _empty_stdin():
         for line_number, words in split_commands(script):
             ctx.meta.clear()  # forget the previous command's notes for error messages
@@ -135,10 +138,27 @@ def _reporting_failure(ctx: click.Context, line_number: int) -> Iterator[None]:
 def _check(root: click.Context, line_number: int, words: list[str]) -> None:
     """Raise `LineError` unless `words` is a command that a batch can run."""
     try:
-        with _parse(root, words):
-            pass
+        with _parse(root, words) as (ctx, _):
+            if ctx.command_path.removeprefix(f"{root.command_path} ") in _CHECK_ARGUMENTS_FIRST:
+                ctx.obj = root.obj.sharing(_NoClient(), output=None)
+                ctx.meta[BATCH_LINE] = line_number
+                with suppress(_ClientUsed):
+                    ctx.command.invoke(ctx)
+                del ctx.meta[BATCH_LINE]
     except click.ClickException as error:
+        root.meta.pop(BATCH_LINE, None)
         raise LineError(line_number, explain_usage_error(error)) from None
+
+
+class _ClientUsed(Exception):
+    """A command has accepted its arguments."""
+
+
+class _NoClient:
+    """Stops a command at its first use of the client."""
+
+    def __getattr__(self, _name: str) -> NoReturn:
+        raise _ClientUsed
 
 
 @contextmanager

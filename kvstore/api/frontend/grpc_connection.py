@@ -305,7 +305,7 @@ class GrpcConnection(Http2Socket[_StreamCall]):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Identify the client and start HTTP/2."""
         self.caller = identify_caller(transport, admits_anyone=self._dispatcher.admits_anyone)
-        if self._dispatcher.refuses_grpc or not self._gateway.serves_api:
+        if self._dispatcher.refuses_grpc and self._gateway.serves_api:
             self._holds_output = True
             self._loop.call_later(_FIRST_REQUEST_S, self._abort_if_silent)
         super().connection_made(transport)

@@ -113,7 +113,7 @@ def parse_headers(fields: Iterable[tuple[bytes, bytes]]) -> RequestHeaders:
     metadata = tuple((name, value) for name, value in regular_headers if name not in _RESERVED_HEADERS)
     return RequestHeaders(
         path=pseudo_headers[b":path"].decode("latin-1"),
-        timeout_s=_timeout_s(values_by_name.get("grpc-timeout")),
+        timeout_s=_timeout_s(values_by_name.get("grpc-timeout") if is_grpc else None),
         encoding=values_by_name.get("grpc-encoding", "identity"),
         metadata=metadata,  # the values of `-bin` headers stay base64-encoded
         method=method,

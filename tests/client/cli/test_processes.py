@@ -728,3 +728,14 @@ def test_gpg_agent_runs_on_without_the_lock(start, client):
         assert not client.lock("x").locked()
         (agent,) = (each for each in psutil.process_iter(["cmdline"]) if home in (each.info["cmdline"] or ()))
         agent.kill()
+
+
+@pytest.mark.needs("unshare")
+@needs_root
+def test_leftover_is_stopped_if_proc_shows_only_processes(start):
+    """systemd's `ProcSubset=pid` hides /proc/stat, which psutil reads to list a process's children."""
+    hiding = ["unshare", "--mount", "sh", "-c", 'mount -t proc -o subset=pid proc /proc && exec "$@"', "sh"]
+    process = start(*hiding, *under("lock"), "sh", "-c", "sleep 600 & echo $!; exit 7")
+    leftover = int(read_line(process))
+    assert process.wait(WAIT_S) == 7
+    assert not is_alive(leftover)

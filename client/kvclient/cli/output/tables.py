@@ -53,7 +53,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
     lines.append(_border(box.below_headings, widths))
     lines += (_join(box.beside_cells, line) for row in cells for line in _lay_out(row, widths))
     lines.append(_border(box.bottom, widths))
-    click.echo("\n".join(lines))
+    click.echo("\n".join(lines), file=sys.stdout)  # without `file`, click would write UTF-8 to an ASCII stream
 
 
 def _fit(widths: Sequence[int]) -> list[int]:

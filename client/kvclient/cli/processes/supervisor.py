@@ -210,7 +210,8 @@ def _descendants() -> list[_Process]:
     psutil = load_psutil()
     try:
         pids = [process.pid for process in psutil.Process().children(recursive=True)]
-    except psutil.AccessDenied:  # /proc is mounted with `hidepid=1`; looking up every process takes four times as long
+    except (psutil.AccessDenied, OSError):
+        # /proc is mounted with `hidepid=1` or `subset=pid`. Looking up every process takes four times as long.
         pids = psutil.pids()
     children: dict[int, list[_Process]] = {}
     for process in _look_up(pids):

@@ -251,3 +251,24 @@ async def test_eviction_gives_each_request_an_error():
             response = await client.response(stream_id)
             assert response[0] == status
             assert b"some reason" in response[2]
+
+
+@pytest.mark.parametrize("refuses_grpc", [False, True])
+async def test_metrics_port_sends_its_settings_before_any_request(refuses_grpc):
+    """HAProxy waits for the SETTINGS, and would otherwise take a healthy node for dead."""
+    async with serve() as server:
+        frontend = type(server.frontend)(server.methods)
+        port = frontend.listen("127.0.0.1:0", probes_only=True)
+        await frontend.start()
+        frontend._dispatcher.refuses_grpc = refuses_grpc
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(HTTP2_HANDSHAKE)
+        assert await reader.read(9)
+        writer.close()
+        await frontend.stop(grace_s=0)
+
+
+async def test_json_request_ignores_a_malformed_grpc_timeout():
+    async with serve() as server, http2_client(server.port) as client:
+        status, _, _ = await client.response(client.start("POST", "/v3/kv/put", KEY, [("grpc-timeout", "5s")]))
+        assert status == 200

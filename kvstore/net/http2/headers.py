@@ -26,6 +26,7 @@ from hpack.table import HeaderTable
 
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError, Http2StreamError
 
+_TIMEOUT: Final = re.compile(r"[0-9]{1,8}[HMSmun]")
 _SECONDS_PER_TIMEOUT_UNIT: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _VALID_NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
 _PSEUDO_HEADERS: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
@@ -137,7 +138,7 @@ def _timeout_s(text: str | None) -> float:
     """
     if text is None:
         return math.inf
-    if not re.fullmatch(r"[0-9]{1,8}[HMSmun]", text):
+    if not _TIMEOUT.fullmatch(text):
         raise _malformed(b"grpc-timeout")
     unit = text[-1]
     count = int(text[:-1])
@@ -190,7 +191,7 @@ class HeaderReader:
         rounded_fields: list[object] = []
         for field in fields:
             name, value = field
-            if name == b"grpc-timeout":
+            if name == b"grpc-timeout" and _TIMEOUT.fullmatch(value.decode("latin-1")):
                 rounded_fields.append(_timeout_s(value.decode("latin-1")))
             else:
                 rounded_fields.append(field)

@@ -152,6 +152,23 @@ def paths(descriptor, seen):
                 yield from ([field, *rest] for rest in paths(field.message_type, seen))
 
 
+def nest(parents, fields: dict) -> dict:
+    for parent in reversed(parents):
+        fields = {parent.name: [fields] if is_repeated(parent) else fields}
+    return fields
+
+
+def for_any_json_format(field, value):
+    """Respell the integers that only newer versions of `json_format` read, so that every version is the same oracle."""
+    is_integer = field.cpp_type in (
+        field.CPPTYPE_INT32,
+        field.CPPTYPE_UINT32,
+        field.CPPTYPE_INT64,
+        field.CPPTYPE_UINT64,
+    )
+    return str(int(float(value))) if is_integer and value in ("7.0", "1e3") else value
+
+
 def is_misread_by_json_format(field, value) -> bool:
     """Return whether `json_format` mishandles an invalid value, mostly by dropping it or a part of it."""
     if is_repeated(field) and isinstance(value, list):
@@ -172,13 +189,14 @@ def test_any_value_in_any_field_is_read_or_rejected_as_by_json_format(methods):
     for method in methods:
         for *parents, field in paths(method.request_class.DESCRIPTOR, seen):
             for value in ODD_VALUES:
-                fields = {field.name: value, "unknown": value}
-                for parent in reversed(parents):
-                    fields = {parent.name: [fields] if is_repeated(parent) else fields}
+                fields = nest(parents, {field.name: value, "unknown": value})
+                plain_fields = nest(parents, {field.name: for_any_json_format(field, value), "unknown": value})
                 expected = Code.INVALID_ARGUMENT
                 if not is_misread_by_json_format(field, value):
                     with suppress(json_format.ParseError):
-                        expected = json_format.ParseDict(fields, method.request_class(), ignore_unknown_fields=True)
+                        expected = json_format.ParseDict(
+                            plain_fields, method.request_class(), ignore_unknown_fields=True
+                        )
                 try:
                     actual = json_codec.decode_request(json.dumps(fields).encode(), method)
                 except ApiError as error:

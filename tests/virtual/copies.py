@@ -28,7 +28,8 @@ class ClonedCluster(FaultyCluster):
     """
 
     def __init__(self, data_dir: Path, *, has_peer_tls: bool = False, **options: Any) -> None:
-        super().__init__(data_dir, **options)
+        # The checkers assume that each acceptor runs on one directory, and a copy may take the place of its original.
+        super().__init__(data_dir, checked=False, **options)
         if has_peer_tls:
             certs = CertsDirectory(data_dir / "certs")
             ensure_certificates(certs.path, nodes=self.node_ids)

@@ -18,7 +18,7 @@ WITHOUT_EFFECT = {
     "alarm disarm, auth disable, finalize-upgrade, move-leader 1",
     1: "get k, ls k, export k, cas k a b, history k, rollback k, exec --prefix k -- false, lease timetolive 7, "
     "lease keep-alive 7",
-    2: "put k -, txn, import, user passwd u, context use c, context remove c",
+    2: "put k -, txn, batch, import, user passwd u, context use c, context remove c",
     3: "compaction 99, lease revoke 7, member promote 7, member remove 7, member update 7 a:1, auth enable, "
     "user get u, user delete u, user grant-role u r, user revoke-role u r, role get r, role delete r, "
     "role grant-permission r read k, role revoke-permission r k",

@@ -172,11 +172,12 @@ def for_any_json_format(field, value):
 def is_misread_by_json_format(field, value) -> bool:
     """Return whether `json_format` mishandles an invalid value, mostly by dropping it or a part of it."""
     if is_repeated(field) and isinstance(value, list):
-        return any(is_misread_by_json_format(field, item) for item in value)
+        return any(isinstance(item, list) or is_misread_by_json_format(field, item) for item in value)
     if field.message_type:
         return value is not None and not isinstance(value, dict)
     if field.enum_type and isinstance(value, str):
-        return value not in field.enum_type.values_by_name and not value.removeprefix("-").isdigit()
+        # The lookup of a lone surrogate in `values_by_name` itself corrupts the interpreter's error state.
+        return value not in list(field.enum_type.values_by_name) and not value.removeprefix("-").isdigit()
     if field.enum_type:
         return isinstance(value, bool | float)
     return field.type == field.TYPE_BYTES and value in ("YQ==YQ==", "Y*Q=", "é", " 7", "7.0", "7.5")

@@ -1,6 +1,8 @@
 """Backups and archives on FTP and SFTP servers."""
 
 import errno
+import ftplib
+import io
 import os
 from collections import Counter
 from collections.abc import Iterator
@@ -164,3 +166,18 @@ def test_host_with_another_key_than_before_is_refused(sftp):
 def test_server_behind_another_protocol_is_refused(url):
     with pytest.raises(AdminError, match="by itself"):
         Location(f"simplecache::{url}/archive")
+
+
+def test_upload_that_an_ftp_server_stores_in_part_is_sent_again(tmp_path, monkeypatch):
+    store, attempts = ftplib.FTP.storbinary, []
+
+    def lose_the_first(ftp, command, source, *arguments):
+        attempts.append(command)
+        if len(attempts) == 1:
+            source = io.BytesIO(source.read()[:3])
+        return store(ftp, command, source, *arguments)
+
+    monkeypatch.setattr(ftplib.FTP, "storbinary", lose_the_first)
+    with ftp_server(tmp_path) as url:
+        Location(url).write("file", b"all of it")
+    assert ((tmp_path / "file").read_bytes(), len(attempts)) == (b"all of it", 2)

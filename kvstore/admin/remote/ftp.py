@@ -14,6 +14,7 @@ from kvstore.admin.file_systems import Version
 from kvstore.admin.remote import file_servers
 from kvstore.admin.remote.download import Body
 
+_DISCARDED_BYTES_MAX: Final = 256 << 10
 _BLOCK_BYTES: Final = 256 << 10
 
 
@@ -94,9 +95,14 @@ class FtpConnection:
             data = self._ftp.transfercmd(f"RETR {path}", rest=start or None)
         with data:
             yield Body(data.recv, start, size_bytes, facts.get("modify", ""))
-            if data.recv(1):  # servers disagree on their replies to a transfer that is cut short
-                self.close()
-                return
+            # Servers disagree on their replies to a transfer that is cut short, so cutting it short costs the
+            # connection. Reading a small rest is cheaper.
+            discarded_bytes = 0
+            while chunk := data.recv(_BLOCK_BYTES):
+                discarded_bytes += len(chunk)
+                if discarded_bytes > _DISCARDED_BYTES_MAX:
+                    self.close()
+                    return
             if isinstance(data, ssl.SSLSocket):
                 data.unwrap()
         self._ftp.voidresp()
@@ -108,6 +114,10 @@ class FtpConnection:
     def put(self, source: BinaryIO, path: str, on_sent: Callable[[], None]) -> None:
         """Write a file in place."""
         self._ftp.storbinary(f"STOR {path}", source, _BLOCK_BYTES, lambda _block: on_sent())
+        # FTP marks the end of a file by closing the connection, so a server may take a broken upload for a whole one.
+        facts = self._facts(path)
+        if facts and int(facts["size"]) != source.tell():
+            raise ConnectionError(f"the server has stored {facts['size']} of {source.tell()} bytes")
 
     def rename(self, path: str, new_path: str, *, may_replace: bool) -> None:
         """Rename a file."""

@@ -107,4 +107,14 @@ MUTANTS: Final = (
         Edit(verify_handshake, "if handshake.incarnation < context.incarnation_seen:", "if False:"),
         Edit(verify_handshake, "if handshake.log_sequence < context.log_sequence_seen:", "if False:"),
     ),
+    Mutant(
+        "lets new records hide that its log was rolled back",
+        Edit(LogHandshaker.create, "if to in self._accepted_by else", "if True else"),
+        test="tests/sim/engine/test_corruption.py::test_new_records_do_not_hide_a_directory_rollback",
+    ),
+    Mutant(
+        "never tells a peer that its log has grown",
+        Edit(PeerTransport._on_link_up, "self._handshaker.on_accepted_by(peer)", "pass"),
+        test="tests/peers/transport/test_timelines.py::test_peer_learns_of_new_records_once_it_has_accepted_the_node",
+    ),
 )

@@ -44,6 +44,8 @@ class LogHandshaker:
         self.start_id = start_id
         self._log = log
         self._store = store
+        self._log_sequence_at_start = log.sequence
+        self._accepted_by: set[AcceptorId] = set()
         self._last_accepted: dict[AcceptorId, Handshake] = {}
         # For each member, the first handshake of the latest process that has claimed to be that member. The handshake
         # is stored even if it was rejected (see `_first_log_sequence`).
@@ -67,14 +69,18 @@ class LogHandshaker:
         return self._store.timeline.last_run if self._store else None
 
     def create(self, to: AcceptorId, channel: Channel = Channel.CONSENSUS) -> Handshake:
-        """Return this node's handshake for the peer `to`. `channel` says what the connection will carry."""
+        """Return this node's handshake for the peer `to`. `channel` says what the connection will carry.
+
+        Until that peer has accepted a handshake, the log sequence is the one with which this process started. The
+        records that an old copy of the log has gained since then would otherwise hide the records that it lacks.
+        """
         return Handshake(
             cluster_id=self.cluster.cluster_id,
             acceptor_id=self._log.acceptor_id,
             storage_id=self._log.identity.storage_id,
             incarnation=self._log.identity.incarnation,
             configuration=self.cluster.configuration,
-            log_sequence=self._log.sequence,
+            log_sequence=self._log.sequence if to in self._accepted_by else self._log_sequence_at_start,
             to_acceptor_id=to,
             channel=channel,
             address=self._address,
@@ -83,6 +89,10 @@ class LogHandshaker:
             time_ms=self._clock.local_ms() if self._clock else 0,
             timeline=self._timeline(),
         )
+
+    def on_accepted_by(self, peer: AcceptorId) -> None:
+        """Note that `peer` has accepted a handshake of this process."""
+        self._accepted_by.add(peer)
 
     def _timeline(self) -> TimelineTail:
         return self._store.timeline.tail() if self._store else TimelineTail()
@@ -114,8 +124,8 @@ class LogHandshaker:
         A log that was restored from an old copy is recognized by its low log sequence. But a process's first handshake
         is usually rejected for another reason: this node has not yet confirmed that the process is not a clone (see
         `kvstore.peers.transport.confirmation`). Before the process tries again, it may append new records to its log.
-        The higher log sequence in its later handshakes could hide the restore, so `verify` checks the number from the
-        first handshake.
+        Version 1.0 reports these records in its later handshakes, where they could hide the restore, so `verify` checks
+        the number from the first handshake.
         """
         peer = handshake.acceptor_id
         first = self._first_of_process.get(peer)

@@ -140,6 +140,9 @@ class Handshaker(Protocol):
     def create(self, to: AcceptorId, channel: Channel) -> Handshake:
         """Return this node's handshake for the peer `to`."""
 
+    def on_accepted_by(self, peer: AcceptorId) -> None:
+        """Note that `peer` has accepted a handshake of this process."""
+
     def verify(self, handshake: Handshake, configuration: ClusterConfiguration) -> HandshakeRejection | None:
         """Return why a peer's handshake is rejected, or None. This does not record the handshake as accepted."""
 

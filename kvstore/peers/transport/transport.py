@@ -381,6 +381,7 @@ class PeerTransport:
     def _on_link_up(self, peer: AcceptorId, channel: Channel) -> None:
         if peer in self._links and self._links[peer][channel].address == self._configuration.addresses[peer]:
             self._address_overrides.pop(node_id_of(peer), None)
+        self._handshaker.on_accepted_by(peer)
         self._is_in_same_cluster[peer] = True
         self._link_state.opened(peer, Direction.OUTBOUND, channel)
 

@@ -614,8 +614,12 @@ class Machine:
         if member is None:
             return False
 
-        rejection = listener.process.accept_handshake(self.process.handshaker.create(member))
+        handshaker = self.process.handshaker
+        rejection = listener.process.accept_handshake(handshaker.create(member))
         if rejection is None:
+            handshaker.on_accepted_by(member)
+            # A real link refreshes its handshake with the first frame.
+            listener.process.handshaker.record_accepted_handshake(handshaker.create(member))
             return True
         if rejection.is_unconfirmed:
             listener.has_unknown_caller = True

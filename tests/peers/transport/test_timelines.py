@@ -12,6 +12,7 @@ from kvproto.command_pb2 import CommandBatch
 from kvstore.acceptor_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.acceptor_log.types import ClusterInfo
 from kvstore.net.ports import HOST, free_base_port
+from kvstore.paxos import Ballot, LogWrite, PromiseRecord, WriteId
 from kvstore.paxos.messages import Envelope, PreVote
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.transport import link
@@ -27,7 +28,7 @@ class Peer:
 
     def __init__(self, node_id: int, log: MemoryAcceptorLog, cluster: ClusterInfo) -> None:
         log.store_cluster_info(cluster)
-        self.store, self.events = new_store(), Mock(spec=PeerHandler)
+        self.log, self.store, self.events = log, new_store(), Mock(spec=PeerHandler)
         self.handshaker = LogHandshaker(log, self.store, start_id=node_id)
         self.transport = PeerTransport(
             handle_hello=Mock(),
@@ -90,6 +91,13 @@ async def test_idle_nodes_compare_on_a_timer() -> None:
         two.apply(start_id=7)
         one.apply(start_id=8)
         await until(lambda: two.events.on_diverged.called and one.events.on_diverged.called)
+
+
+async def test_peer_learns_of_new_records_once_it_has_accepted_the_node() -> None:
+    async with connected_peers() as (one, two):
+        one.log.append(LogWrite(WriteId(1), (PromiseRecord(Ballot(1, 1)),)))
+        await until(lambda: two.log.peer_log_sequence(1) == 1)
+        assert one.handshaker.create(3).log_sequence == 0
 
 
 async def test_only_another_process_can_have_lost_records() -> None:

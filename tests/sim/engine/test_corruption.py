@@ -3,6 +3,7 @@
 A node that finds its log corrupt *resets* (discards) it, and rejoins the cluster as its own replacement.
 """
 
+import sys
 from collections.abc import Callable
 from functools import partial
 from random import Random
@@ -12,6 +13,7 @@ from kvsim import World
 from kvsim.engine.log_files import LogFiles
 from kvsim.events import LogReset
 
+from kvstore.paxos import Ballot, Transfer
 from tests.sim.helpers import (
     any_follower,
     collect_events,
@@ -100,4 +102,28 @@ def test_peers_detect_directory_rollback() -> None:
     (event,) = resets
     assert isinstance(event, LogReset)
     assert event.reason.startswith("the acceptor log was rolled back to an old copy: node")
+    assert_recovers(world, follower)
+
+
+@pytest.mark.slow
+def test_new_records_do_not_hide_a_directory_rollback() -> None:
+    world = start_world()
+    follower = follower_with_history(world)
+    machine, resets = world.machines[follower], collect_events(world, LogReset)
+    peers = [n for n in world.machine_ids if n != follower]
+    known = [world.machines[peer].disk.files.last_record_number_reported_by(follower) for peer in peers]
+    world.crash(follower)
+    for peer in peers:  # they forget the node's incarnation, which would reveal the rollback too
+        world.crash(peer)
+        world.restart(peer)
+    assert machine.disk.corrupt(partial(LogFiles.roll_back_directory, last_record_known_to_peers=min(known)), Random(1))
+    world.isolate(follower)
+    world.restart(follower)
+    transfer = Transfer(Ballot(sys.maxsize, follower))  # makes the node campaign, and thus log a promise
+    for _ in range(max(known) + 1):
+        machine.run_on_replica(lambda replica, now: replica.receive(follower, transfer, now))
+        world.run_for(3 * world.config.election_timeout_s)  # lets the campaign fail
+    assert (machine.process.log.sequence > max(known), resets) == (True, [])
+    world.heal()
+    assert world.run_until(lambda: bool(resets), within_s=1.0)
     assert_recovers(world, follower)

@@ -137,8 +137,6 @@ def test_failed_upload_leaves_the_old_file_and_nothing_else(sftp, root, failing_
     assert {path.name: path.read_bytes() for path in root.iterdir()} == {"name": b"old"}
 
 
-# paramiko sends requests from a thread of its own, which ends with an exception if the connection breaks meanwhile.
-@pytest.mark.filterwarnings("ignore:Exception in thread .*prefetch_thread:pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("fault", ["disconnect", "hang"])
 def test_transfers_outlast_a_broken_connection(sftp, root, monkeypatch, fault):
     monkeypatch.setattr("kvstore.admin.remote.file_servers.TIMEOUT_S", 0.5 if fault == "hang" else WAIT_S)

@@ -62,6 +62,19 @@ class _KnownHosts(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]
         )
 
 
+def _request_without_thread(file: paramiko.SFTPFile) -> None:
+    """Make `file.readv` send its requests from the calling thread, so that the caller gets their errors.
+
+    paramiko starts a thread for them, which prints a traceback if the connection breaks. It has no option against this.
+    """
+
+    def start_prefetch(chunks: list[tuple[int, int]], limit: int | None = None) -> None:
+        file._prefetching, file._prefetch_done = True, False  # noqa: SLF001
+        file._prefetch_thread(chunks, limit)  # noqa: SLF001
+
+    file._start_prefetch = start_prefetch  # noqa: SLF001
+
+
 class SftpConnection:
     """A connection to the server of an `sftp://` URL, with the URL's password or with the user's SSH keys."""
 
@@ -129,6 +142,7 @@ class SftpConnection:
             return b"".join(file.readv([(file.tell(), size_bytes)]))
 
         with self._sftp.open(path, "rb") as file:
+            _request_without_thread(file)
             status = file.stat()
             file.seek(offset)
             yield Body(read, offset, status.st_size, str(status.st_mtime))

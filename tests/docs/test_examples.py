@@ -166,10 +166,7 @@ def test_example(shell, blocks):
 
 @pytest.mark.smoke("README")
 def test_readme(shell):
-    blocks = Page(ROOT / "README.md").blocks
-    # The program has the default timeout, so let the nodes start before it runs, as a reader would.
-    blocks.insert([language for language, _ in blocks].index("python"), ("console", "$ kv-client health\n"))
-    shell.run_blocks(blocks)
+    shell.run_blocks(Page(ROOT / "README.md").blocks)
 
 
 @pytest.mark.needs("etcd")

@@ -170,7 +170,8 @@ class Timeline:
         for _ in range(count):
             self.wait(pause_h, error_h)
             revision = self.rig.client.put("k", "v").revision
-            now, soon = (to_datetime(round(time.time() * 1000 + (self.true_h + h) * 3.6e6)) for h in (0, pause_h / 2))
+            now_ms = time.time() * 1000 + self.true_h * 3.6e6
+            now, soon = to_datetime(round(now_ms)), to_datetime(round(now_ms + pause_h / 2 * 3.6e6))
             # After a short pause, this write can come before the time of an earlier mark.
             self.marks = [(moment, revision if moment > now else earlier) for moment, earlier in self.marks]
             self.marks.append((soon, revision))

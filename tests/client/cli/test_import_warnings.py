@@ -70,6 +70,9 @@ def test_advice_on_a_default_also_fits_a_variable_that_refers_to_itself(cli):
     Path("app.env").write_text("LEVEL=${LEVEL:-info}\n")
     cli.environment["LEVEL"] = "debug"
     assert error_line(cli("import", "app.env").err).endswith("replace the ${...} with the value that you want to store")
+    Path("app.env").write_text("LEVEL=info\n")
+    cli.ok("import", "app.env")
+    assert cli.ok("get", "LEVEL") == b"info\n"
 
 
 @pytest.mark.parametrize(("name", "line"), [("a.yaml", 'v: "%s"'), ("a.json", '{"v": "%s"}'), ("a.toml", 'v = "%s"')])

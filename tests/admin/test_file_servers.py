@@ -4,11 +4,11 @@ import errno
 import ftplib
 import io
 import os
+import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from threading import Event
 
 import paramiko
 import pytest
@@ -143,7 +143,7 @@ def test_transfers_outlast_a_broken_connection(sftp, root, monkeypatch, fault):
     connect, timeouts = paramiko.SSHClient.connect, {"timeout": WAIT_S, "channel_timeout": WAIT_S}
     monkeypatch.setattr(paramiko.SSHClient, "connect", lambda *args, **options: connect(*args, **options | timeouts))
     calls: Counter[str] = Counter()
-    is_over = Event()
+    is_over = threading.Event()
 
     def fail(operation: str) -> None:
         calls[operation] += 1
@@ -163,6 +163,23 @@ def test_transfers_outlast_a_broken_connection(sftp, root, monkeypatch, fault):
     assert sftp.read_offsets.count(0) == 1
     assert sum(offset % (256 << 10) == 0 for offset in sftp.read_offsets if offset < len(content)) <= 4 + 1
     assert (root / "name").stat().st_mode & 0o077 == 0
+
+
+def test_connection_that_breaks_before_a_request_causes_no_traceback(sftp, root, monkeypatch):
+    (root / "name").write_bytes(b"content")
+    send_requests, threads, tracebacks = paramiko.SFTPFile._prefetch_thread, [], []
+
+    def disconnect_once(file, *args):
+        if not threads:
+            threads.append(threading.current_thread())
+            file.sftp.get_channel().close()
+        send_requests(file, *args)
+
+    monkeypatch.setattr(paramiko.SFTPFile, "_prefetch_thread", disconnect_once)
+    monkeypatch.setattr(threading, "excepthook", tracebacks.append)
+    assert Location(sftp.url).read("name") == b"content"
+    threads[0].join(WAIT_S)
+    assert tracebacks == []
 
 
 def test_unknown_host_gets_no_password_until_its_key_is_added(kv_cluster, sftp, root, known_hosts, monkeypatch):

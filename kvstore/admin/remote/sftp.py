@@ -62,17 +62,18 @@ class _KnownHosts(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]
         )
 
 
-def _request_without_thread(file: paramiko.SFTPFile) -> None:
-    """Make `file.readv` send its requests from the calling thread, so that the caller gets their errors.
+def _silence_prefetch_thread(file: paramiko.SFTPFile) -> None:
+    """Keep the thread that sends the requests of `file.readv` from printing a traceback when the connection breaks.
 
-    paramiko starts a thread for them, which prints a traceback if the connection breaks. It has no option against this.
+    The reader notices the broken connection too, and reports it. paramiko has no option for this.
     """
+    send_requests = file._prefetch_thread  # noqa: SLF001
 
-    def start_prefetch(chunks: list[tuple[int, int]], limit: int | None = None) -> None:
-        file._prefetching, file._prefetch_done = True, False  # noqa: SLF001
-        file._prefetch_thread(chunks, limit)  # noqa: SLF001
+    def send_quietly(*args: object) -> None:
+        with suppress(OSError, EOFError, paramiko.SSHException):
+            send_requests(*args)
 
-    file._start_prefetch = start_prefetch  # noqa: SLF001
+    file._prefetch_thread = send_quietly  # noqa: SLF001
 
 
 class SftpConnection:
@@ -142,7 +143,7 @@ class SftpConnection:
             return b"".join(file.readv([(file.tell(), size_bytes)]))
 
         with self._sftp.open(path, "rb") as file:
-            _request_without_thread(file)
+            _silence_prefetch_thread(file)
             status = file.stat()
             file.seek(offset)
             yield Body(read, offset, status.st_size, str(status.st_mtime))

@@ -130,7 +130,9 @@ def _fetch_row(connection: sqlite3.Connection, query: str, sequence: int) -> Log
 
 
 def _format_header(row: LogRow) -> dict[str, Any]:
-    return {"sequence": row.sequence, "kind": _KINDS.get(row.kind, str(row.kind)), "ballot": str(row.ballot)}
+    # The columns of a corrupt row can have any type.
+    ballot = str(row.ballot) if isinstance(row.acceptor_id, int) else f"{row.round}.{row.acceptor_id!r}"
+    return {"sequence": row.sequence, "kind": _KINDS.get(row.kind, str(row.kind)), "ballot": ballot}
 
 
 def _format_corrupt_value(row: LogRow) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from click.testing import CliRunner, Result
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.etcd.rpc_pb2 import PutRequest
 
+from kvstore.acceptor_log.records import LogRow
 from kvstore.acceptor_log.schema import PAGE_BYTES
 from kvstore.cli.admin import cli
 from tests.acceptor_log.helpers import (
@@ -104,6 +105,24 @@ def test_corruption_is_marked_and_other_records_are_dumped(
     assert 0 < lost_records <= lost_records_max
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("column", LogRow._fields[1:])
+@pytest.mark.parametrize("content", ["x'ff'", "x''", "'text'", "1.5", "-1"])
+def test_record_with_a_column_of_the_wrong_type_is_marked(directory: Path, column: str, content: str) -> None:
+    """SQLite stores the types of the columns in each row, so a flipped bit can change them."""
+    _, original = dump_log(directory)
+    edit_log_row(directory, f"UPDATE records SET {column} = {content} WHERE sequence = 22")
+
+    result, records = dump_log(directory)
+
+    assert result.exit_code == 1
+    assert [record["sequence"] for record in records if "corruption" in record] == [22]
+    assert records[:21] + records[22:] == original[:21] + original[22:]
+    lines = CliRunner().invoke(cli, ["dump-log", str(directory)]).output.splitlines()
+    assert lines[21].startswith(" CORRUPT  record 22 ")
+    assert lines[-1].startswith("Error: record 22 ")
+
+
 def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> None:
     flip_value_bit(directory)
     result = CliRunner().invoke(cli, ["dump-log", str(directory), "--from", "3", "--to", "4"])
@@ -123,7 +142,7 @@ def test_missing_tail_is_reported(directory: Path) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", seeds([5], "bit-flips"))
+@pytest.mark.parametrize("seed", seeds([5, 737096430], "bit-flips"))
 def test_random_bit_flips_never_crash_the_dump(directory: Path, seed: int) -> None:
     log, rng = directory / "acceptor.db", Random(seed)
     intact = log.read_bytes()

@@ -167,7 +167,9 @@ def test_transfers_outlast_a_broken_connection(sftp, root, monkeypatch, fault):
 
 def test_connection_that_breaks_before_a_request_causes_no_traceback(sftp, root, monkeypatch):
     (root / "name").write_bytes(b"content")
-    send_requests, threads, tracebacks = paramiko.SFTPFile._prefetch_thread, [], []
+    send_requests = paramiko.SFTPFile._prefetch_thread
+    threads = []
+    tracebacks = []
 
     def disconnect_once(file, *args):
         if not threads:

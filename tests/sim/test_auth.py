@@ -96,6 +96,11 @@ def submit_write(world: World, node_id: int, request: Request) -> None:
         submit(world, node_id, Entry(**{name: request.fields}, principal=principal))
 
 
+def permitted_count(world: World) -> int:
+    """Return the number of writes or of changes to the accounts, whichever is lower."""
+    return max(min(machine.store.revision, machine.store.auth.revision) for machine in world.machines.values())
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([0, 1], "simulator", per_run=2))
 def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int) -> None:
@@ -105,7 +110,9 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
     for request in setup_requests():  # these create the users and roles, and enable authentication
         submit_write(world, leader, request)
     wait(world, lambda: all(machine.store.auth.is_enabled for machine in world.machines.values()))
-    for _ in range(8):
+    for rounds in range(40):
+        if rounds >= 8 and permitted_count(world) > 30:  # faults and revoked permissions leave some seeds with few
+            break
         world.isolate(rng.choice(world.up_nodes))
         for _ in range(200):
             submit_write(world, rng.choice(world.up_nodes), rng.request())
@@ -118,7 +125,7 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
     wait_until_caught_up(world)
     stores = [machine.store for machine in world.machines.values()]
     assert len({store.state_hash for store in stores}) == 1
-    assert min(stores[0].revision, stores[0].auth.revision) > 30, "too few requests were permitted"
+    assert permitted_count(world) > 30, "too few requests were permitted"
 
 
 @pytest.mark.long

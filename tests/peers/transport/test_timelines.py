@@ -28,7 +28,9 @@ class Peer:
 
     def __init__(self, node_id: int, log: MemoryAcceptorLog, cluster: ClusterInfo) -> None:
         log.store_cluster_info(cluster)
-        self.log, self.store, self.events = log, new_store(), Mock(spec=PeerHandler)
+        self.log = log
+        self.store = new_store()
+        self.events = Mock(spec=PeerHandler)
         self.handshaker = LogHandshaker(log, self.store, start_id=node_id)
         self.transport = PeerTransport(
             handle_hello=Mock(),

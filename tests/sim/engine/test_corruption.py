@@ -109,7 +109,8 @@ def test_peers_detect_directory_rollback() -> None:
 def test_new_records_do_not_hide_a_directory_rollback() -> None:
     world = start_world()
     follower = follower_with_history(world)
-    machine, resets = world.machines[follower], collect_events(world, LogReset)
+    machine = world.machines[follower]
+    resets = collect_events(world, LogReset)
     peers = [n for n in world.machine_ids if n != follower]
     known = [world.machines[peer].disk.files.last_record_number_reported_by(follower) for peer in peers]
     world.crash(follower)

@@ -4,6 +4,7 @@ import resource
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from pathlib import Path
 from random import Random
 
 import pytest
@@ -152,30 +153,35 @@ def test_large_sessions_are_loaded_without_temporary_files(tmp_path):
             Store(connection)
 
 
-def load_and_verify(content: bytes) -> Store:
-    """Load a database image and run all integrity checks, which may raise `StateCorrupt`."""
-    connection = sqlite3.connect(":memory:")
-    connection.deserialize(content)
-    store = Store(connection)
-    if page_error := find_page_error(connection):
-        raise StateCorrupt(page_error)
-    verify(store, rows_max=1000)
+def load_and_verify(state: Path) -> Store:
+    """Open a database as a node does, and run all integrity checks, which may raise `StateCorrupt`."""
+    connection = open_state(state)
+    try:
+        store = Store(connection)
+        if page_error := find_page_error(connection):
+            raise StateCorrupt(page_error)
+        verify(store, rows_max=1000)
+    except StateCorrupt:
+        connection.close()
+        raise
     return store
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds([6], "bit-flips"))
-def test_random_bit_flip_is_detected_or_harmless(seed):
+@pytest.mark.parametrize("seed", seeds([6, 784209685], "bit-flips"))
+def test_random_bit_flip_is_detected_or_harmless(tmp_path, seed):
     """Extra flips go to the first page, which holds the schema."""
     rng = Random(seed)
     store = fill(new_store())
     expected, intact = dump(store), store._connection.serialize()
+    state = tmp_path / "state.db"
     detected = 0
     for offset in [*(rng.randrange(4096) for _ in range(150)), *(rng.randrange(len(intact)) for _ in range(350))]:
         content = bytearray(intact)
         content[offset] ^= 1 << rng.randrange(8)
+        state.write_bytes(content)
         try:
-            with closing(load_and_verify(bytes(content))) as flipped:
+            with closing(load_and_verify(state)) as flipped:
                 assert dump(flipped) == expected, f"undetected change at offset {offset}"
         except StateCorrupt:
             detected += 1

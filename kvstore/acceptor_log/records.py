@@ -171,7 +171,8 @@ def verify_checksum(row: LogRow) -> None:
     if row.kind not in (PROMISE, ACCEPT, LEARN):
         raise UnknownFormat(f"record {row.sequence} of the acceptor log", found=row.kind, supported=LEARN)
     is_slotless = row.kind == PROMISE
-    assert (row.slot is None) == is_slotless, f"record {row.sequence}: slot {row.slot} in kind {row.kind}"
+    if (row.slot is None) != is_slotless:  # the checksum cannot tell a slot of -1 from none
+        raise CorruptRecord(row.sequence, stored=row.checksum, computed=None)
     assert (row.value is None) == is_slotless, f"record {row.sequence}: a value in kind {row.kind}"
 
 

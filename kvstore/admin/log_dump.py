@@ -131,7 +131,7 @@ def _fetch_row(connection: sqlite3.Connection, query: str, sequence: int) -> Log
 
 def _format_header(row: LogRow) -> dict[str, Any]:
     # The columns of a corrupt row can have any type.
-    ballot = str(row.ballot) if isinstance(row.acceptor_id, int) else f"{row.round}.{row.acceptor_id!r}"
+    ballot = str(row.ballot) if isinstance(row.acceptor_id, int) else f"{row.round}.{_to_json(row.acceptor_id)}"
     return {"sequence": row.sequence, "kind": _KINDS.get(row.kind, str(row.kind)), "ballot": ballot}
 
 
@@ -178,6 +178,6 @@ def _to_json(content: Any) -> Any:
         text = content.decode("utf-8", errors="replace")
         is_text = text.isprintable() and "\ufffd" not in text
         return text if is_text else f"0x{content.hex()}"
-    if isinstance(content, int | str | float):
+    if isinstance(content, int | str | float | None):
         return content
     return [_to_json(item) for item in content]

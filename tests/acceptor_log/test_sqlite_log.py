@@ -496,6 +496,14 @@ def test_flipped_bit_in_the_structure_is_corruption_or_harmless(
     assert detected
 
 
+def test_promise_with_a_slot_is_corrupt(tmp_path: Path) -> None:
+    with closing(open_sqlite_acceptor_log(tmp_path)) as log:
+        log.append(write(promise(round_=1)))
+    edit_log_row(tmp_path, "UPDATE records SET slot = -1")
+    with pytest.raises(CorruptRecord, match="record 1 "):
+        open_sqlite_acceptor_log(tmp_path)
+
+
 def test_corrupt_index_is_detected(directory: Path) -> None:
     """Only writes use the index of the metadata."""
     database = directory / "acceptor.db"

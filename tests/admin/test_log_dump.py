@@ -123,6 +123,14 @@ def test_record_with_a_column_of_the_wrong_type_is_marked(directory: Path, colum
     assert lines[-1].startswith("Error: record 22 ")
 
 
+def test_promise_with_a_slot_is_marked(directory: Path) -> None:
+    """The checksum counts a missing slot as -1, so it cannot detect this change."""
+    edit_log_row(directory, "UPDATE records SET slot = -1 WHERE sequence = 1")
+    result, records = dump_log(directory)
+    assert (result.exit_code, len(records)) == (1, RECORDS)
+    assert records[0]["corruption"].startswith("record 1 of the acceptor log is corrupt")
+
+
 def test_text_output_marks_corruption_outside_slot_range(directory: Path) -> None:
     flip_value_bit(directory)
     result = CliRunner().invoke(cli, ["dump-log", str(directory), "--from", "3", "--to", "4"])

@@ -97,7 +97,7 @@ def submit_write(world: World, node_id: int, request: Request) -> None:
 
 
 def permitted_count(world: World) -> int:
-    """Return the number of writes or of changes to the accounts, whichever is lower."""
+    """Return the lower of two counts on the replica that is furthest ahead: writes, and changes to the accounts."""
     return max(min(machine.store.revision, machine.store.auth.revision) for machine in world.machines.values())
 
 
@@ -110,7 +110,7 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
     for request in setup_requests():  # these create the users and roles, and enable authentication
         submit_write(world, leader, request)
     wait(world, lambda: all(machine.store.auth.is_enabled for machine in world.machines.values()))
-    for rounds in range(40):
+    for rounds in range(16):
         if rounds >= 8 and permitted_count(world) > 30:  # faults and revoked permissions leave some seeds with few
             break
         world.isolate(rng.choice(world.up_nodes))

@@ -45,6 +45,7 @@ from kvstore.recovery.diagnosis import (
     knows_peers,
     try_read_log_metadata,
 )
+from kvstore.state.database.connection import check_write_version
 from kvstore.state.database.schema import Progress, check_format, read_progress
 from kvstore.state.database.verification import Verification, count_steps
 from kvstore.state.errors import PageCorrupt, StateCorrupt, StateFormatError, StateUnusable, translate_open_error
@@ -292,9 +293,11 @@ def _verify_state(state_db: Path, progress: Callable[[int, int], None]) -> Progr
                 progress(step, max(step, steps))  # a running node may have added rows since they were counted
                 if is_done:
                     break
-            return read_progress(connection)
+            counters = read_progress(connection)
     except (sqlite3.Error, UnicodeDecodeError) as error:
         raise translate_open_error(error) from error
+    check_write_version(state_db)
+    return counters
 
 
 def check_root_password_reset(data_dir: Path) -> list[CheckResult]:

@@ -1,14 +1,18 @@
-"""A directory without an acceptor log passes the check only between a restore and the node's first start."""
+"""`kv-admin check` passes a directory only if a node can start on it as it is."""
 
 import json
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from kvstore.admin.check import check_log
+from kvstore.admin.check import check_log, check_state
 from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli import admin
+from kvstore.state.database.connection import open_state
+from kvstore.state.store import Store
+from tests.acceptor_log.helpers import flip_bit
 from tests.releases import make_fixture
 
 pytestmark = pytest.mark.slow
@@ -38,6 +42,22 @@ def test_directory_without_a_readable_state_fails(tmp_path: Path) -> None:
     assert not check_log(tmp_path).ok
     (tmp_path / "state.db").write_text("not a database")
     assert not check_log(tmp_path).ok
+
+
+@pytest.mark.parametrize("offset", range(16, 24))
+def test_header_that_makes_a_node_rebuild_its_state_fails(files: Path, offset: int) -> None:
+    """The offsets are those of the page size, the write and read versions, and the layout of a page."""
+    state = files / "data/state.db"
+    intact = state.read_bytes()
+    passes = []
+    for bit in range(8):
+        state.write_bytes(intact)
+        flip_bit(state, offset, bit)
+        passes.append(all(result.ok for result in check_state(state.parent, progress=lambda *_: None)))
+        if passes[-1]:
+            with closing(open_state(state)) as connection:
+                assert Store(connection).revision > 1
+    assert not all(passes)
 
 
 def test_pending_reset_of_the_root_password_is_shown(files: Path) -> None:

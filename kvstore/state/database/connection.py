@@ -25,6 +25,7 @@ PAGE_BYTES = 16 << 10
 CHECKPOINT_BYTES = 4 << 20  # the growth of the WAL that triggers a checkpoint
 WAL_BYTES = 5 << 20  # The WAL is preallocated to this size. If it grows larger, it is later truncated to this size.
 
+_WRITE_VERSION_MAX = 2  # see https://sqlite.org/fileformat.html#file_format_version_numbers
 _SYNCHRONOUS_NORMAL = 1  # the value that `PRAGMA synchronous` reads back for NORMAL
 _INCREMENTAL_VACUUM = 2  # the `PRAGMA auto_vacuum` mode that can release free pages in steps
 # Vacuuming leaves one free page in the file for every four used pages, so that the next writes need not grow the file
@@ -56,9 +57,8 @@ def open_state(path: str | os.PathLike[str]) -> sqlite3.Connection:
         cause = translate_open_error(error)
         if isinstance(cause, StateCorrupt | StateFull):
             raise cause from error
-        is_read_only = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY
-        if is_read_only and _has_invalid_version_bytes(path):
-            raise StateCorrupt(f"invalid version in the SQLite header: {error}") from error
+        if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_READONLY:
+            check_write_version(path)
         raise StateFailed(f"cannot use the state database {os.fspath(path)}: {error}") from error
     return connection
 
@@ -110,11 +110,15 @@ def _configure_connection(connection: sqlite3.Connection, path: str | os.PathLik
         )
 
 
-def _has_invalid_version_bytes(path: str | os.PathLike[str]) -> bool:
-    """Return whether the write or read version, in bytes 18 and 19 of the SQLite header, is neither 1 nor 2."""
+def check_write_version(path: str | os.PathLike[str]) -> None:
+    """Raise `StateCorrupt` if byte 18 of the header has a value with which SQLite treats the file as read-only.
+
+    This process must have no connection to the file, because closing a file releases the process's locks on it.
+    """
     with open(path, "rb") as file:
-        versions = file.read(20)[18:]
-    return any(version not in (1, 2) for version in versions)
+        version = int.from_bytes(file.read(19)[18:])
+    if version > _WRITE_VERSION_MAX:
+        raise StateCorrupt(f"the write version in the SQLite header is {version} instead of 1 or 2")
 
 
 def _allocate_wal(connection: sqlite3.Connection, wal: str) -> None:

@@ -181,13 +181,15 @@ class Timeline:
     def look_up(self) -> list[str]:
         """Look up each time in the store and in the archive. Return a letter for each: right, or refused (x)."""
         self.rig.archiver.follow()
+        # Messages show the time in a segment's name, so to the archive that millisecond means the segment's revision.
+        segments = {to_datetime(file.time_ms): file.revision for file in self.rig.files("log")}
         outcomes = []
-        for find in (self.rig.client.revision_at, lambda moment: self.rig.restore(moment)[0]):
+        for find, named in ((self.rig.client.revision_at, {}), (lambda moment: self.rig.restore(moment)[0], segments)):
             letters = ""
             for moment, revision in self.marks:
                 letter = "x"
                 with suppress(OutOfRange, AdminError):
-                    assert find(moment) == revision
+                    assert find(moment) == named.get(moment, revision)
                     letter = "r"
                 letters += letter
             outcomes.append(letters)
@@ -226,6 +228,18 @@ def test_clock_that_was_ahead_from_the_beginning_is_not_trusted(rig, pause_h):
     timeline.write(2)
     timeline.wait(0.002)
     assert timeline.look_up() == ["xxxrr"] * 2
+
+
+def test_time_in_the_name_of_a_segment_gives_its_revision_even_if_the_clock_was_ahead(rig):
+    timeline = Timeline(rig, is_archiver_running=False)
+    timeline.write(1)
+    timeline.write(1, error_h=1)
+    rig.archiver.follow()
+    shown_ms = rig.files("log")[-1].time_ms
+    timeline.write(2)
+    timeline.marks = [(to_datetime(shown_ms + offset_ms), 5) for offset_ms in (-1, 0, 1)]
+    assert timeline.look_up()[1] == "xrx"
+    assert rig.restore(to_datetime(shown_ms))[0] == 3
 
 
 def test_archive_knows_of_a_correction_from_the_clock_of_the_machine(rig):

@@ -96,13 +96,8 @@ def submit_write(world: World, node_id: int, request: Request) -> None:
         submit(world, node_id, Entry(**{name: request.fields}, principal=principal))
 
 
-def permitted_count(world: World) -> int:
-    """Return the lower of two counts on the replica that is furthest ahead: writes, and changes to the accounts."""
-    return max(min(machine.store.revision, machine.store.auth.revision) for machine in world.machines.values())
-
-
 @pytest.mark.long
-@pytest.mark.parametrize("seed", seeds([0, 1], "simulator", per_run=2))
+@pytest.mark.parametrize("seed", seeds([0, 1, 232889533], "simulator", per_run=2))
 def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int) -> None:
     """Restarts and snapshots empty a replica's permission caches, which must not change any outcome."""
     world, rng = start_world(seed=seed, **SHORT_LOG), RandomRequests(seed)
@@ -110,9 +105,7 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
     for request in setup_requests():  # these create the users and roles, and enable authentication
         submit_write(world, leader, request)
     wait(world, lambda: all(machine.store.auth.is_enabled for machine in world.machines.values()))
-    for rounds in range(16):
-        if rounds >= 8 and permitted_count(world) > 30:  # faults and revoked permissions leave some seeds with few
-            break
+    for _ in range(16):  # enough to even out the rounds in which few requests are permitted
         world.isolate(rng.choice(world.up_nodes))
         for _ in range(200):
             submit_write(world, rng.choice(world.up_nodes), rng.request())
@@ -125,7 +118,7 @@ def test_replicas_agree_on_random_writes_and_auth_changes_under_faults(seed: int
     wait_until_caught_up(world)
     stores = [machine.store for machine in world.machines.values()]
     assert len({store.state_hash for store in stores}) == 1
-    assert permitted_count(world) > 30, "too few requests were permitted"
+    assert min(stores[0].revision, stores[0].auth.revision) > 60, "too few requests were permitted"
 
 
 @pytest.mark.long

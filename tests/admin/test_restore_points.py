@@ -237,9 +237,12 @@ def test_time_in_the_name_of_a_segment_gives_its_revision_even_if_the_clock_was_
     rig.archiver.follow()
     shown_ms = rig.files("log")[-1].time_ms
     timeline.write(2)
-    timeline.marks = [(to_datetime(shown_ms + offset_ms), 5) for offset_ms in (-1, 0, 1)]
-    assert timeline.look_up()[1] == "xrx"
+    rig.archiver.follow()
+    assert rig.files("log")[-1].time_ms < shown_ms, "the clock was not set back"
     assert rig.restore(to_datetime(shown_ms))[0] == 3
+    for other_ms in (shown_ms - 1, shown_ms + 1):
+        with pytest.raises(AdminError, match="does not cover"):
+            rig.restore(to_datetime(other_ms))
 
 
 def test_archive_knows_of_a_correction_from_the_clock_of_the_machine(rig):

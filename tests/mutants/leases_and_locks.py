@@ -314,7 +314,12 @@ MUTANTS: Final = (
     Mutant(
         "renews in memory a lease whose recall is in flight",
         Edit(LeaseManager._renew_confirmed, "lease_id in self._delegation and ", ""),
-        test=f"{_DELEGATION}::test_renewal_is_logged_once_a_recall_is_proposed",
+        test=f"{_MANAGER}::test_renewal_is_logged_if_an_unapplied_slot_may_end_the_lease[recalled]",
+    ),
+    Mutant(
+        "makes a renewal that has arrived wait for the recall of its lease",
+        Edit(LeaseManager.propose_due, "self._enqueue_recalled(now)", "pass"),
+        test="tests/sim/test_leases_and_locks.py::test_renewal_just_before_a_recall_takes_one_round_trip_on_slow_links[0.4]",
     ),
     Mutant(
         "recalls a lease too early",

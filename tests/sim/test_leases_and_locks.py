@@ -16,7 +16,7 @@ from kvsim.events import LOCK_NAME
 from kvsim.linearizability.history import Unknown
 from kvsim.linearizability.model import Put, Range
 
-from kvstore.state.leases import lifetime_ms
+from kvstore.state.leases import lifetime_ms, recall_age_ms
 from tests.sim.helpers import any_follower, call, read, send, start_world, wait, wait_for_election
 from tests.state.helpers import grant, put, txn
 
@@ -66,6 +66,20 @@ def test_lease_that_a_transaction_grants_expires_with_its_key() -> None:
     assert read(world, leader, b"a") == b"1"
     assert wait_for_expiry(world) > LEASE_TTL_S
     assert read(world, leader, b"a") is None
+    world.check_histories()
+
+
+@pytest.mark.parametrize("round_trip_s", [0.4, 0.7])
+def test_renewal_just_before_a_recall_takes_one_round_trip_on_slow_links(round_trip_s: float) -> None:
+    world, leader = start_with_lease()
+    renew_repeatedly(world, leader, SHORT_LEASE)
+    for follower in set(world.machine_ids) - {leader}:
+        world.network.add_fault(1, leader, follower, LinkFault(delay_s=round_trip_s))
+    world.run_for(recall_age_ms(LEASE_TTL_S) / 1000 - 0.05)
+    sent_at = world.scheduler.now
+    assert call(world, leader, LeaseKeepAliveRequest(ID=SHORT_LEASE)).TTL == LEASE_TTL_S
+    assert world.scheduler.now - sent_at < 1.5 * round_trip_s
+    assert wait_for_expiry(world) > LEASE_TTL_S
     world.check_histories()
 
 

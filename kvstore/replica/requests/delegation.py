@@ -84,6 +84,10 @@ class Delegation:
             self._next_recall_at = min(self._next_recall_at, recall_at)
         return ttl_s
 
+    def is_due_for_recall(self, lease_id: int, now: float) -> bool:
+        """Return whether a lease is in this leader's memory, and has not been renewed for so long that it is due."""
+        return lease_id in self._leases and self._leases[lease_id].recall_at <= now
+
     def age_ms(self, lease_id: int, now: float) -> int | None:
         """Return the time since a lease was last renewed, or None if the lease is not delegated to this node.
 

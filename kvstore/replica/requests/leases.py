@@ -231,7 +231,7 @@ class LeaseManager:
         self._delegation = delegation
         self._send = send
 
-        # On the leader, the renewal of a delegated lease moves from `_confirming` to `_confirmed`.
+        # On the leader, the renewal of a delegated lease normally moves from `_confirming` to `_confirmed`.
         self._confirming: dict[ReadId, _ReceivedRenewal] = {}
         self._confirming_count = 0  # the number of leases in `_confirming` and `_confirmed`
         # Each confirmed renewal, with the slot that `Paxos.confirm_ballot` reported for it. The renewal can be made in
@@ -352,6 +352,8 @@ class LeaseManager:
         The same batch gives a deadline to each delegated lease that needs one (see `Delegation.complete`). If there is
         nothing to propose, but the lease clock must be advanced, propose an empty batch.
         """
+        if now >= self._delegation.due_at:
+            self._enqueue_recalled(now)
         received: list[_ReceivedRenewal] = []
         renew: dict[int, None] = {}
         while self._queued and len(renew) < _RENEWALS_MAX:
@@ -444,6 +446,18 @@ class LeaseManager:
             if renewal.lease_ids and self._paxos.is_leader:
                 self._enqueue(renewal.sender, RenewLeases(renewal.message_id, renewal.lease_ids, is_urgent=True))
         self._confirmed = []
+
+    def _enqueue_recalled(self, now: float) -> None:
+        """Queue for the log the unconfirmed renewals of the leases that are about to be recalled.
+
+        After the recall, these renewals would have to be logged anyway, but only once the recall's batch is decided. In
+        the same batch, they cost their holders one round trip instead of two.
+        """
+        for renewal in self._confirming.values():
+            due = dict.fromkeys(id_ for id_ in renewal.lease_ids if self._delegation.is_due_for_recall(id_, now))
+            if due and self._enqueue(renewal.sender, RenewLeases(renewal.message_id, tuple(due))):
+                renewal.lease_ids = tuple(id_ for id_ in renewal.lease_ids if id_ not in due)
+                self._confirming_count -= len(due)
 
     def _tell_age(self, message: LeaseAge, now: float) -> LeaseAgeReply:
         return LeaseAgeReply(message.message_id, self._delegation.age_ms(message.lease_id, now))

@@ -11,6 +11,7 @@ from kvstore.paxos.messages import Accept, Accepted, CatchUp, HeartbeatReply, Pr
 from kvstore.replica.config import Overloaded
 from kvstore.replica.messages import LeaseAgeReply, RenewLeases, RenewLeasesReply
 from kvstore.replica.requests.write_queue import Write
+from kvstore.state.leases import recall_age_ms
 from kvstore.state.store import Phase
 from tests.replica.cluster import Cluster, Member, proposed_batches, put
 from tests.replica.requests.test_leases import (
@@ -211,6 +212,29 @@ def test_renewal_is_logged_once_a_recall_is_proposed(cluster: Cluster) -> None:
     cluster.release_held_messages()
     assert cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) >= TTL_S
     assert leader.lease_ttls[request_id] == {LEASE_ID: TTL_S}
+
+
+@pytest.mark.parametrize("index", [0, 1], ids=["leader", "follower"])
+def test_renewal_that_waits_for_its_confirmation_shares_the_slot_of_the_recall(cluster: Cluster, index: int) -> None:
+    """The same request also renews a lease that is not due for a recall, and that renewal stays in memory."""
+    members = delegate(cluster, SHORT_TTL_S)
+    renewed_at = cluster.now
+    grant(cluster, members[0], OTHER_ID, TTL_S)
+    keep_alive(cluster, members[0], OTHER_ID)
+    cluster.run(renewed_at + recall_age_ms(SHORT_TTL_S) / 1000 - 0.05 - cluster.now)
+    cluster.sent.clear()
+    applied_end = members[0].store.applied_end
+    cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
+    request_id = members[index].replica.keep_alive([LEASE_ID, OTHER_ID])
+    cluster.run(0.1)
+    assert members[index].lease_ttls.get(request_id) == {LEASE_ID: SHORT_TTL_S}
+
+    cluster.release_held_messages()
+    cluster.run(0.2)
+    assert keep_alive(cluster, members[index], LEASE_ID) == SHORT_TTL_S
+    assert {tuple(update.renew) for update in proposed_updates(cluster)} == {(LEASE_ID,)}
+    assert members[0].store.applied_end == applied_end + 1
+    assert SHORT_TTL_S <= cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) < SHORT_TTL_S + 0.5
 
 
 # Inherit

@@ -152,8 +152,8 @@ def test_new_leader_refreshes_the_earliest_deadline_before_its_first_batch() -> 
     leader.leases.due.assert_called_once()
 
 
-def leader_that_confirms_a_renewal() -> Leader:
-    leader = Leader()
+def leader_that_confirms_a_renewal(**settings: float) -> Leader:
+    leader = Leader(**settings)
     leader.delegation.__contains__.return_value = True
     leader.delegation.renew.return_value = TTL_S
     leader.manager.receive(2, RenewLeases(1, (7,)), 0.0)
@@ -174,6 +174,30 @@ def test_renewal_is_logged_if_an_unapplied_slot_may_end_the_lease(obstacle: str 
         assert leader.decide_next_batch()[0].update_leases.renew == [7]
     else:
         assert not leader.manager._queued, "no batch would drain it"
+
+
+def test_renewal_that_joins_a_recall_is_answered_once_and_frees_its_place() -> None:
+    leader = leader_that_confirms_a_renewal(pending_requests_max=1)
+    leader.delegation.due_at = 0.0
+    assert leader.decide_next_batch()[0].update_leases.renew == [7]
+    leader.manager.on_confirmation(leader.paxos.confirm_ballot.return_value, confirmed=True, index=0)
+    leader.manager.send_replies(0.0)
+    for number in (2, 3):
+        leader.manager.receive(2, RenewLeases(number, (7,)), 0.0)
+    assert leader.replies == [RenewLeasesReply(1, {7: TTL_S}), RenewLeasesReply(3, {})]
+
+
+@pytest.mark.parametrize("obstacle", ["no recall", "full queue"])
+def test_renewal_that_cannot_join_a_recall_still_waits_for_its_confirmation(obstacle: str) -> None:
+    leader = leader_that_confirms_a_renewal(pending_requests_max=1)
+    leader.delegation.due_at = inf if obstacle == "no recall" else 0.0
+    leader.delegation.__contains__.side_effect = lambda lease_id: lease_id == 7
+    if obstacle == "full queue":
+        leader.manager.receive(2, RenewLeases(2, (8,)), 0.0)
+    assert all(7 not in entry.update_leases.renew for entry in leader.decide_next_batch(1.0))
+    leader.manager.on_confirmation(leader.paxos.confirm_ballot.return_value, confirmed=True, index=0)
+    leader.manager.send_replies(1.0)
+    assert leader.replies[-1] == RenewLeasesReply(1, {7: TTL_S})
 
 
 def test_renewal_whose_confirmation_has_failed_is_not_answered() -> None:

@@ -187,6 +187,19 @@ def test_renewal_that_joins_a_recall_is_answered_once_and_frees_its_place() -> N
     assert leader.replies == [RenewLeasesReply(1, {7: TTL_S}), RenewLeasesReply(3, {})]
 
 
+def test_only_the_recalled_lease_of_a_message_is_logged() -> None:
+    leader = Leader()
+    leader.delegation.__contains__.return_value = True
+    leader.delegation.renew.return_value = TTL_S
+    leader.delegation.due_at = 0.0
+    leader.delegation.is_due_for_recall = lambda lease_id, _now: lease_id == 7
+    leader.manager.receive(2, RenewLeases(1, (7, 8)), 0.0)
+    assert leader.decide_next_batch()[0].update_leases.renew == [7]
+    leader.manager.on_confirmation(leader.paxos.confirm_ballot.return_value, confirmed=True, index=0)
+    leader.manager.send_replies(0.0)
+    assert leader.replies == [RenewLeasesReply(1, {7: TTL_S}), RenewLeasesReply(1, {8: TTL_S})]
+
+
 @pytest.mark.parametrize("obstacle", ["no recall", "full queue"])
 def test_renewal_that_cannot_join_a_recall_still_waits_for_its_confirmation(obstacle: str) -> None:
     leader = leader_that_confirms_a_renewal(pending_requests_max=1)

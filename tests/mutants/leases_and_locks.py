@@ -327,7 +327,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "never recalls a lease",
-        Edit(Delegation._take_recalled, "times.recall_at <= now", "False"),
+        Edit(Delegation.due_for_recall, "times.recall_at <= now", "False"),
     ),
     Mutant(
         "gives a recalled lease a whole lifetime",

@@ -84,9 +84,9 @@ class Delegation:
             self._next_recall_at = min(self._next_recall_at, recall_at)
         return ttl_s
 
-    def is_due_for_recall(self, lease_id: int, now: float) -> bool:
-        """Return whether a lease is in this leader's memory, and has not been renewed for so long that it is due."""
-        return lease_id in self._leases and self._leases[lease_id].recall_at <= now
+    def due_for_recall(self, now: float) -> list[int]:
+        """Return the leases that the next recall takes out of this leader's memory, at most `_RECALLS_MAX`."""
+        return [lease_id for lease_id, times in self._leases.items() if times.recall_at <= now][:_RECALLS_MAX]
 
     def age_ms(self, lease_id: int, now: float) -> int | None:
         """Return the time since a lease was last renewed, or None if the lease is not delegated to this node.
@@ -162,7 +162,7 @@ class Delegation:
 
         The next renewal of such a lease goes through the log again.
         """
-        due = [lease_id for lease_id, times in self._leases.items() if times.recall_at <= now][:_RECALLS_MAX]
+        due = self.due_for_recall(now)
         for lease_id in due:
             del self._leases[lease_id]
         earliest = min((times.recall_at for times in self._leases.values()), default=inf)

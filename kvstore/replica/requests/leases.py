@@ -453,10 +453,11 @@ class LeaseManager:
         After the recall, these renewals would have to be logged anyway, but only once the recall's batch is decided. In
         the same batch, they cost their holders one round trip instead of two.
         """
+        recalled = set(self._delegation.due_for_recall(now))
         for renewal in self._confirming.values():
-            due = dict.fromkeys(id_ for id_ in renewal.lease_ids if self._delegation.is_due_for_recall(id_, now))
-            if due and self._enqueue(renewal.sender, RenewLeases(renewal.message_id, tuple(due))):
-                renewal.lease_ids = tuple(id_ for id_ in renewal.lease_ids if id_ not in due)
+            due = tuple(id_ for id_ in renewal.lease_ids if id_ in recalled)
+            if due and self._enqueue(renewal.sender, RenewLeases(renewal.message_id, due)):
+                renewal.lease_ids = tuple(id_ for id_ in renewal.lease_ids if id_ not in recalled)
                 self._confirming_count -= len(due)
 
     def _tell_age(self, message: LeaseAge, now: float) -> LeaseAgeReply:

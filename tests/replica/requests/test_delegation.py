@@ -237,6 +237,23 @@ def test_renewal_that_waits_for_its_confirmation_shares_the_slot_of_the_recall(c
     assert SHORT_TTL_S <= cluster.run_until(is_removed(cluster, LEASE_ID), within_s=20) < SHORT_TTL_S + 0.5
 
 
+def test_renewal_of_a_lease_that_does_not_fit_into_the_recall_stays_in_memory(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.replica.requests.delegation._RECALLS_MAX", 1)
+    leader, *_ = delegate(cluster, SHORT_TTL_S)
+    grant(cluster, leader, OTHER_ID, SHORT_TTL_S)
+    keep_alive(cluster, leader, OTHER_ID)
+    both = leader.replica.keep_alive([LEASE_ID, OTHER_ID])
+    cluster.run_until(lambda: both in leader.lease_ttls)
+    cluster.run(recall_age_ms(SHORT_TTL_S) / 1000 - 0.05)
+    cluster.sent.clear()
+    cluster.hold_if = lambda packet: isinstance(packet.message, HeartbeatReply)
+    leader.replica.keep_alive([LEASE_ID, OTHER_ID])
+    cluster.run(0.1)
+    assert {(*update.recall, *update.renew) for update in proposed_updates(cluster)} == {(LEASE_ID, LEASE_ID)}
+
+
 # Inherit
 
 

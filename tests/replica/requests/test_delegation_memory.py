@@ -74,9 +74,9 @@ def test_lease_is_due_for_a_recall_from_its_time_until_it_is_recalled() -> None:
     leader.delegate(7)
     leader.complete()  # finds that there is nothing to inherit
     due_at = leader.delegation.due_at
-    assert [leader.delegation.is_due_for_recall(7, due_at + late_s) for late_s in (-1, 0, 1)] == [False, True, True]
+    assert [leader.delegation.due_for_recall(due_at + late_s) for late_s in (-1, 0, 1)] == [[], [7], [7]]
     assert leader.complete(RECALL_AT).recall == [7]
-    assert not leader.delegation.is_due_for_recall(7, RECALL_AT)
+    assert not leader.delegation.due_for_recall(RECALL_AT)
 
 
 def test_revoked_lease_is_forgotten_without_a_recall() -> None:

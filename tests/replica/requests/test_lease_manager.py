@@ -33,6 +33,7 @@ class Leader:
         self.proposals = Mock(stopwatch=self.stopwatch, in_flight={})
         self.applier = Mock(has_backlog=False, backlog_ballot=(0, 0), may_end_lease=lambda _id: False)
         self.delegation = MagicMock(due_at=inf)  # contains no lease
+        self.delegation.due_for_recall.return_value = [7]
         self.replies: list[RenewLeasesReply] = []
         self.manager = LeaseManager(
             replica_config(**settings),
@@ -192,7 +193,6 @@ def test_only_the_recalled_lease_of_a_message_is_logged() -> None:
     leader.delegation.__contains__.return_value = True
     leader.delegation.renew.return_value = TTL_S
     leader.delegation.due_at = 0.0
-    leader.delegation.is_due_for_recall = lambda lease_id, _now: lease_id == 7
     leader.manager.receive(2, RenewLeases(1, (7, 8)), 0.0)
     assert leader.decide_next_batch()[0].update_leases.renew == [7]
     leader.manager.on_confirmation(leader.paxos.confirm_ballot.return_value, confirmed=True, index=0)

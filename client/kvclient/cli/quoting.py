@@ -18,13 +18,11 @@ WORD_PART: Final = re.compile(
 )
 # What word processors and chat programs put in place of a quote or a space. Such a character would silently become
 # part of a key or value.
-_FALSE_QUOTES: Final = (
-    "`\xab\xb4\xbb\u2018-\u201f\u2032\u2033\u2039\u203a\u300c-\u300f\uff02\uff07"
-    "\udc84\udc91-\udc94\udcab\udcbb"  # the quotes of Windows-1252, whose bytes are not valid UTF-8
+_FALSE_QUOTE: Final = re.compile(
+    "[`\xab\xb4\xbb\u2018-\u201f\u2032\u2033\u2039\u203a\u300c-\u300f\uff02\uff07"
+    "\udc84\udc91-\udc94\udcab\udcbb]"  # the quotes of Windows-1252, whose bytes are not valid UTF-8
 )
-_LOOKALIKE: Final = re.compile(
-    rf"\A[{_FALSE_QUOTES}]|[{_FALSE_QUOTES}]\Z|[\xa0\u2000-\u200b\u2028\u2029\u202f\u205f\u2060\u3000\ufeff]"
-)
+_FALSE_SPACE: Final = re.compile(r"[\xa0\u2000-\u200b\u2028\u2029\u202f\u205f\u2060\u3000\ufeff]")
 _SHELL_SYNTAX: Final = re.compile(r"[$`|&;<>]")
 _ESCAPE_IN_DOUBLE_QUOTES: Final = re.compile(r'\\(?:\n|(["\\$`]))')
 _EXPANSION_IN_DOUBLE_QUOTES: Final = re.compile(r"`|\$[\w{(@*#?$!-]")
@@ -39,7 +37,9 @@ class LineError(ValueError):
 
 def describe_lookalike(unquoted: str) -> str | None:
     """Return a message if unquoted text has an unusual space, or begins or ends with a false quote."""
-    found = _LOOKALIKE.search(unquoted)
+    # One pattern with three alternatives would try each of them at every character, which is slow for a long word.
+    last = len(unquoted) - 1
+    found = _FALSE_QUOTE.match(unquoted) or _FALSE_SPACE.search(unquoted) or _FALSE_QUOTE.match(unquoted, last)
     if found is None:
         return None
     name = unicodedata.name(found[0], "a curly quote in Windows-1252").lower()

@@ -94,7 +94,7 @@ class JsonCall(Call):
         """Decode the body, and return the memory that this has taken."""
         self.message = decode_request(self.data, method)
         self.size_bytes = self.message.ByteSize()
-        return 0 if is_plain else decoded_bytes(self.data, count_items(self.data))
+        return 0 if is_plain else decoded_bytes(self.size_bytes, count_items(self.data))
 
     def respond(self, response: bytes | list[bytes] | ApiError) -> None:
         """Send the response as JSON. A large response is encoded by a task of the call's connection."""

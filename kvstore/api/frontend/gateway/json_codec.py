@@ -241,9 +241,13 @@ def count_items(body: bytes) -> int:
     return body.count(b",") + body.count(b"{") + body.count(b"[")
 
 
-def decoded_bytes(body: bytes, items: int) -> int:
-    """Estimate the memory that decoding `body` takes. `items` is the result of `count_items`."""
-    return 3 * len(body) + _ITEM_BYTES * items
+def decoded_bytes(size: int, items: int) -> int:
+    """Estimate the memory of three copies of `size` bytes, and of `items` items as `count_items` counts them.
+
+    During decoding, `size` is that of the body. Afterwards only the requests remain, so it is their size in protobuf's
+    encoding.
+    """
+    return 3 * size + _ITEM_BYTES * items
 
 
 def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Resumable[list[Message]]:
@@ -258,9 +262,11 @@ def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Re
     items = count_items(body)
     if items > JSON_ITEMS_MAX:
         raise ApiError(Code.INVALID_ARGUMENT, f"the body has {items} JSON items; the limit is {JSON_ITEMS_MAX}")
-    reservation.add(decoded_bytes(body, items))
+    peak_bytes = decoded_bytes(len(body), items)
+    reservation.add(peak_bytes)
     requests: list[Message] = []
     yield from _decode(body, method.request_class, requests)
+    reservation.add(decoded_bytes(sum(request.ByteSize() for request in requests), items) - peak_bytes)
     return requests
 
 

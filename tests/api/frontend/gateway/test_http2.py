@@ -187,9 +187,12 @@ async def test_uploads_that_can_never_fit_together_are_refused():
         assert uploads[0] not in client.headers
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("body", [KEY, b'{"key": "YQ==", "range_end": "Yg=="}', KEY + b" " * 40_000], ids=len)
-async def test_unread_responses_do_not_pile_up(body):
+def range_to(end: bytes) -> bytes:
+    return b'{"key": "YQ==", "range_end": "%b"}' % base64.b64encode(end)
+
+
+async def peak_bytes_during_gets(body: bytes) -> int:
+    """Send 100 gets of a large value at once to a node that allows 10 MB, and return the most memory that it holds."""
     scheduler = Scheduler(memory_max=10_000_000)
     async with serve(scheduler=scheduler) as server, http2_client(server.port) as client:
         assert await client.status("POST", "/v3/kv/put", put_of(300_000)) == 200
@@ -202,7 +205,22 @@ async def test_unread_responses_do_not_pile_up(body):
 
         await client.wait(have_ended)
         assert {client.headers[get][":status"] for get in gets} == {"200"}
-        assert max(held) < 25_000_000  # the limit is soft, but the 100 responses alone would take 40 MB
+        return max(held)
+
+
+# The last kind of request fills the memory, so the node must raise its limit to get to the window updates behind them.
+@pytest.mark.slow
+@pytest.mark.parametrize("body", [KEY, range_to(b"b"), KEY + b" " * 40_000, range_to(b"b" * 25_000)], ids=len)
+async def test_unread_responses_do_not_pile_up(body):
+    # The limit is soft, but the 100 responses alone would take 40 MB.
+    assert await peak_bytes_during_gets(body) < 25_000_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("padding_bytes", [32_000, 40_000], ids=["in a batch", "in a task"])
+async def test_waiting_call_is_not_charged_for_the_memory_that_decoding_has_freed(padding_bytes):
+    # Near twice the limit, the node closes a connection after the shortest pause.
+    assert await peak_bytes_during_gets(KEY + b" " * padding_bytes) < 15_000_000
 
 
 @pytest.mark.slow

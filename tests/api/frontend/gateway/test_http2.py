@@ -13,6 +13,7 @@ from kvproto.status import Code
 
 from kvstore.api.frontend import ServingState, grpc_connection
 from kvstore.api.frontend.gateway import handlers
+from kvstore.api.pipeline.read_path import ReadPath
 from kvstore.callers import Scheduler
 from kvstore.net.http2.frames import DATA, END_STREAM, frame
 from tests.api.frontend.helpers import HTTP2_HANDSHAKE, exchange, headers_frame, serve
@@ -216,11 +217,20 @@ async def test_unread_responses_do_not_pile_up(body):
     assert await peak_bytes_during_gets(body) < 25_000_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("padding_bytes", [32_000, 40_000], ids=["in a batch", "in a task"])
-async def test_waiting_call_is_not_charged_for_the_memory_that_decoding_has_freed(padding_bytes):
-    # Near twice the limit, the node closes a connection after the shortest pause.
-    assert await peak_bytes_during_gets(KEY + b" " * padding_bytes) < 15_000_000
+async def test_waiting_call_is_not_charged_for_the_memory_that_decoding_has_freed(monkeypatch, padding_bytes):
+    read_valid = ReadPath.read_valid
+    held = []
+
+    async def measure_and_read(*arguments):
+        held.append(scheduler.held_bytes)
+        await read_valid(*arguments)
+
+    monkeypatch.setattr(ReadPath, "read_valid", measure_and_read)
+    scheduler = Scheduler()
+    async with serve(scheduler=scheduler) as server, http2_client(server.port) as client:
+        assert await client.status("POST", "/v3/kv/range", range_to(b"b") + b" " * padding_bytes) == 200
+    assert padding_bytes < held[0] < 3 * padding_bytes
 
 
 @pytest.mark.slow

@@ -323,12 +323,12 @@ class HttpConnection(asyncio.Protocol):
             self._dispatcher.bytes_sent += len(body)
         self._send(head if method == "HEAD" else head + body)
 
-    async def respond_in_pieces(self, pieces: list[bytes]) -> None:
+    async def respond_in_pieces(self, pieces: list[bytes], reservation: Reservation) -> None:
         """Send a large JSON body as fast as the socket takes it."""
         size = sum(map(len, pieces))
         self._dispatcher.bytes_sent += size
         self._send(self._encode_head(200, JSON, size, ()))
-        for part in take_parts(pieces):
+        for part in take_parts(pieces, reservation):
             self._send(part)
             await self._can_write.wait()
             if self.account.is_slice_over():

@@ -113,9 +113,11 @@ class JsonCall(Call):
             async def send() -> None:
                 reservation.set(0)  # `encode_in_steps` charges for the response again
                 await _send_response(responder, message, reservation, account)
+                # The connection counts the text now. Other tasks would see both charges until the callback below runs.
+                reservation.close()
 
             task = _spawn(self.connection, self.stream_id, responder, send, account)
-            task.add_done_callback(lambda _task: reservation.close())
+            task.add_done_callback(lambda _task: reservation.close())  # in case the task fails or is cancelled
             return
         responder.release()
 
@@ -309,7 +311,7 @@ async def _send_response(
     if sum(map(len, pieces)) <= WRITE_BYTES:
         responder.respond(HttpResponse(200, JSON, b"".join(pieces)))
     else:
-        await responder.respond_in_pieces(pieces)
+        await responder.respond_in_pieces(pieces, reservation)
 
 
 async def _in_slices(requests: Iterable[Message], account: Account) -> AsyncIterator[Message]:

@@ -15,7 +15,7 @@ from kvstore.api.frontend.gateway.messages import (
     response_headers,
     take_parts,
 )
-from kvstore.callers import Account
+from kvstore.callers import Account, Reservation
 from kvstore.net import StreamWriter
 from kvstore.net.http2 import Calls, RequestHeaders
 from kvstore.net.http2.headers import encode_header_block
@@ -58,10 +58,10 @@ class Http2Responder(StreamWriter):
             self._calls.send_http_body(self._stream_id, response.body)
         self.end()
 
-    async def respond_in_pieces(self, pieces: list[bytes]) -> None:
+    async def respond_in_pieces(self, pieces: list[bytes], reservation: Reservation) -> None:
         """Send a large JSON body as fast as the client takes it."""
         self._send_head(200, JSON, sum(map(len, pieces)), ())
-        for part in take_parts(pieces):
+        for part in take_parts(pieces, reservation):
             self.write(part)
             await self.wait_writable()
             if self._account.is_slice_over():

@@ -30,7 +30,7 @@ from kvproto.etcd.rpc_pb2 import KeyValue, RangeResponse
 from kvproto.status import Code
 
 from kvstore.api import ApiError, Method
-from kvstore.api.frontend.admission import is_flat
+from kvstore.api.frontend.admission import REQUEST_COPIES, is_flat
 from kvstore.api.frontend.item_count import is_repeated
 from kvstore.callers import Reservation
 from kvstore.state.resumable import Resumable
@@ -155,50 +155,66 @@ def encode_in_steps(response: Message | list[bytes], reservation: Reservation) -
 
     If `response` is a list, it holds the serialized parts of a range response. Each part is removed once encoded.
     """
-    pieces: list[bytes] = []
     size = _encoded_size(response)
-    # Reserve memory for the JSON text before producing it. Otherwise the encoding of many responses could begin while
-    # memory still seems free, and their texts together could exceed the memory limit.
+    # Reserve the memory now, because the caller may pause before the first step. Otherwise many responses could be
+    # built while memory still seems free, and their texts together could exceed the memory limit.
     text_bytes = _text_bytes(size)
     reservation.add(size + text_bytes)
+    pieces: list[bytes] = []
+    steps = _encode_range(response, pieces, reservation) if isinstance(response, list) else _encode(response, pieces)
+    return _charge_for_text(steps, pieces, reservation, text_bytes)
 
-    if isinstance(response, list):
-        # The last part has the header and the count. The others have only key-value pairs.
-        summary = RangeResponse.FromString(response.pop())
-        pieces += (encode_message(summary).removesuffix(b"}"), b',"kvs":[')
-        response.reverse()
-        while response:
-            part = response.pop()
-            reservation.add(-len(part))
-            yield from _encode_flat_items(RangeResponse.FromString(part).kvs, _encode_key_value, pieces, reservation)
-        pieces[-1] = b"]}"  # replaces the last comma
-    else:
-        yield from _encode(response, pieces, reservation)
-    reservation.add(-text_bytes)
+
+def _charge_for_text(
+    steps: Resumable[None], pieces: list[bytes], reservation: Reservation, reserved_bytes: int
+) -> Resumable[list[bytes]]:
+    """Run `steps`, which append to `pieces`, and charge for the text as far as it exceeds `reserved_bytes`."""
+    text_bytes = 0
+    counted = 0
+    for cost in steps:
+        text_bytes += sum(map(len, pieces[counted:])) + _PIECE_BYTES * (len(pieces) - counted)
+        counted = len(pieces)
+        if text_bytes > reserved_bytes:
+            reservation.add(text_bytes - reserved_bytes)
+            reserved_bytes = text_bytes
+        yield cost
     return pieces
 
 
-def _encode(message: Any, pieces: list[bytes], reservation: Reservation) -> Resumable[None]:
+def _encode_range(parts: list[bytes], pieces: list[bytes], reservation: Reservation) -> Resumable[None]:
+    """Append the JSON of a range response to `pieces`, and release each of its serialized `parts` on the way."""
+    # The last part has the header and the count. The others have only key-value pairs.
+    summary = RangeResponse.FromString(parts.pop())
+    pieces += (encode_message(summary).removesuffix(b"}"), b',"kvs":[')
+    parts.reverse()
+    while parts:
+        part = parts.pop()
+        reservation.add(-len(part))
+        yield from _encode_flat_items(RangeResponse.FromString(part).kvs, _encode_key_value, pieces)
+    pieces[-1] = b"]}"  # replaces the last comma
+
+
+def _encode(message: Any, pieces: list[bytes]) -> Resumable[None]:
     """Append a message's JSON to `pieces`: a small message as one piece, and a large message field by field."""
     if message.ByteSize() < ONE_STEP_BYTES or is_flat(message.DESCRIPTOR):
-        _append(encode_message(message), pieces, reservation)
+        pieces.append(encode_message(message))
         yield 1
         return
 
     pieces.append(b"{")
     for field, value in message.ListFields():
         if field.message_type is None:
-            _append(_field_encoder(field)(value), pieces, reservation)
+            pieces.append(_field_encoder(field)(value))
         elif not is_repeated(field):
             pieces.append(b'"%b":' % field.name.encode())
-            yield from _encode(value, pieces, reservation)
+            yield from _encode(value, pieces)
         else:
             pieces.append(b'"%b":[' % field.name.encode())
             if is_flat(field.message_type):
-                yield from _encode_flat_items(value, _value_encoder(field), pieces, reservation)
+                yield from _encode_flat_items(value, _value_encoder(field), pieces)
             else:
                 for item in value:
-                    yield from _encode(item, pieces, reservation)
+                    yield from _encode(item, pieces)
                     pieces.append(b",")
             pieces[-1] = b"]"  # replaces the last comma
         pieces.append(b",")
@@ -206,7 +222,7 @@ def _encode(message: Any, pieces: list[bytes], reservation: Reservation) -> Resu
 
 
 def _encode_flat_items(
-    messages: Iterable[Message], encode: Callable[[Any], bytes], pieces: list[bytes], reservation: Reservation
+    messages: Iterable[Message], encode: Callable[[Any], bytes], pieces: list[bytes]
 ) -> Resumable[None]:
     """Append messages that have only scalar fields, with a comma after each. The caller replaces the last comma."""
     remaining = map(encode, messages)
@@ -220,14 +236,9 @@ def _encode_flat_items(
                 break
         if not texts:
             return
-        _append(b",".join(texts), pieces, reservation)
+        pieces.append(b",".join(texts))
         pieces.append(b",")
         yield len(texts)
-
-
-def _append(text: bytes, pieces: list[bytes], reservation: Reservation) -> None:
-    pieces.append(text)
-    reservation.add(len(text) + _PIECE_BYTES)
 
 
 # Decoding
@@ -242,12 +253,12 @@ def count_items(body: bytes) -> int:
 
 
 def decoded_bytes(size: int, items: int) -> int:
-    """Estimate the memory of three copies of `size` bytes, and of `items` items as `count_items` counts them.
+    """Estimate the memory that a body's requests take. `items` is the result of `count_items`.
 
-    During decoding, `size` is that of the body. Afterwards only the requests remain, so it is their size in protobuf's
-    encoding.
+    While the body is being decoded, pass its length as `size`. Afterwards, pass the size of the requests in protobuf's
+    encoding, because the parsed JSON has been freed.
     """
-    return 3 * size + _ITEM_BYTES * items
+    return REQUEST_COPIES * size + _ITEM_BYTES * items
 
 
 def decode_in_steps(body: bytes, method: Method, reservation: Reservation) -> Resumable[list[Message]]:

@@ -7,6 +7,7 @@ from kvstore.api import ApiError
 from kvstore.api.frontend.gateway.json_codec import encode_error, http_status
 from kvstore.api.frontend.gateway.routes import ROUTES
 from kvstore.api.method import FORWARDING_HEADERS
+from kvstore.callers import Reservation
 from kvstore.net.http2 import RequestHeaders
 
 JSON: Final = "application/json"
@@ -63,8 +64,8 @@ class Responder(Protocol):
     def respond(self, response: HttpResponse) -> None:
         """Send a whole response."""
 
-    async def respond_in_pieces(self, pieces: list[bytes]) -> None:
-        """Send a large JSON body with the status 200, and empty `pieces`."""
+    async def respond_in_pieces(self, pieces: list[bytes], reservation: Reservation) -> None:
+        """Send a large JSON body with the status 200, and empty `pieces`. `reservation` holds their memory."""
 
     def start(self, status: int, headers: Headers = ()) -> None:
         """Send the head of a stream of JSON lines."""
@@ -96,13 +97,23 @@ def error_response(error: ApiError) -> HttpResponse:
     return HttpResponse(http_status(error), JSON, encode_error(error))
 
 
-def take_parts(pieces: list[bytes]) -> Iterator[bytes]:
-    """Remove the pieces from the list, and yield them joined into parts of about `WRITE_BYTES`."""
+def take_parts(pieces: list[bytes], reservation: Reservation) -> Iterator[bytes]:
+    """Remove the pieces from the list, and yield them joined into parts of about `WRITE_BYTES`.
+
+    Each part is deducted from `reservation`, because the connection counts the part from the moment it is written.
+    """
     pieces.reverse()
     while pieces:
-        part = []
-        size = 0
-        while pieces and size < WRITE_BYTES:
-            part.append(pieces.pop())
-            size += len(part[-1])
-        yield b"".join(part)
+        part = _pop_part(pieces)
+        reservation.add(-len(part))
+        yield part
+
+
+def _pop_part(reversed_pieces: list[bytes]) -> bytes:
+    """Remove and join the pieces of one part. They are freed on return, so the text is in memory only once."""
+    taken = []
+    size = 0
+    while reversed_pieces and size < WRITE_BYTES:
+        taken.append(reversed_pieces.pop())
+        size += len(taken[-1])
+    return b"".join(taken)

@@ -13,6 +13,7 @@ from kvproto.status import Code
 
 from kvstore.api.frontend import ServingState, grpc_connection
 from kvstore.api.frontend.gateway import handlers
+from kvstore.api.frontend.gateway.http2 import Http2Responder
 from kvstore.api.pipeline.read_path import ReadPath
 from kvstore.callers import Scheduler
 from kvstore.net.http2.frames import DATA, END_STREAM, frame
@@ -192,29 +193,58 @@ def range_to(end: bytes) -> bytes:
     return b'{"key": "YQ==", "range_end": "%b"}' % base64.b64encode(end)
 
 
-async def peak_bytes_during_gets(body: bytes) -> int:
-    """Send 100 gets of a large value at once to a node that allows 10 MB, and return the most memory that it holds."""
+FILLS_MEMORY = range_to(b"b" * 25_000)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("body", [KEY, range_to(b"b"), KEY + b" " * 40_000, FILLS_MEMORY], ids=len)
+async def test_unread_responses_do_not_pile_up(body):
     scheduler = Scheduler(memory_max=10_000_000)
     async with serve(scheduler=scheduler) as server, http2_client(server.port) as client:
         assert await client.status("POST", "/v3/kv/put", put_of(300_000)) == 200
         gets = [client.start("POST", "/v3/kv/range", body) for _ in range(100)]
         held = []
+        overcommitted = []
 
         def have_ended() -> bool:
             held.append(scheduler.held_bytes)
+            overcommitted.append(scheduler.memory.overcommit_bytes)
             return set(gets) <= set(client.ended)
 
         await client.wait(have_ended)
         assert {client.headers[get][":status"] for get in gets} == {"200"}
-        return max(held)
+        assert max(held) < 25_000_000  # the limit is soft, but the 100 responses alone would take 40 MB
+        if body is FILLS_MEMORY:  # the node must raise its limit to get to the window updates behind the requests
+            assert max(overcommitted) > 0
 
 
-# The last kind of request fills the memory, so the node must raise its limit to get to the window updates behind them.
-@pytest.mark.slow
-@pytest.mark.parametrize("body", [KEY, range_to(b"b"), KEY + b" " * 40_000, range_to(b"b" * 25_000)], ids=len)
-async def test_unread_responses_do_not_pile_up(body):
-    # The limit is soft, but the 100 responses alone would take 40 MB.
-    assert await peak_bytes_during_gets(body) < 25_000_000
+@pytest.mark.parametrize("body", [KEY, range_to(b"b")], ids=["get", "range"])
+async def test_text_of_an_unread_response_is_charged_once(body):
+    scheduler = Scheduler()
+    async with serve(scheduler=scheduler) as server, http2_client(server.port) as client:
+        assert await client.status("POST", "/v3/kv/put", put_of(900_000)) == 200
+        get = client.start("POST", "/v3/kv/range", body)
+        await client.wait(lambda: get in client.headers, acknowledge_data=False)
+        # The value takes 0.9 MB, and its text takes 1.2 MB.
+        assert 1_100_000 < scheduler.held_bytes < 2_200_000
+
+
+async def test_responses_of_a_batch_are_not_charged_again_when_they_are_sent(monkeypatch):
+    respond = Http2Responder.respond
+    held = []
+
+    def respond_and_measure(*arguments):
+        respond(*arguments)
+        held.append(scheduler.held_bytes)
+
+    scheduler = Scheduler(clock=lambda: 0.0)
+    async with serve(scheduler=scheduler) as server, http2_client(server.port) as client:
+        assert await client.status("POST", "/v3/kv/put", put_of(300_000)) == 200
+        monkeypatch.setattr(Http2Responder, "respond", respond_and_measure)
+        gets = [client.start("POST", "/v3/kv/range", KEY) for _ in range(10)]
+        await client.wait(lambda: set(gets) <= set(client.ended))
+    # Each value and its text take 0.7 MB. The first response is measured while its text is being handed over.
+    assert 7_000_000 < max(held) < 7_700_000
 
 
 @pytest.mark.parametrize("padding_bytes", [32_000, 40_000], ids=["in a batch", "in a task"])

@@ -19,7 +19,7 @@ from kvstore.state.resumable import finish
 from tests.api.fake_replica import CLUSTER_ID, FakeReplica, etcd_methods
 from tests.api.frontend.helpers import exchange, fake_method, http_request, serve
 from tests.state.helpers import put
-from tests.waiting import until
+from tests.waiting import WAIT_S, until
 
 
 def b64(data: bytes) -> str:
@@ -174,11 +174,13 @@ async def test_pipelined_requests():
 
 @pytest.mark.slow
 async def test_large_request_does_not_block_event_loop():
-    # By the real clock, a fast machine needs so few slices that the request can end between two polls.
+    # The slices and the polls avoid the real clock, by which a fast machine can end the request between two polls.
     async with serve(scheduler=Scheduler(clock=count(step=1e-4).__next__)) as server:
         body = '{"success": [' + "{}," * 90_000 + "{}]}"
         large = asyncio.ensure_future(http_request(server, "POST", "/v3/kv/txn", body))
-        await until(lambda: server.frontend.scheduler.held_bytes > 200_000)
+        async with asyncio.timeout(WAIT_S):
+            while server.frontend.scheduler.held_bytes < 10_000_000:  # noqa: ASYNC110  until decoding has begun
+                await asyncio.sleep(0)
         for _ in range(3):
             assert (await http_request(server, "GET", "/version"))[0] == 200
         assert not large.done()

@@ -14,7 +14,7 @@ from kvstore.api import ApiError
 from kvstore.api.frontend.gateway import json_codec
 from kvstore.api.frontend.gateway.routes import ROUTES
 from kvstore.api.frontend.item_count import is_repeated
-from kvstore.callers import UNMETERED, Reservation
+from kvstore.callers import UNMETERED, Reservation, Scheduler
 from kvstore.state.resumable import finish
 from tests.callers.every_call import served_methods
 from tests.seeds import seeds
@@ -119,6 +119,25 @@ def test_output_equals_that_of_json_format(methods, seed):
         fields = json_format.MessageToDict(response, preserving_proto_field_name=True)
         expected = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
         assert json_codec.encode_message(response) == encode(response) == expected
+
+
+def charges_while_encoding(response) -> list[int]:
+    """Return the memory that is charged before the first step, after each step, and at the end."""
+    scheduler = Scheduler()
+    account = scheduler.open(scheduler.pool("client"), "host")
+    steps = json_codec.encode_in_steps(response, Reservation(account))
+    return [scheduler.held_bytes, *(scheduler.held_bytes for _ in steps), scheduler.held_bytes]
+
+
+def test_large_value_and_its_text_are_charged_once_wherever_the_task_pauses():
+    charges = charges_while_encoding(RangeResponse(kvs=[{"value": bytes(300_000)}]))
+    assert 700_000 < min(charges) <= max(charges) < 701_000
+
+
+def test_text_that_exceeds_its_estimate_is_charged_in_full():
+    response = RangeResponse(kvs=[{"key": b"a", "create_revision": 1, "mod_revision": 1, "version": 1}] * 10_000)
+    memory_bytes = response.ByteSize() + len(encode(response))
+    assert memory_bytes <= charges_while_encoding(response)[-1] < memory_bytes * 1.01
 
 
 def test_range_in_parts_equals_the_whole_range():

@@ -181,8 +181,10 @@ async def test_large_request_does_not_block_event_loop():
         async with asyncio.timeout(WAIT_S):
             while server.frontend.scheduler.held_bytes < 10_000_000:  # noqa: ASYNC110  until decoding has begun
                 await asyncio.sleep(0)
-        for _ in range(3):
-            assert (await http_request(server, "GET", "/version"))[0] == 200
+        for _ in range(3):  # `http_request` would use a thread, which can wait for the GIL until the decoding has ended
+            response = await exchange(server, b"GET /version HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+            assert response.startswith(b"HTTP/1.1 200 OK\r\n")
+        assert server.frontend.scheduler.held_bytes > 10_000_000
         assert not large.done()
         assert (await large)[0] == 400
         await until(lambda: server.frontend.scheduler.held_bytes == 0)

@@ -19,9 +19,12 @@ from pathlib import Path
 
 import pytest
 from argon2 import PasswordHasher
-from kvclient import AsyncClient, KvError
+from kvclient import AsyncClient, KvError, LeaseLost
+from kvclient._connection.retry import Failure
+from kvclient._connection.stream import Stream
 from kvclient.errors import AuthenticationFailed
 from kvclient.shared.background_log import background_log
+from kvproto.status import Code
 
 from kvstore.net.tls.authority import Authority
 from tests.client.cli.runner import COMMAND
@@ -237,6 +240,38 @@ async def test_objects_end_if_the_password_file_is_never_updated(virtual_cluster
     await asyncio.sleep(25)
     assert [name for name in names if not tasks[name].done()] == []
     await asyncio.gather(*tasks.values())
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1, secure=True)
+@pytest.mark.parametrize("recovers", [False, True], ids=["still denied", "renewed in between"])
+async def test_lost_lease_names_the_refusal_although_the_last_renewal_timed_out(
+    virtual_cluster, tmp_path, monkeypatch, recovers
+):
+    """The last renewal has only what is left of the TTL, which can be too little for any answer."""
+
+    async def time_out(_stream, _request, timeout_s):
+        await asyncio.sleep(timeout_s)
+        return Failure(Code.DEADLINE_EXCEEDED, "timed out", virtual_cluster.endpoint(1))
+
+    async def hold_until_lost(client):
+        async with client.lease(TTL_S) as lease:
+            await client.put("leased", "", lease=lease.lease_id)
+            await world.root.auth.revoke_role("app", "root")
+            await asyncio.sleep(TTL_S / 2)
+            if recovers:
+                await world.root.auth.grant_role("app", "root")
+                await asyncio.sleep(1)
+            monkeypatch.setattr(Stream, "exchange", time_out)
+            await asyncio.sleep(WAIT_S)
+
+    world = World(virtual_cluster, virtual_cluster.client(), tmp_path)
+    for step in world.prepare():
+        await step()
+    files = {"ca_cert": virtual_cluster.certs.ca.cert, "cert": world.pair.cert, "key": world.pair.key}
+    async with AsyncClient.from_url(f"https://app@{virtual_cluster.endpoint(1)}", password="old", **files) as client:
+        with pytest.raises(LeaseLost, match="timed out" if recovers else "permission denied"):
+            await hold_until_lost(client)
 
 
 @pytest.mark.slow

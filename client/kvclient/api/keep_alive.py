@@ -34,7 +34,7 @@ from kvclient._connection.backoff import (
 from kvclient._connection.calls import Call, new_lease_id, range_, revoke_call, time_to_live_call
 from kvclient._connection.context import RevisionRead, remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
-from kvclient._connection.retry import TIMEOUT_MAX_S, Failure
+from kvclient._connection.retry import TIMEOUT_MAX_S, Failure, more_informative_failure
 from kvclient.api._many_leases import SharedRequests
 from kvclient.api.cancel_scope import CancelScope
 from kvclient.api.renewal import Renewer, renew_once
@@ -429,7 +429,10 @@ class KeepAlive:
         except ClusterChanged:
             self._deadline.reset(0, requested_at=requested_at)  # `_on_cluster_changed` has recorded the reason
         except KvError as error:  # the server rejected the renewal, or the TTL is about to run out
-            self._failure = Failure(error.code, f"keep-alive failed: {error.message}", error.endpoint)
+            failure = Failure(error.code, f"keep-alive failed: {error.message}", error.endpoint)
+            # The last renewal has so little time that it may time out. That must not hide why the earlier ones failed.
+            earlier = None if self._failure is self._unrenewed else self._failure
+            self._failure = more_informative_failure(earlier, failure)
             left_s = self._deadline.expires_at - clock()
             await asyncio.sleep(min(CALLER_PATIENCE_S, left_s))
         else:

@@ -22,6 +22,7 @@ from argon2 import PasswordHasher
 from kvclient import AsyncClient, KvError, LeaseLost
 from kvclient._connection.retry import Failure
 from kvclient._connection.stream import Stream
+from kvclient.api.keep_alive import KeepAlive
 from kvclient.errors import AuthenticationFailed
 from kvclient.shared.background_log import background_log
 from kvproto.status import Code
@@ -31,7 +32,7 @@ from tests.client.cli.runner import COMMAND
 from tests.client.clients import client_factory
 from tests.client.recipes import holders
 from tests.virtual.threaded import InProcessCluster
-from tests.waiting import WAIT_S, block_until
+from tests.waiting import WAIT_S, block_until, until
 
 REASONS = {
     "password file": "authentication failed",
@@ -254,17 +255,29 @@ async def test_lost_lease_names_the_refusal_although_the_last_renewal_timed_out(
         await asyncio.sleep(timeout_s)
         return Failure(Code.DEADLINE_EXCEEDED, "timed out", virtual_cluster.endpoint(1))
 
+    async def record_outcome(keep_alive):
+        try:
+            ttl_s = await send_renewal(keep_alive)
+        except KvError as error:
+            outcomes.append(error.code)
+            raise
+        outcomes.append(Code.OK)
+        return ttl_s
+
     async def hold_until_lost(client):
         async with client.lease(TTL_S) as lease:
             await client.put("leased", "", lease=lease.lease_id)
             await world.root.auth.revoke_role("app", "root")
-            await asyncio.sleep(TTL_S / 2)
+            await until(lambda: Code.PERMISSION_DENIED in outcomes)
             if recovers:
                 await world.root.auth.grant_role("app", "root")
-                await asyncio.sleep(1)
+                await until(lambda: outcomes[-1] is Code.OK)
             monkeypatch.setattr(Stream, "exchange", time_out)
             await asyncio.sleep(WAIT_S)
 
+    outcomes = []
+    send_renewal = KeepAlive._send_renewal
+    monkeypatch.setattr(KeepAlive, "_send_renewal", record_outcome)
     world = World(virtual_cluster, virtual_cluster.client(), tmp_path)
     for step in world.prepare():
         await step()
@@ -272,6 +285,7 @@ async def test_lost_lease_names_the_refusal_although_the_last_renewal_timed_out(
     async with AsyncClient.from_url(f"https://app@{virtual_cluster.endpoint(1)}", password="old", **files) as client:
         with pytest.raises(LeaseLost, match="timed out" if recovers else "permission denied"):
             await hold_until_lost(client)
+    assert Code.PERMISSION_DENIED in outcomes
 
 
 @pytest.mark.slow

@@ -3,12 +3,14 @@
 import asyncio
 import json
 import re
+import socket
 
 import pytest
 
+from kvstore.api.frontend.gateway.connection import HttpConnection
 from kvstore.api.frontend.gateway.http1 import HEAD_BYTES_MAX, InvalidRequest, RequestReader
 from kvstore.callers import Scheduler
-from tests.api.frontend.helpers import connect, exchange, serve
+from tests.api.frontend.helpers import connect, exchange, http_request, serve
 from tests.waiting import until
 
 POST = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\n"
@@ -120,6 +122,29 @@ async def test_long_pipeline_is_answered_in_order():
     async with serve() as server, connect(server) as (reader, writer):
         writer.write(post(b"kv/put", b'{"key": "YQ==", "value": "%b"}' % (b"a" * 4000)) * 100)
         assert [int((await read_response(reader))["header"]["revision"]) for _ in range(100)] == list(range(2, 102))
+
+
+@pytest.mark.parametrize("body", [b'{"key": "YQ=="}', b'{"key": "YQ==", "range_end": "Yg=="}'], ids=["get", "range"])
+async def test_text_of_an_unread_response_is_charged_once(monkeypatch, body):
+    connection_made = HttpConnection.connection_made
+    transports = []
+
+    def shrink_socket_buffer(connection, transport):
+        # Otherwise the kernel could take the whole response.
+        transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
+        transports.append(transport)
+        connection_made(connection, transport)
+
+    scheduler = Scheduler()
+    async with serve(scheduler=scheduler) as server:
+        await http_request(server, "POST", "/v3/kv/put", {"key": "YQ==", "value": "a" * 1_200_000})
+        monkeypatch.setattr(HttpConnection, "connection_made", shrink_socket_buffer)
+        with socket.create_connection(("127.0.0.1", server.port)) as client:
+            client.sendall(post(b"kv/range", body))
+            await until(lambda: transports and transports[0].get_write_buffer_size())
+            # The value takes 0.9 MB, and its text takes 1.2 MB, of which the kernel holds a little.
+            assert 1_000_000 < scheduler.held_bytes < 2_200_000
+        await until(lambda: scheduler.held_bytes < 100_000)
 
 
 async def test_stream_for_http10_has_no_chunks():

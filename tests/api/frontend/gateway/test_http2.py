@@ -197,8 +197,18 @@ FILLS_MEMORY = range_to(b"b" * 25_000)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("body", [KEY, range_to(b"b"), KEY + b" " * 40_000, FILLS_MEMORY], ids=len)
-async def test_unread_responses_do_not_pile_up(body):
+@pytest.mark.parametrize(
+    ("body", "peak_bytes"),
+    [
+        pytest.param(KEY, 25_000_000, id="get"),
+        pytest.param(range_to(b"b"), 25_000_000, id="range"),
+        pytest.param(FILLS_MEMORY, 25_000_000, id="requests fill the memory"),
+        # Padding must not take the node near twice its limit, where it closes a connection after the shortest pause.
+        pytest.param(KEY + b" " * 32_000, 15_000_000, id="padded, in a batch"),
+        pytest.param(KEY + b" " * 40_000, 15_000_000, id="padded, in a task"),
+    ],
+)
+async def test_unread_responses_do_not_pile_up(body, peak_bytes):
     scheduler = Scheduler(memory_max=10_000_000)
     async with serve(scheduler=scheduler) as server, http2_client(server.port) as client:
         assert await client.status("POST", "/v3/kv/put", put_of(300_000)) == 200
@@ -213,7 +223,7 @@ async def test_unread_responses_do_not_pile_up(body):
 
         await client.wait(have_ended)
         assert {client.headers[get][":status"] for get in gets} == {"200"}
-        assert max(held) < 25_000_000  # the limit is soft, but the 100 responses alone would take 40 MB
+        assert max(held) < peak_bytes  # the limit is soft, but the 100 responses alone would take 40 MB
         if body is FILLS_MEMORY:  # the node must raise its limit to get to the window updates behind the requests
             assert max(overcommitted) > 0
 

@@ -1,4 +1,4 @@
-"""Estimates how much memory a request will take once it is parsed, from the items in its encoding.
+"""Estimates how much memory a request will take once it is parsed and validated, from the items in its encoding.
 
 Protobuf does not report its allocations, and a parsed request can be far larger than its encoding: two encoded bytes
 can become an object of 150 bytes. The estimate leaves out the contents of keys and values, which the caller counts from
@@ -9,12 +9,14 @@ from typing import Any, Final
 
 from kvstore.api.frontend.item_count import count_items
 from kvstore.state.errors import TooManyOperations
+from kvstore.state.limits.state_limits import TXN_TOTAL_OPERATIONS_MAX
 
 PARSED_PER_BYTE_MAX: Final = 100
 """The most bytes of memory that one encoded byte takes after parsing."""
 
 # Counting takes several microseconds, which would slow down a single put. So a short request is not counted, but is
-# charged at most `_SHORT_PARSED_BYTES`. A valid request takes up to 23 bytes of memory for each encoded byte.
+# charged at most `_SHORT_PARSED_BYTES`. That covers about 40 compares or operations. A short request can be crafted to
+# have more, and `MemoryGauge` then finds that memory by measuring the process.
 _SHORT_BYTES_MAX: Final = 512
 _SHORT_PARSED_BYTES: Final = 16 << 10
 
@@ -23,6 +25,8 @@ _SHORT_PARSED_BYTES: Final = 16 << 10
 _MESSAGE_BYTES: Final = 160
 _STRING_BYTES: Final = 72  # an element of a list of strings, without its contents
 _NUMBER_BYTES: Final = 32  # an element of a list of numbers
+# Validation wraps each message of a transaction in a Python object (`ParsedTxn`), which lives until the call ends.
+_WRAPPER_BYTES: Final = 160
 
 
 def estimate_parsed_bytes(descriptor: Any, data: bytes, items_max: int) -> int:
@@ -42,9 +46,11 @@ def estimate_parsed_bytes(descriptor: Any, data: bytes, items_max: int) -> int:
     count = count_items(descriptor, data, items_max)
     if count is not None:
         messages, strings, numbers = count
-        return min(messages * _MESSAGE_BYTES + strings * _STRING_BYTES + numbers * _NUMBER_BYTES, bytes_max)
+        parsed_bytes = messages * _MESSAGE_BYTES + strings * _STRING_BYTES + numbers * _NUMBER_BYTES
+        # A session's batch can have more items than a transaction, but it is validated a part at a time.
+        wrappers = min(messages, TXN_TOTAL_OPERATIONS_MAX)
+        return min(parsed_bytes, bytes_max) + wrappers * _WRAPPER_BYTES
     if len(data) > size_of_items_max:
         raise TooManyOperations
-    return (
-        bytes_max  # the request is too short to have too many items; validation refuses it if it is nested too deeply
-    )
+    # The request is too short to have too many items. Validation refuses it if it is nested too deeply.
+    return bytes_max

@@ -11,7 +11,7 @@ from kvproto.etcd.rpc_pb2 import Compare, PutRequest, RequestOp, TxnRequest
 from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api import ApiError, Method, Policy
-from kvstore.api.frontend.admission import Dispatcher
+from kvstore.api.frontend.admission import REQUEST_COPIES, Dispatcher
 from kvstore.api.metrics import RequestMetrics
 from kvstore.callers import UNMETERED, Scheduler
 
@@ -65,3 +65,23 @@ async def test_short_request_that_is_nested_too_deeply_is_left_to_validation():
     for _ in range(25):
         request = TxnRequest(success=[RequestOp(request_txn=request)])
     assert estimate(request) > 0
+
+
+# The sizes of an item were measured by the growth of a process that kept the request and its `Footprint`.
+@pytest.mark.parametrize(
+    ("items", "item_bytes"),
+    [
+        ({"compare": [{"key": b"some/key"}] * 64}, 272),
+        ({"compare": [{"key": b"some/key", "target": "VALUE", "value": b"v"}] * 64}, 336),
+        ({"success": [{"request_put": {"key": b"some/key"}}] * 64}, 351),
+        ({"success": [{"request_range": {"key": b"some/key"}}] * 64}, 458),
+        ({"success": [{"request_delete_range": {"key": b"some/key", "prev_kv": True}}] * 64}, 396),
+        ({"success": [{"request_txn": {}}] * 64}, 398),
+    ],
+    ids=["compares", "compares of values", "puts", "ranges", "deletes", "transactions"],
+)
+@pytest.mark.parametrize("count", [3, 600])  # the items of a request of at most 512 bytes are not counted
+async def test_transaction_is_charged_for_the_objects_that_validation_keeps(items, item_bytes, count):
+    request = TxnRequest(success=[RequestOp(request_txn=items)] * count)
+    charged_bytes = estimate(request) + REQUEST_COPIES * request.ByteSize()
+    assert 0.95 * item_bytes <= charged_bytes / (64 * count) <= 2 * item_bytes

@@ -167,4 +167,4 @@ __all__ = [
 
 # The version is written out instead of being read from the package metadata. Metadata is looked up by the name of a
 # distribution, and two different distributions ship this package.
-__version__ = "1.1.0"
+__version__ = "1.2.0"

@@ -44,7 +44,7 @@ class Service:
         self.leader: str | None = None
         self.is_leading = False
         shop = client.namespace("shop/", values="text")
-        self.settings = shop.live("config/", parse_settings)
+        self.settings = shop.live("config/", parse_settings, allow_empty=True)  # every setting has a default
         self._group = shop.group("copies", TTL_S)
         self._election = shop.election("leader", TTL_S)
 

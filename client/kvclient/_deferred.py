@@ -29,10 +29,10 @@ __all__ = ["history", "lease", "live", "load", "mirror", "plan", "renewal", "wat
 
 _MODULES_BY_PACKAGE: Final = {
     "kvclient.api": "_guards _many_leases _task_state auth cancel_scope changes cluster history keep_alive lease "
-    "maintenance plan quotas renewal watch",
+    "maintenance plan quotas readable renewal watch",
     "kvclient.blocking": "api auth cluster maintenance quotas recipes",
     "kvclient.model": "reports",
-    "kvclient.recipes": "_contenders _description _look_back _overlay _put_once _queue_cache _slash group informer "
+    "kvclient.recipes": "_contenders _description _overlay _put_once _queue_cache _slash group informer "
     "live locks mirror semaphore",
     "kvcommon": "backup_files data_files durations sizes",
 }

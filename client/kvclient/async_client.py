@@ -552,15 +552,16 @@ class AsyncClient(Generic[V]):
         prefix: Text,
         parse: Callable[[dict[str, V]], T],
         *,
+        allow_empty: bool = False,
         on_change: Callable[[T], object] | None = None,
         check_interval: Duration = CHECK_INTERVAL_S,
         serializable: bool = False,
         timeout: Duration | None = None,
     ) -> "types.AsyncLive[T]":
-        """Follow the keys under a prefix as settings, whose `value` comes from the newest state that `parse` accepts.
+        """Follow the keys under a prefix as settings, whose `value` is the last result of `parse`.
 
-        Opening raises the parser's error if neither the current state nor any state before one of the folder's last
-        1,000 changes is valid. With asyncio, open the settings with `async with` or `await`.
+        If the keys are invalid when the settings are opened, the parser's error is raised. If they become invalid
+        later, `value` stays as it is. With asyncio, open the settings with `async with` or `await`.
 
         Args:
             prefix: The key prefix, which is removed from the keys that `parse` receives. Unless it is empty, it must
@@ -568,17 +569,20 @@ class AsyncClient(Generic[V]):
             parse: Converts a dict of the keys and their values, or raises any exception to reject them. Its result must
                 depend only on that dict. It runs on the client's event loop, so it must be quick and must not call the
                 client.
+            allow_empty: Pass a folder without keys to `parse`. By default, such a folder is invalid, with the error
+                `EmptyFolder`, because its name may be mistyped or its keys may have been moved away.
             on_change: Is called with each later value, one call at a time. A slow callback skips to the newest value,
                 and an exception is logged. A blocking client calls it on a separate thread. With asyncio, it may be a
                 coroutine function.
             check_interval: As for `mirror`.
             serializable: As for `mirror`.
-            timeout: Time limit for loading the keys, and for each read of the history, in seconds.
+            timeout: Time limit for loading the keys, in seconds.
         """
         updater = _deferred.live.LiveUpdater(
             self._connections,
             self._key(prefix),
             parse,
+            allow_empty=allow_empty,
             on_change=on_change,
             interval_s=to_seconds(check_interval),
             timeout_s=self._context.timeout_or_default(timeout),
@@ -639,7 +643,8 @@ class AsyncClient(Generic[V]):
     ) -> "types.Plan[V]":
         """Atomically set many keys, as `kv-client import` does.
 
-        A key is not written if it has a lease, or if it already has the given value.
+        As with `put`, a key that has a TTL or a lease becomes permanent. A permanent key that already has the given
+        value is not written.
 
         If you pass neither `prune` nor `unchanged_since`, the call overwrites a value that another client writes at the
         same time, as `put` would. Concurrent calls of `put_many` take effect as if one ran after the other, unless they
@@ -953,6 +958,9 @@ class AsyncClient(Generic[V]):
             OutOfRange: If `to`, `changes` or `unchanged_since` is in the future, or its values have been compacted.
                 Also if `to` is a time before the cluster's first write, since that rollback would delete the keys. If
                 you do want to delete them, pass `to=1`.
+            WiderChange: If neither `to` nor `changes` is given, and the last change also wrote keys outside the prefix
+                that the user may read. For a single key, only if that change put the key and deleted another key, as a
+                move does.
             NotFound: If none of the revisions in `changes` wrote to the key or prefix.
             PlanConflict: If the keys changed after `unchanged_since`, after the revisions in `changes`, or during the
                 call. If those changes have already restored all the keys, the call succeeds and writes nothing.

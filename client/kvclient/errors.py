@@ -1,4 +1,4 @@
-"""Exceptions raised by the clients, all derived from `KvError`.
+"""Exceptions raised by the clients. Those of failed requests derive from `KvError`.
 
 A write that raises `UnknownOutcome` may or may not have been applied. A write that raises any other error was not
 applied. Network and protobuf exceptions are always converted to a `KvError`. Invalid arguments raise the built-in
@@ -159,6 +159,22 @@ class PlanConflict(RequestRejected):
     """
 
 
+class WiderChange(RequestRejected):
+    """A `rollback` wrote nothing, because it would have undone only a part of the last change.
+
+    Attributes:
+        revision: The revision of that change.
+        other_keys: The keys that the change also wrote, in order. A namespace's prefix is not removed from them.
+    """
+
+    def __init__(
+        self, *, code: Code, message: str, endpoint: str, revision: int = 0, other_keys: tuple[bytes, ...] = ()
+    ) -> None:
+        super().__init__(code=code, message=message, endpoint=endpoint)
+        self.revision = revision
+        self.other_keys = other_keys
+
+
 class PlanTooLarge(RequestRejected):
     """A `rollback` or `put_many` wrote nothing, because its writes do not fit in one transaction."""
 
@@ -194,13 +210,13 @@ class ClusterChanged(KvError):
     calls go to the new cluster.
 
     A write that fails with a plain `ClusterChanged` was not applied. A write that may have been applied fails with the
-    subclass `ClusterChangedUnknownOutcome` instead. If the new cluster has a lower revision than the client has seen,
-    the client does not follow it, and raises the subclass `ClusterBehind`.
+    subclass `ClusterChangedUnknownOutcome` instead. If the new cluster was not restored, or has a lower revision
+    than the client has seen, the client does not follow it, and raises the subclass `ClusterBehind`.
     """
 
 
 class ClusterBehind(ClusterChanged, Unavailable):
-    """The cluster has lost data: its revision is lower than a revision that this client has seen.
+    """The cluster has lost data: it is a new cluster that was not restored, or its revision has gone back.
 
     The client refuses to use this cluster, and a write was not applied. The client works again once the original
     cluster is back, or a backup has been restored. To accept the loss, create a new client.
@@ -221,6 +237,10 @@ class NotAcquired(KvError):
     `acquire` does not raise this error, but returns False. The error's message lists the current holders, unless the
     cluster does not answer in time.
     """
+
+
+class EmptyFolder(ValueError):
+    """The folder of live settings has no keys, and `allow_empty` was not given."""
 
 
 class ClientClosed(KvError):

@@ -138,6 +138,7 @@ class MaintenanceService(Service):
         response.raftTerm = response.header.raft_term
         if request.with_release:
             response.release = RELEASE
+            response.origin = StatusResponse.RESTORED if store.is_restored else StatusResponse.FOUNDED
         if request.with_caller:
             self._describe_caller(response.caller, context)
         return response

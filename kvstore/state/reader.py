@@ -22,7 +22,13 @@ from kvstore.state.auth.access_control import Auth
 from kvstore.state.auth.footprint import Footprint
 from kvstore.state.auth.permissions import KeySet
 from kvstore.state.database.connection import PAGE_BYTES, Database
-from kvstore.state.database.schema import BUMPED_TO_ROW, GC_RESUME_ROW, installed_snapshot_end, read_progress
+from kvstore.state.database.schema import (
+    BUMPED_TO_ROW,
+    GC_RESUME_ROW,
+    RESTORED_FROM_ROW,
+    installed_snapshot_end,
+    read_progress,
+)
 from kvstore.state.database.tables import CONFIGURATIONS, read_meta_value
 from kvstore.state.errors import KeyNotProvided, LimitExceeded, ReadInterruptedBySnapshot, RequestRejected, StateCorrupt
 from kvstore.state.leases import LeaseClock, Leases, LeaseTable
@@ -175,6 +181,12 @@ class StoreReader:
         """The `applied_end` of the last snapshot that was installed from a peer, or 0 if there was none."""
         with self._database.translated_errors():
             return installed_snapshot_end(self._connection)
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether the cluster began from a backup, and not as an empty store."""
+        with self._database.translated_errors():
+            return bool(read_meta_value(self._connection, RESTORED_FROM_ROW))
 
     @property
     def has_garbage(self) -> bool:

@@ -19,7 +19,13 @@ therefore happens at the first start, in `bump_revision_after_restore`.
 import sqlite3
 
 from kvstore.state.auth.access_control import AUTH_TOKEN_ROWS_GLOB
-from kvstore.state.database.schema import BUMP_PENDING_ROW, clear_installed_snapshot_mark, read_progress, write_progress
+from kvstore.state.database.schema import (
+    BUMP_PENDING_ROW,
+    RESTORED_FROM_ROW,
+    clear_installed_snapshot_mark,
+    read_progress,
+    write_progress,
+)
 from kvstore.state.database.tables import META, RESPONSES, read_meta_value
 from kvstore.state.leases import restart_leases
 from kvstore.state.members import MEMBER_SET_ROW
@@ -27,9 +33,7 @@ from kvstore.state.retry_sessions import SESSION_TOKEN_ROW_PREFIX, TRANSIENT_ROW
 from kvstore.state.slots.unlogged import UNLOGGED_ROWS_GLOB
 from kvstore.state.store import Store
 
-# Names of rows in the `meta` table.
-_RESTORED_FROM = "restored_from"  # holds the description of the backup
-_EPOCH_ROW = "revision_epoch_ms"  # holds the time from which revisions are counted
+_EPOCH_ROW = "revision_epoch_ms"  # the row of the `meta` table that holds the time from which revisions are counted
 
 _EPOCH_MS = 1_767_225_600_000  # 2026-01-01 00:00 UTC
 _REVISIONS_PER_MS = 100
@@ -76,7 +80,7 @@ def prepare_for_restore(connection: sqlite3.Connection, *, origin: str, bump_rev
     if bump_revision_at_start:
         META.write(connection, [(BUMP_PENDING_ROW, str(applied_end)), (_EPOCH_ROW, str(_EPOCH_MS))])
     clear_installed_snapshot_mark(connection)  # forget whether the old node got its state from a peer's snapshot
-    META.write(connection, [(_RESTORED_FROM, origin)])
+    META.write(connection, [(RESTORED_FROM_ROW, origin)])
     connection.execute("COMMIT")
 
 
@@ -108,4 +112,4 @@ def bump_revision_after_restore(connection: sqlite3.Connection, store: Store, *,
 
 def describe_restored_backup(connection: sqlite3.Connection) -> str:
     """Return the description of the backup that the cluster was restored from, or "" if there was none."""
-    return read_meta_value(connection, _RESTORED_FROM)
+    return read_meta_value(connection, RESTORED_FROM_ROW)

@@ -117,7 +117,7 @@ def mirror(client) -> None:
 
 @use
 def live(client) -> None:
-    with client.live("a/", dict) as settings:
+    with client.live("a/", dict, allow_empty=True) as settings:
         assert settings.wait_for(client.put("a/rate", "1").revision)
         assert (settings.value["rate"], settings.error) == (b"1", None)
         assert settings.revision > 0 <= settings.staleness

@@ -72,7 +72,7 @@ BLOCKS = {
     "GroupMember": Block(lambda client: client.group("g", 600).join()),
     "Watch": Block(lambda client: client.watch("k")),
     "Mirror": Block(lambda client: client.mirror("config/")),
-    "Live": Block(lambda client: client.live("config/", dict)),
+    "Live": Block(lambda client: client.live("config/", dict, allow_empty=True)),
     "Lock": Block(lambda client: client.lock("l", 600), waits_for_with=True),
     "Semaphore": Block(lambda client: client.semaphore("s", 1, 600), waits_for_with=True),
 }

@@ -1,4 +1,4 @@
-"""The workers of a real gunicorn service keep one value through a typo and the restart of a worker."""
+"""The workers of a real gunicorn service with `--preload` keep one value through a typo and the restart of a worker."""
 
 import psutil
 import pytest
@@ -24,10 +24,9 @@ def application(environ, start_response):
 """
 
 
-@pytest.mark.parametrize("options", ["--preload", ""])
-def test_gunicorn_workers_agree(kv_client, tmp_path, options):
+def test_gunicorn_workers_survive_a_typo(kv_client, tmp_path):
     kv_client.put("shop/rate", "100")
-    arguments = f"-m gunicorn {options} --workers 2 --pid pid --bind fd://{{fd}} app".split()
+    arguments = ["-m", "gunicorn", "--preload", "--workers", "2", "--pid", "pid", "--bind", "fd://{fd}", "app"]
     with serving(tmp_path, WEB.format(endpoint=kv_client.endpoints[0]), arguments) as get:
         assert get().endswith(" 100 False")
         master = psutil.Process(int((tmp_path / "pid").read_text()))
@@ -42,11 +41,10 @@ def test_gunicorn_workers_agree(kv_client, tmp_path, options):
                 other.resume()
 
         wait_until_all_serve("100 False")
-        paused, replaced = master.children()
-        paused.suspend()
+        _, replaced = master.children()
         kv_client.put("shop/rate", "5")
+        wait_until_all_serve("5 False")
         kv_client.put("shop/rate", "5O")
-        paused.resume()
         replaced.kill()
         block_until(lambda: not replaced.is_running())
         wait_until_all_serve("5 True")

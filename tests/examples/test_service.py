@@ -45,7 +45,6 @@ class Week:
         self.copies: dict[str, Copy] = {}
         self.backups = []
         self.expected_limit = 0
-        self.history_has_valid_settings = True
 
     async def run(self, events: list[str]) -> None:
         try:
@@ -92,7 +91,7 @@ class Week:
     # Events
 
     async def deploy(self) -> None:
-        if not self.history_has_valid_settings:
+        if not (await self.operator.get(LIMIT)).value.isdigit():
             with pytest.raises(ValueError, match=r"invalid literal|cannot decode"):
                 await Service(self.operator, "refused", "").run()
             await self.configure()
@@ -106,7 +105,6 @@ class Week:
     async def configure(self) -> None:
         file = b"{greeting: Hej, limit: %d}" % next(self.numbers)
         await self.operator.put_many(read_layer(file, "yaml", b"shop/config/").values)
-        self.history_has_valid_settings = True
 
     async def mistype(self) -> None:
         await self.operator.put(LIMIT, self.rng.choice([b"1O", b"", b"\xff"]))
@@ -150,8 +148,6 @@ class Week:
         await asyncio.sleep(self.rng.choice([0, 2 * TTL_S]))
         await self.cluster.restart(1)
         self.operator = self.cluster.client()
-        # A restore compacts the history, so only the restored state is left.
-        self.history_has_valid_settings = (await self.operator.get(LIMIT)).value.isdigit()
         await asyncio.sleep(TTL_S)  # until then, the restored keys can look as if all were well
 
 

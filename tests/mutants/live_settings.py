@@ -1,8 +1,7 @@
-"""Deliberate bugs that make readers of live settings disagree, or make the replay that they rely on miss events."""
+"""Deliberate bugs in live settings, and in the replay of a key's history."""
 
 from typing import Final
 
-from kvclient.recipes._look_back import LookBack
 from kvclient.recipes.live import LiveUpdater
 
 from kvstore.state.mvcc.history_scans import ChangeReader
@@ -12,14 +11,9 @@ _FILE: Final = "tests/client/recipes/test_live.py"
 
 MUTANTS: Final = (
     Mutant(
-        "takes the middle of a transaction for a state of live settings",
-        Edit(LookBack._undo, "in reversed(change)", "in change[-1:]"),
-        test=f"{_FILE}::test_old_new_and_paused_readers_agree[0]",
-    ),
-    Mutant(
-        "reports live settings as current although their search has failed",
-        Edit(LiveUpdater._publish, " or not self._entries.is_examined", ""),
-        test=f"{_FILE}::test_failed_search_is_reported_and_repeated",
+        "gives live settings their defaults when their folder is moved away",
+        Edit(LiveUpdater._parse, "not any(folder) and not self._allow_empty", "False"),
+        test=f"{_FILE}::test_empty_folder_is_invalid_unless_it_is_allowed",
     ),
     Mutant(
         "lets a replay skip to a key's newest change instead of its next change",

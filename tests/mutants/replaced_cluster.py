@@ -9,6 +9,7 @@ from tests.mutants.mutant import Edit, Mutant
 
 _FILE: Final = "tests/client/connection/test_replaced_cluster.py"
 _CALLS_FAIL: Final = f"{_FILE}::test_calls_fail_until_the_data_is_back"
+_IDLE: Final = f"{_FILE}::test_idle_client_refuses_a_new_cluster_that_has_passed_its_revision"
 
 MUTANTS: Final = (
     Mutant(
@@ -18,8 +19,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a client follow an empty cluster once its revision has caught up",
-        Edit(ClusterIdentity.find_refusal, "self._refusals[cluster_id] = failure", "pass"),
-        test=f"{_CALLS_FAIL}[new cluster id-True]",
+        Edit(ClusterIdentity.refuse_unless_own, "cluster_id != self.id and", "False and"),
+        test=f"{_IDLE}[direct-True]",
+    ),
+    Mutant(
+        "lets a client follow an empty cluster behind a proxy",
+        Edit(ClusterChecks.check_response, "failure is None and self._needs_check", "False and self._needs_check"),
+        test=f"{_IDLE}[proxied-True]",
     ),
     Mutant(
         "lets a client take a lagging node for a cluster that has lost data",

@@ -1,10 +1,12 @@
 """Keeps a client's requests away from a cluster that `ClusterIdentity` refuses.
 
 A replaced cluster is normally reached through a new connection. So once a client knows its cluster, it asks for the
-node's status on each new connection, before it sends any request that needs a leader. If the node's revision is too
-low, the node may merely be lagging, so a linearizable read decides. A client's first connection needs no check.
+node's status on each new connection, before it sends any request that needs a leader. The status says whether the
+cluster was restored. If the node's revision is too low, the node may merely be lagging, so a linearizable read decides.
+A client's first connection needs no check.
 
-A proxy can keep a connection open while the cluster behind it is replaced, so responses are checked too.
+A proxy can keep a connection open while the cluster behind it is replaced, so responses are checked too. A response
+from another cluster is accepted only on a connection whose check has found that cluster.
 """
 
 import asyncio
@@ -123,17 +125,10 @@ class ClusterChecks:
         self, connection: Connection, header: ResponseHeader, *, min_revision: int = 0
     ) -> Failure | None:
         """Return the reason to refuse a response, if any. `ClusterIdentity.find_refusal` explains `min_revision`."""
-        context = self._context
-        endpoint = connection.endpoint
-        if self._refused and connection in self._refused:
-            return self._refused[connection]
-        if header.cluster_id != context.cluster.id and context.cluster.id and context.may_be_unrelated(endpoint):
-            message = "a member advertises this address, but on this machine it belongs to another cluster"
-            failure: Failure | None = Failure(Code.UNAVAILABLE, message, endpoint, maybe_processed=False)
-        else:
-            failure = context.cluster.find_refusal(
-                header.cluster_id, header.revision, endpoint=endpoint, min_revision=min_revision
-            )
+        failure = self._find_refusal(connection, header, min_revision=min_revision)
+        if failure is None and self._needs_check(connection, header.cluster_id):
+            message = f"cluster {header.cluster_id:x} has answered, which is not the cluster that this client knows"
+            failure = Failure(Code.UNAVAILABLE, message, connection.endpoint, maybe_processed=False)
         if failure is not None:
             self._passed.pop(connection, None)
         return failure
@@ -141,15 +136,31 @@ class ClusterChecks:
     def check_new_cluster_id(self, connection: Connection, failure: Failure) -> Failure:
         """Return `failure`, in which a server reports another cluster id, if the client may follow that cluster.
 
-        Such a failure includes no revision. So if the connection was not checked against that cluster, return a failure
-        that makes the caller retry, and check the connection then.
+        If the connection was not checked against that cluster, return a failure that makes the caller retry, and check
+        the connection then.
         """
-        cluster = self._context.cluster
-        is_checked = self._passed.get(connection) in (failure.new_cluster_id, _NOT_TOLD)
-        if is_checked or not cluster.revision or failure.new_cluster_id == cluster.id:
+        if not self._needs_check(connection, failure.new_cluster_id):
             return failure
         self._passed.pop(connection, None)
         return Failure(Code.UNAVAILABLE, failure.message, failure.endpoint, maybe_processed=False)
+
+    def _needs_check(self, connection: Connection, cluster_id: int) -> bool:
+        cluster = self._context.cluster
+        if cluster_id in (0, cluster.id) or not cluster.revision:
+            return False
+        return self._passed.get(connection) not in (cluster_id, _NOT_TOLD)
+
+    def _find_refusal(self, connection: Connection, header: ResponseHeader, *, min_revision: int) -> Failure | None:
+        context = self._context
+        endpoint = connection.endpoint
+        if self._refused and connection in self._refused:
+            return self._refused[connection]
+        if header.cluster_id != context.cluster.id and context.cluster.id and context.may_be_unrelated(endpoint):
+            message = "a member advertises this address, but on this machine it belongs to another cluster"
+            return Failure(Code.UNAVAILABLE, message, endpoint, maybe_processed=False)
+        return context.cluster.find_refusal(
+            header.cluster_id, header.revision, endpoint=endpoint, min_revision=min_revision
+        )
 
     async def _check(self, probe: _Probe) -> Failure | None:
         connection = probe.connection
@@ -162,6 +173,8 @@ class ClusterChecks:
             self._passed[connection] = _NOT_TOLD
             return None
 
+        if status.origin == StatusResponse.FOUNDED:
+            cluster.refuse_unless_own(status.header.cluster_id, endpoint=connection.endpoint)
         header: ResponseHeader | Failure = status.header
         min_revision = 0
         if 0 < status.header.revision < seen_revision:
@@ -170,10 +183,12 @@ class ClusterChecks:
         if isinstance(header, Failure):
             return header
 
-        failure = self.check_response(connection, header, min_revision=min_revision)
+        failure = self._find_refusal(connection, header, min_revision=min_revision)
         if failure is None:
             self._passed[connection] = header.cluster_id
-        elif header.cluster_id == cluster.id:
+            return None
+        self._passed.pop(connection, None)
+        if header.cluster_id == cluster.id:
             self._refused[connection] = failure
             connection.stays_open = True
         return failure

@@ -1,15 +1,28 @@
 """Remembers which cluster a client talks to, and decides whether the client may follow another. Does no I/O.
 
-A cluster can be replaced under a running client. A restore from a backup raises the revision, so the client follows the
-restored cluster. A cluster whose revision is lower than one that the client has seen has lost data, for example because
-its nodes started on empty disks. The client refuses that cluster, so its mirrors keep their values and its fencing
-tokens never decrease.
+A cluster can be replaced under a running client. The client follows another cluster only if that cluster was restored
+from a backup. It also refuses any cluster whose revision is lower than a revision that it has seen. Such clusters have
+lost data, for example because their nodes started on empty disks. By refusing them, the client keeps the values in its
+mirrors, and its fencing tokens never decrease.
+
+etcd does not say whether it was restored, so its revision alone decides.
 """
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Final
 
-from kvclient._connection.retry import Failure, cluster_behind_failure, cluster_change_failure, to_error
+from kvclient._connection.retry import (
+    Failure,
+    cluster_behind_failure,
+    cluster_change_failure,
+    new_cluster_failure,
+    to_error,
+)
+
+# The revision of a store without a write. A client that has seen only such a store has nothing to lose. It may have
+# started while the nodes ran on empty disks, and must then follow the original cluster when that comes back.
+_EMPTY_REVISION: Final = 1
 
 
 class ClusterIdentity:
@@ -46,6 +59,11 @@ class ClusterIdentity:
         if is_other_cluster and min_revision:
             self._refusals[cluster_id] = failure
         return failure
+
+    def refuse_unless_own(self, cluster_id: int, *, endpoint: str) -> None:
+        """Note that a cluster was not restored, so that `find_refusal` refuses it unless it is the client's own."""
+        if cluster_id != self.id and self.revision > _EMPTY_REVISION:
+            self._refusals[cluster_id] = new_cluster_failure(old=self.id, new=cluster_id, endpoint=endpoint)
 
     def record_and_check_id(self, cluster_id: int, *, endpoint: str, expected: int = 0) -> None:
         """Record the cluster id of an accepted response and notify the listeners if it changed.

@@ -36,6 +36,10 @@ NO_LEADER = "etcdserver: no leader"
 NO_SPACE = "etcdserver: mvcc: database space exceeded"
 NO_QUORUM_AFTER_CHANGE = "etcdserver: unhealthy cluster"  # rejects a membership change that would lose the quorum
 MESSAGE_TOO_LARGE = "larger than max"  # a part of gRPC's error
+_LOST_DATA = (
+    "the cluster has lost data or is the wrong cluster; bring back its data directories or restore a backup, "
+    "or restart this program to accept the loss"
+)
 SIZE_MESSAGE_PARTS = ("etcdserver: too many operations", "etcdserver: request is too large", MESSAGE_TOO_LARGE)
 
 # The tables below give the exception for a failure. A match by reason or message takes precedence over a match by code.
@@ -160,9 +164,14 @@ def cluster_behind_failure(cluster_id: int, revision: int, *, seen_revision: int
     """Build the failure with which the client refuses a cluster that was found at `revision`."""
     message = (
         f"cluster {cluster_id:x} was found at revision {revision}, but this client has seen revision {seen_revision}, "
-        "so the cluster has lost data or is the wrong cluster; bring back its data directories or restore a backup, "
-        "or restart this program to accept the loss"
+        f"so {_LOST_DATA}"
     )
+    return Failure(Code.UNAVAILABLE, message, endpoint, maybe_processed=False, cause=Cause.CLUSTER_BEHIND)
+
+
+def new_cluster_failure(*, old: int, new: int, endpoint: str) -> Failure:
+    """Build the failure with which the client refuses another cluster that was not restored from a backup."""
+    message = f"cluster {new:x} is not this client's cluster {old:x}, and was not restored, so {_LOST_DATA}"
     return Failure(Code.UNAVAILABLE, message, endpoint, maybe_processed=False, cause=Cause.CLUSTER_BEHIND)
 
 

@@ -61,6 +61,7 @@ class UnaryCall(Generic[T]):
         self._cluster_id = cluster_id
         self._patience_s = patience_s
         # A linearizable call must not find an older state than the client has already seen.
+        self._checks_cluster = call.needs_leader and not call.accepts_any_cluster
         self._min_revision = self._context.cluster.revision if call.uses_keys and call.needs_leader else 0
         if call.is_read:
             self._request = Request.READ
@@ -193,7 +194,10 @@ class UnaryCall(Generic[T]):
         if not can_fail_over or not answer.header.cluster_id:  # a call to one given endpoint may reach any cluster
             return answer
         refusal = self._pool.checks.check_response(stream.connection, answer.header, min_revision=self._min_revision)
-        return answer if refusal is None else replace(refusal, maybe_processed=not self._call.is_read)
+        if refusal is None:
+            return answer
+        self._checks_cluster = True  # even a call that needs no leader must now find out which cluster has answered
+        return replace(refusal, maybe_processed=not self._call.is_read)
 
     async def _open(self, endpoint: str, *, can_fail_over: bool) -> Stream | Failure:
         return await self._pool.open(
@@ -203,7 +207,7 @@ class UnaryCall(Generic[T]):
             is_safe_to_retry=can_fail_over and self._request is not Request.WRITE,
             timeout_s=self._left_s(),
             can_fail_over=can_fail_over,
-            checks_cluster=can_fail_over and self._call.needs_leader and not self._call.accepts_any_cluster,
+            checks_cluster=can_fail_over and self._checks_cluster,
             patience_s=self._patience_s,
         )
 

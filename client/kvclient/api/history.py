@@ -39,6 +39,7 @@ from kvclient.api.plan import (
     is_leased,
     pair_up,
 )
+from kvclient.api.readable import parts_within, reported_ranges
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
     Code,
@@ -47,11 +48,13 @@ from kvclient.errors import (
     FutureRevision,
     NotFound,
     OutOfRange,
+    PermissionDenied,
     PlanConflict,
     Unsupported,
+    WiderChange,
 )
 from kvclient.model.arguments import Duration, Moment
-from kvclient.model.keys import Text, key_or_prefix, single_key, to_bytes, to_printable
+from kvclient.model.keys import NO_END, KeyRange, Text, key_or_prefix, prefix_range, single_key, to_bytes, to_printable
 from kvclient.model.results import Event, KeyValue, V
 from kvclient.model.values import BYTES, Codec, decode_entry
 from kvclient.shared.clock import monotonic
@@ -349,7 +352,7 @@ class History(Generic[V]):
 
         if self._next_revision > self._last_revision:
             return None
-        events, self._next_revision = await self.replay(self._next_revision, self._last_revision)
+        events, self._next_revision = await self._replay(self._next_revision, self._last_revision)
         return events
 
     async def _end_of_history(self) -> int:
@@ -363,23 +366,18 @@ class History(Generic[V]):
         result = await self._connections.run_unary(calls.range_(self._keys, keys_only=True), self._timeout_s)
         return result.kvs[0].mod_revision if result.kvs else result.revision
 
-    async def replay(
-        self,
-        first_revision: int,
-        last_revision: int,
-        *,
-        prev_kv: bool = False,
-        cluster_id: int = 0,
-        needs_leader: bool = True,
+    async def _replay(
+        self, first_revision: int, last_revision: int, *, other_keys: KeyRange | None = None
     ) -> tuple[list[Event[bytes]], int]:
         """Return about one page of events, and the first revision of the next page. No revision spans two pages.
 
-        The revisions refer to the cluster `cluster_id`, or, if that is 0, to the cluster that the client saw last.
+        With `other_keys`, return the events of that range instead, with their full keys and their `prev_kv`.
         """
-        cursor = WatchCursor(self._keys, start_revision=first_revision, prev_kv=prev_kv, namespace=self._namespace)
+        if other_keys is None:
+            cursor = WatchCursor(self._keys, start_revision=first_revision, prev_kv=False, namespace=self._namespace)
+        else:
+            cursor = WatchCursor(other_keys, start_revision=first_revision, prev_kv=True)
         watch = AsyncWatch[bytes](self._connections, cursor, timeout_s=self._timeout_s)
-        cursor.cluster_id = cluster_id or cursor.cluster_id
-        cursor.needs_leader = needs_leader
         events: list[Event[bytes]] = []
         size_bytes = 0
         # The server sends nothing while it skips the changes of other keys, so a watch that replays many revisions may
@@ -429,7 +427,7 @@ class History(Generic[V]):
             message = f"timed out reading the history after revision {revision}; check the node, or raise the timeout"
             raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._endpoint)
         current = await self._current_revision()
-        await self.replay(current, current)
+        await self._replay(current, current)
 
     def _log_if_slow(self, revision: int, last_revision: int) -> None:
         if monotonic() >= self._notice_at:
@@ -452,6 +450,8 @@ class History(Generic[V]):
         base = await self._base_revision(unchanged_since)
         if to is None:
             to = await self._before_last_change(base)
+            if to < base:
+                await self._require_whole_change(to + 1)
         moment = _parse_if_text(to)
         target = await self._state_at(moment)
         # Revision 1 is the empty store. If the user gave a time that falls before the first write, that is more likely
@@ -527,7 +527,7 @@ class History(Generic[V]):
         await self._check_available(next_revision - 1)
 
         while next_revision <= last_revision:
-            page, next_revision = await self.replay(next_revision, last_revision)
+            page, next_revision = await self._replay(next_revision, last_revision)
             for revision, events in groupby(page, lambda event: event.revision):
                 if revision in revisions:
                     yield revision, list(events)
@@ -582,6 +582,46 @@ class History(Generic[V]):
         message = f"no change of {self._name} can be undone: the history up to revision {oldest} has been compacted"
         raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint, compact_revision=oldest)
 
+    async def _require_whole_change(self, revision: int) -> None:
+        """Raise `WiderChange` if a rollback would undo only a part of `revision`.
+
+        After `mv a/ b/`, for example, a rollback of `b/` alone would leave both folders empty.
+        """
+        others = await self._events_elsewhere(revision)
+        if others and not self._keys.range_end:
+            # Whoever names one key of an import or of a range delete means that key alone. Only a move is inseparable.
+            was_put = await self._reader.count(self._keys, revision)
+            if not was_put or all(event.kv for event in others):
+                return
+        if others:
+            keys = tuple(sorted({event.key for event in others}))
+            more = f" and {len(keys) - 1} more" if len(keys) > 1 else ""
+            message = (
+                f"the last change of {self._name}, in revision {revision}, also changed '{to_printable(keys[0])}'{more}"
+                ", so nothing was undone"
+            )
+            error = WiderChange(
+                code=Code.ABORTED, message=message, endpoint=self._endpoint, revision=revision, other_keys=keys
+            )
+            error.add_note(
+                f"Roll back a prefix of all these keys, or pass changes=[{revision}] to undo only this part."
+            )
+            raise error
+
+    async def _events_elsewhere(self, revision: int) -> list[Event[bytes]]:
+        """Return the events of `revision` for all other permanent keys that the user may read."""
+        everything = prefix_range(b"")
+        start, end = self._keys.key, self._keys.range_end or self._keys.key + b"\0"
+        around = [KeyRange(everything.key, start)] if start > everything.key else []
+        around += [KeyRange(end, NO_END)] if end != NO_END else []
+        readable = await reported_ranges(self._connections) or [everything]
+
+        events = []
+        for keys in (part for side in around for part in parts_within(side, readable)):
+            with suppress(PermissionDenied):  # etcd does not report what the user may read
+                events += (await self._replay(revision, revision, other_keys=keys))[0]
+        return [event for event in events if not is_leased(Difference(event.key, event.prev_kv, event.kv))]
+
     async def _find_last_change(self, current: dict[bytes, KeyValue], *, start: int, end: int, base: int) -> int:
         """Return the newest revision in (start, end] that a rollback can undo, or 0 if there is none.
 
@@ -599,7 +639,7 @@ class History(Generic[V]):
         last_change = 0
         next_revision = start + 1
         while next_revision <= end:
-            events, next_revision = await self.replay(next_revision, end)
+            events, next_revision = await self._replay(next_revision, end)
             for event in events:
                 if event.key in to_restore:
                     last_change = event.revision

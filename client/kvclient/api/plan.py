@@ -5,7 +5,7 @@ commits in a transaction. Its callers differ only in where the wanted values com
 on etcd's reads and transactions.
 
 - A *guard* is a comparison that rejects the transaction if data has changed since the planner read it.
-- A *blind* write overwrites a key whatever its value. Its guard requires only that the key has no lease.
+- A *blind* write overwrites a key whatever it holds, and so has no guard.
 - A *step* is a transaction that makes some of a plan's writes, and guards only the keys that it writes. With
   `atomic=False`, a plan that is too large for one transaction is committed in several steps.
 """
@@ -62,8 +62,8 @@ class Plan(Generic[V]):
     Attributes:
         base_revision: The revision before the writes.
         differences: The writes, in key order: `old` is replaced by `new`.
-        leased_keys: Keys that differ from the wanted state but are not written. A key is skipped if it has a lease now,
-            or had a lease in the state that is being restored.
+        leased_keys: Keys that differ from the wanted state but are not written. A rollback skips a key that has a lease
+            now, or had a lease in the state that is being restored. `put_many` does not prune a key that has a lease.
         revisions: The revision of each transaction that was written. `rollback(changes=revisions)` undoes them.
         to: For a rollback, the revision whose values are restored. None if the rollback was called with `changes`.
     """
@@ -247,6 +247,8 @@ class Planner:
         scope: The range in which a newly created key would change the plan, such as the prefix that is rolled back. The
             range includes the namespace. If the plan concerns only a fixed list of keys, pass the range of any one of
             those keys.
+        replaces_leases: Whether a key with a lease is given its wanted value, and thereby becomes permanent. Otherwise
+            such a key is skipped. A key with a lease is never deleted.
         overwrites: Whether to retry even if the new plan has different writes. Such a plan must have only puts.
         often_empty: A range to which the plan writes, and which often has no keys yet. If so, one guard for the range
             replaces the guards of its keys, and a larger change fits in one transaction.
@@ -258,12 +260,14 @@ class Planner:
         compare: Callable[[int], Pairs],
         scope: KeyRange,
         *,
+        replaces_leases: bool = False,
         overwrites: bool = False,
         often_empty: KeyRange | None = None,
     ) -> None:
         self._reader = reader
         self._compare = compare
         self._scope = scope
+        self._replaces_leases = replaces_leases
         self._overwrites = overwrites
         self._often_empty = often_empty
         self._leased_gaps: set[bytes] = set()  # shared by all attempts; see `NewKeyGuard`
@@ -311,9 +315,9 @@ class Planner:
             if new_key_guard and item.old and _contains(self._scope, key):
                 new_key_guard.add_key(key, is_leased=bool(item.old.lease))
             was_modified = overwrite_since is not None and _mod_revision(item) > overwrite_since
-            is_written = (differs(item) or was_modified) and not is_leased(item)
-            if not (empty_range and _contains(empty_range, key)):
-                self._add_guard(guards, item, is_blind=is_blind and is_written)
+            is_written = (self._differs(item) or was_modified) and not self._skips(item)
+            if not (is_blind and is_written) and not (empty_range and _contains(empty_range, key)):
+                self._add_guard(guards, item)
             if is_written:
                 writes.append(item)
             elif differs(item):
@@ -321,17 +325,22 @@ class Planner:
         if new_key_guard:
             new_key_guard.finish()
 
-        plan = Plan(revision, tuple(filter(differs, writes)), tuple(leased_keys))
+        plan = Plan(revision, tuple(filter(self._differs, writes)), tuple(leased_keys))
         return _Attempt(plan, writes, guards, is_blind)
 
-    def _add_guard(self, guards: Guards, item: Difference[bytes], *, is_blind: bool = False) -> None:
+    def _skips(self, item: Difference[bytes]) -> bool:
+        return is_leased(item) and not (self._replaces_leases and item.new)
+
+    def _differs(self, item: Difference[bytes]) -> bool:
+        """Return whether the key lacks its wanted value, or has it only until a lease ends that is to be replaced."""
+        return differs(item) or (is_leased(item) and not self._skips(item))
+
+    def _add_guard(self, guards: Guards, item: Difference[bytes]) -> None:
         """Add the guard that fails if a concurrent write would change what the plan must do with this key."""
         key = self._reader.namespace + item.key
         if item.new and item.new.lease:
             return  # the wanted entry has a lease, so the plan skips this key whatever happens to it
-        if is_blind:
-            guards.require_no_lease(key)
-        elif not is_leased(item):
+        if not self._skips(item):
             guards.require_revision(key, _mod_revision(item))
         elif item.new or not self._scope.range_end:
             # The plan skips this key because it has a lease, so require that the key still has a lease at the commit.
@@ -412,7 +421,7 @@ class Planner:
         olds = (calls.strip_namespace(kv, self._reader.namespace) for kv in overwritten_keys(response))
         old_by_key = {kv.key: kv for kv in olds}
         writes = (replace(item, old=old_by_key.get(item.key)) for item in attempt.writes)
-        return replace(plan, differences=tuple(filter(differs, writes)))
+        return replace(plan, differences=tuple(filter(self._differs, writes)))
 
     async def _commit_in_steps(self, plan: Plan) -> Plan:
         """Commit in several transactions. Raise `PartlyApplied` if a step fails after an earlier step was written."""
@@ -458,7 +467,7 @@ class Planner:
             keys = [self._reader.namespace + item.key for item in writes]
             current = await self._reader.probe(self._scope.key)
             stored = {kv.key: kv async for kv in self._reader.get_each(keys, current)}
-            remaining = [item for item in writes if differs(replace(item, old=stored.get(item.key)))]
+            remaining = [item for item in writes if self._differs(replace(item, old=stored.get(item.key)))]
             if len(remaining) == len(writes):
                 raise self._conflict(plan, "a key")
             writes = remaining
@@ -470,8 +479,9 @@ class Planner:
         The transaction's guards check only the keys in `writes`.
         """
         guards = Guards()
-        for item in writes:
-            self._add_guard(guards, item, is_blind=self._overwrites)
+        if not self._overwrites:
+            for item in writes:
+                self._add_guard(guards, item)
         return _Attempt(plan, writes, guards)
 
     async def _split_until_allowed(self, plan: Plan, writes: list[Difference[bytes]]) -> list[list[Difference[bytes]]]:
@@ -553,10 +563,11 @@ class Planner:
     def _too_large(self, attempt: _Attempt, reason: str) -> PlanTooLarge:
         writes = attempt.writes
         subject = f"'{to_printable(writes[0].key)}'" if len(writes) == 1 else f"{len(writes)} keys"
-        if attempt.guards.count == 1:
+        if len(writes) == 1 and attempt.guards.count <= 1:
             remedy = "raise the servers' --max-request-bytes"
         else:
-            subject += f", with {attempt.guards.count} checks for concurrent changes,"
+            if attempt.guards.count:
+                subject += f", with {attempt.guards.count} checks for concurrent changes,"
             remedy = (
                 "pass --in-steps (in Python, atomic=False) to split it into several transactions, "
                 "each of which checks only the keys that it writes"
@@ -598,7 +609,7 @@ async def put_many(
         return pair_up(stored, wanted())
 
     overwrites = prune is None and unchanged_since is None
-    planner = Planner(reader, compare, scope, overwrites=overwrites)
+    planner = Planner(reader, compare, scope, replaces_leases=True, overwrites=overwrites)
     return await planner.run(unchanged_since, dry_run=dry_run, atomic=atomic)
 
 

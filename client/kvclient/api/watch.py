@@ -76,7 +76,6 @@ class WatchCursor:
             cluster was restored or replaced, or if the next events have been compacted or are too large.
         stream_count: How many times a server has accepted the watch.
         cluster_id: The cluster that the revisions refer to; 0 while unknown.
-        needs_leader: Whether a server that has no leader must refuse the watch.
     """
 
     def __init__(
@@ -98,7 +97,6 @@ class WatchCursor:
         self.is_created = False
         self.stream_count = 0
         self.cluster_id = 0
-        self.needs_leader = True
         self._request = rpc.WatchCreateRequest(
             key=key_range.key,
             range_end=key_range.range_end,
@@ -438,7 +436,7 @@ class _WatchTask:
         stream = await pool.open(
             endpoint,
             _WATCH_METHOD,
-            REQUIRE_LEADER if self._cursor.needs_leader else (),
+            REQUIRE_LEADER,
             is_safe_to_retry=True,
             checks_cluster=True,
             timeout_s=timeout_s,

@@ -341,11 +341,12 @@ class LocalCopy(LocalCopyBase[S]):
         self._run = run
 
     def __enter__(self) -> Self:
-        self._start()
+        self._run(self._updater.enter())
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        self.close()
+        with suppress(ClientClosed):
+            self._run(self._updater.leave(), is_cleanup=True)
 
     def wait_for(self, revision: Moment, *, timeout: Duration | None = None) -> bool:
         """Wait until the mirror reflects `revision`, for example to read your own write.
@@ -361,7 +362,7 @@ class LocalCopy(LocalCopyBase[S]):
         return self._run(self._updater.wait_for(revision, to_wait_s(timeout)))
 
     def close(self) -> None:
-        """Stop updating. The last contents stay readable."""
+        """Stop updating until the next `with` block. The last contents stay readable."""
         with suppress(ClientClosed):
             self._run(self._updater.close(), is_cleanup=True)
 
@@ -393,7 +394,8 @@ class Mirror(MirrorBase[V], LocalCopy[MirrorSnapshot[V]]):
     also loads the keys again. If the cluster does not answer within 1 s, that read returns the contents inherited from
     the parent, and `error` says why.
 
-    The mirror keeps updating until it or its client is closed.
+    The mirror keeps updating until it or its client is closed. Leaving its last `with` block closes it, and entering
+    another block loads the keys again.
     """
 
 

@@ -62,7 +62,7 @@ _STDERR_FD: Final = 2
 _OTHER_NAMES_FOR_ENDPOINTS: Final = ("--server", "--servers", "--host", "--port", "--address", "--url", "--endpoint")
 # A key of click's `Context.meta`, which all nested contexts share. `Settings.connect` sets it to True if the command
 # may write.
-_MAY_WRITE: Final = "kvclient.may_write"
+MAY_WRITE: Final = "kvclient.may_write"
 # Keys of `Context.meta` in `kv-client batch`: the number of the line that is running, and of the last line for which
 # `print_error` was called.
 BATCH_LINE: Final = "kvclient.batch_line"
@@ -145,7 +145,7 @@ class Settings:
         denials.note_command()
         ctx = click.get_current_context()
         if writes:
-            ctx.meta[_MAY_WRITE] = True
+            ctx.meta[MAY_WRITE] = True
         if self.shared_client is not None:
             return self.shared_client
         timeout_s = None if self.has_default_timeout else self.timeout_s
@@ -264,12 +264,8 @@ class ErrorHandlingGroup(SectionedGroup):
         """Run the subcommand and map its exceptions to exit codes."""
         try:
             return super().invoke(ctx)
-        except UnknownOutcome as error:
-            fail(ExitCode.UNKNOWN_OUTCOME, ctx.obj.explain(error))
-        except NotAcquired as error:
-            fail(ExitCode.NEGATIVE_RESULT, error.message)
         except KvError as error:
-            fail(ExitCode.FAILED, ctx.obj.explain(error))
+            fail_with(ctx.obj, error)
         except KeyboardInterrupt as interrupt:
             if sys.stderr.isatty():
                 click.echo(err=True)  # start a new line after the terminal's ^C
@@ -282,7 +278,7 @@ class ErrorHandlingGroup(SectionedGroup):
         except OSError as error:  # commands handle input errors themselves, so this is an output error
             _silence(sys.stdout)
             text = f"cannot write to standard output: {error.strerror}"
-            if ctx.meta.get(_MAY_WRITE):
+            if ctx.meta.get(MAY_WRITE):
                 fail(ExitCode.UNKNOWN_OUTCOME, f"{text}; the change may have been applied, so check before you retry")
             fail(ExitCode.FAILED, text)
 
@@ -416,6 +412,13 @@ def fail(code: ExitCode, text: str) -> NoReturn:
     """Print an error and exit."""
     print_error(text)
     sys.exit(code)
+
+
+def fail_with(settings: Settings, error: KvError) -> NoReturn:
+    """Explain the error of a request, and exit with its code."""
+    if isinstance(error, NotAcquired):
+        fail(ExitCode.NEGATIVE_RESULT, error.message)
+    fail(ExitCode.UNKNOWN_OUTCOME if isinstance(error, UnknownOutcome) else ExitCode.FAILED, settings.explain(error))
 
 
 def fail_on_errors(errors: Iterable[KvError | str | None]) -> None:

@@ -67,10 +67,9 @@ def has_contents(path: str) -> bool:
     return not _is_stream(path) and os.path.exists(path) and os.path.getsize(path) > 0
 
 
-def is_world_readable(path: str) -> bool:
-    """Return whether `path` is a regular file whose mode lets all users read it."""
-    is_file = not _is_stream(path) and os.path.exists(path)
-    return os.name == "posix" and is_file and bool(Path(path).stat().st_mode & stat.S_IROTH)
+def is_standard_output(path: str) -> bool:
+    """Return whether `path` names standard output."""
+    return path in _STANDARD_OUTPUT
 
 
 def _is_stream(path: str) -> bool:

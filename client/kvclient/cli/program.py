@@ -60,7 +60,7 @@ from kvclient.shared.endpoints import DEFAULT_ENDPOINT, parse_endpoints
     epilog="""\b
     Exit codes:
       0    success
-      1    negative result, such as key not found (get) or value mismatch (cas)
+      1    negative result, such as key not found (get) or mismatch (cas, txn)
       2    usage error; no request was sent
       3    failed (unavailable, rejected, read timed out); nothing was written
       4    unknown outcome; the write may or may not have been applied

@@ -29,7 +29,7 @@ def to_bytes(text: Text) -> bytes:
         return text.encode("utf-8", "surrogateescape")
     if isinstance(text, bytearray | memoryview):
         return bytes(text)
-    raise TypeError(f"keys and values must be str or bytes, not {type(text).__name__}: {text!r}")
+    raise TypeError(f"keys and values must be str or bytes, not {type(text).__name__}")
 
 
 def single_key(key: Text) -> KeyRange:

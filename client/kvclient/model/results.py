@@ -44,7 +44,8 @@ class KeyValue(Generic[V]):
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, str | bytes | int | float | list | dict):
-            raise TypeError(f"a KeyValue never equals {other!r}; compare its .value, which is bytes by default")
+            kind = type(other).__name__
+            raise TypeError(f"a KeyValue never equals a {kind} object; compare its .value, which is bytes by default")
         if not isinstance(other, KeyValue):
             return NotImplemented
         return self._fields() == other._fields()

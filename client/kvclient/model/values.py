@@ -18,6 +18,8 @@ class UndecodableValue(ValueError):
 
     A read of a single key raises this error immediately. A result with many entries, such as a range, a history or a
     watch, still includes the undecodable entry. The error is then raised only when you access that entry's `value`.
+
+    The error's text names only the key, because the value may be a secret. The codec's error is in `__context__`.
     """
 
     def __init__(self, message: str, key: bytes = b"", value: bytes = b"") -> None:
@@ -74,7 +76,7 @@ class Codec(Generic[V]):
 
 def _encode_text(text: str) -> bytes:
     if not isinstance(text, str):
-        raise TypeError(f"with values=TEXT, a value must be a str, not {type(text).__name__}: {text!r}")
+        raise TypeError(f"with values=TEXT, a value must be a str, not {type(text).__name__}")
     return text.encode()
 
 
@@ -128,8 +130,9 @@ def decode_value(codec: Codec[V], key: bytes, raw: bytes, lease: int = 0) -> V:
         is_lock_key = lease != 0 and last_segment == b"%x" % lease
         if is_lock_key:
             return cast("V", raw.decode(errors="backslashreplace"))
-        message = f"cannot decode the value of {to_printable(key)}, which starts with {raw[:40]!r}: {error}"
-        raise UndecodableValue(message, key, raw) from error
+        # The value may be a secret, and the codec's error may quote it. So neither the text nor a traceback shows them.
+        message = f"cannot decode the value of {to_printable(key)} ({type(error).__name__}); correct the stored value"
+        raise UndecodableValue(message, key, raw) from None
 
 
 def is_ordered_as_bytes(codec: Codec[Any]) -> bool:

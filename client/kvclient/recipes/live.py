@@ -1,24 +1,22 @@
-"""Live settings: the newest state of a folder that the application's parser accepts, kept current like a mirror.
+"""Live settings: what the application's parser makes of a folder, kept current like a mirror.
 
-The value depends only on the folder's history, and not on which states a process happened to see. If the newest state
-is invalid, the updater therefore goes back through every state that it has not examined yet. Those are the states
-within a batch of events, or, after a listing, the states in the cluster's history.
+While the folder is invalid, a running process keeps its last valid value, and a new process raises the parser's error.
+The history is never searched for a state that parses, because such a state may have been rolled back on purpose.
 """
 
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import aclosing, contextmanager, suppress
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from kvclient._connection.manager import ConnectionManager
+from kvclient.errors import EmptyFolder
 from kvclient.model.keys import to_printable
 from kvclient.model.misuse import require_in_effect
-from kvclient.model.results import Event, KeyValue
 from kvclient.model.values import Codec, decode_value
-from kvclient.recipes._look_back import REVISIONS_MAX, Folder, LookBack
 from kvclient.recipes.informer import Entries
 from kvclient.recipes.mirror import AsyncLocalCopy, CopyUpdater, LocalCopyBase
 from kvclient.shared.background_log import background_log
@@ -43,49 +41,17 @@ class _Parsed(Generic[T]):
 
 @dataclass(frozen=True)
 class LiveSnapshot(Generic[T]):
-    """The newest valid settings as of `revision`."""
+    """The last valid settings as of `revision`."""
 
     value: T
     revision: int
 
 
-class _RecordingEntries(Entries[bytes]):
-    """`Entries` that record how they have changed since the last `mark_examined`.
-
-    Attributes:
-        events: The events since then, with their `prev_kv`. None if the keys were listed, so that events are missing.
-        change_count: Grows with each event and listing.
-    """
-
-    def __init__(self, prefix: bytes) -> None:
-        super().__init__(prefix, lambda kv: kv)
-        self.events: list[Event] | None = []
-        self.change_count = 0
-
-    @property
-    def is_examined(self) -> bool:
-        return self.events == []
-
-    def mark_examined(self) -> None:
-        self.events = []
-
-    def replace(self, kvs: Iterable[KeyValue]) -> None:
-        super().replace(kvs)
-        self.events = None
-        self.change_count += 1
-
-    def apply(self, event: Event) -> None:
-        if self.events is not None:
-            self.events.append(replace(event, prev_kv=self.good.get(self.name_of(event.key))))
-        super().apply(event)
-        self.change_count += 1
-
-
 class LiveUpdater(CopyUpdater[LiveSnapshot[T]]):
-    """Publishes the newest state of the folder that `parse` accepts.
+    """Publishes the last state of the folder that `parse` has accepted.
 
     Attributes:
-        rejection: What `parse` or the codec raised for the newest state, or None if that state is valid.
+        rejection: Why the newest state is invalid, or None if it is valid.
     """
 
     def __init__(
@@ -94,6 +60,7 @@ class LiveUpdater(CopyUpdater[LiveSnapshot[T]]):
         prefix: bytes,
         parse: Callable[[dict[str, Any]], T],
         *,
+        allow_empty: bool,
         on_change: Callable[[T], object] | None,
         interval_s: float,
         timeout_s: float,
@@ -108,22 +75,22 @@ class LiveUpdater(CopyUpdater[LiveSnapshot[T]]):
         if prefix and prefix[-1] not in _SEPARATORS:
             shown = to_printable(prefix)
             raise ValueError(f"the prefix '{shown}' does not end in a slash or another separator; write '{shown}/'")
-        self._entries = _RecordingEntries(prefix)
+        self._entries: Entries[bytes] = Entries(prefix, lambda kv: kv)
         super().__init__(
             connections, self._entries, interval_s=interval_s, timeout_s=timeout_s, serializable=serializable
         )
         self._parse_function = parse
+        self._allow_empty = allow_empty
         self._codec = values
         self._on_change = on_change
         self.rejection: BaseException | None = None
         self._valid: _Parsed[T] | None = None
-        self._examined_cluster_id = 0  # the cluster to which the snapshot's revision refers
         self._logged: _Contents | None = None  # the newest state, if it was logged as invalid
         self._notified: _Parsed[T] | None = None  # the first value, and then the last one that `on_change` has handled
         self._notifying: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Load the settings if necessary, and keep them current. Raise the parser's error if no state is valid."""
+        """Load the settings if necessary, and keep them current. Raise the parser's error if the load is invalid."""
         await self.try_start()
         self.require_valid()
 
@@ -132,79 +99,40 @@ class LiveUpdater(CopyUpdater[LiveSnapshot[T]]):
         await super().start()
 
     def require_valid(self) -> None:
-        """Raise the parser's error for the newest state if no valid state has been found."""
+        """Raise the parser's error unless these settings have had a valid value."""
         if self.snapshot is None and self.rejection is not None:
-            self.rejection.add_note(
-                f"The settings under '{to_printable(self._entries.prefix)}' are invalid, and so is each state that the "
-                f"history holds of their last {REVISIONS_MAX} changes. Correct the keys, and start again."
-            )
+            shown = to_printable(self._entries.prefix)
+            self.rejection.add_note(f"The settings under '{shown}' are invalid. Correct the keys, and start again.")
             raise self.rejection
 
-    async def _advance(self) -> None:
-        if not self._entries.is_examined:  # a search has failed or was interrupted, so repeat it with a new listing
-            await self.informer.watch.close()
-        await super()._advance()
-
-    async def _process_changes(self) -> None:
-        entries = self._entries
-        while not entries.is_examined:
-            change_count = entries.change_count
-            valid = await self._find_valid()
-            if change_count == entries.change_count:  # otherwise a concurrent `start` has listed the keys again
-                self._valid = valid
-                entries.mark_examined()
-        self._publish()
-
-    async def _find_valid(self) -> _Parsed[T] | None:
-        """Return the newest valid state. If none has appeared since the last snapshot, return the state in use."""
-        folder = self._entries.good
-        valid: _Parsed[T] | None
+    def _process_changes(self) -> None:
+        contents = {name: kv.value for name, kv in self._entries.good.items()}
         try:
-            valid = self._parse(folder)
+            if self._valid is None or self._valid.contents != contents:
+                self._valid = _Parsed(contents, self._parse())
         except _APPLICATION_ERRORS as error:
             self.rejection = error
+            if self._valid is not None:
+                self._log_rejection(contents, self._valid.contents)
         else:
             self.rejection = None
             self._logged = None
-            return valid
+        self._publish()
 
-        contents = _contents(folder)
-        valid = self._valid
-        try:
-            valid = await self._look_back() or valid
-        finally:
-            if valid is not None:
-                self._log_rejection(contents, valid.contents)
-        return valid
-
-    async def _look_back(self) -> _Parsed[T] | None:
-        """Return the newest valid earlier state that the last snapshot does not already account for."""
-        informer = self.informer
-        search = LookBack(self._connections, informer)
-        oldest = 1
-        # After a restore, the revision of the last snapshot says nothing about the new cluster's history.
-        is_same_cluster = self._examined_cluster_id == informer.cluster_id
-        if is_same_cluster and self.snapshot is not None and self.snapshot.revision <= informer.watch.revision:
-            oldest = self.snapshot.revision
-
-        async with aclosing(search.states(oldest=oldest, events=self._entries.events)) as states:
-            async for state in states:
-                with suppress(*_APPLICATION_ERRORS):
-                    return self._parse(state)
-                await asyncio.sleep(0)  # many states can take long, and the loop may have leases to renew
-        return None
-
-    def _parse(self, folder: Folder) -> _Parsed[T]:
-        contents = _contents(folder)
-        if self._valid is not None and self._valid.contents == contents:
-            return self._valid
+    def _parse(self) -> T:
+        folder = self._entries.good
+        # A parser with defaults would accept a folder that was moved away or mistyped. A key with an empty name, which
+        # some tools create to mark a folder, is no setting.
+        if not any(folder) and not self._allow_empty:
+            shown = to_printable(self._entries.prefix)
+            raise EmptyFolder(f"the folder '{shown}' has no settings; check its name, or pass allow_empty=True")
         # Decode anew for each call, because the parser may change its argument. Sort the keys, because otherwise their
         # order would depend on whether this process has seen them in a listing or in events.
         decoded = {}
         for name in sorted(folder):
             kv = folder[name]
             decoded[name] = decode_value(self._codec, kv.key, kv.value, kv.lease)
-        return _Parsed(contents, self._parse_function(decoded))
+        return self._parse_function(decoded)
 
     def _log_rejection(self, invalid: _Contents, valid: _Contents) -> None:
         if invalid == self._logged:
@@ -222,10 +150,9 @@ class LiveUpdater(CopyUpdater[LiveSnapshot[T]]):
         )
 
     def _publish(self) -> None:
-        if self._valid is None or not self._entries.is_examined:
+        if self._valid is None:
             return
         super()._publish()
-        self._examined_cluster_id = self.informer.cluster_id
         self._notified = self._notified or self._valid
         is_due = self._notified is not self._valid
         if self._on_change is not None and is_due and not self._connections.is_running(self._notifying):
@@ -244,10 +171,6 @@ class LiveUpdater(CopyUpdater[LiveSnapshot[T]]):
                     if inspect.isawaitable(result):
                         await result
                 self._notified = valid  # only now, so that a child that is forked during the call repeats it
-
-
-def _contents(folder: Folder) -> _Contents:
-    return {name: kv.value for name, kv in folder.items()}
 
 
 @contextmanager
@@ -278,14 +201,15 @@ class LiveBase(LocalCopyBase[LiveSnapshot[T]]):
 
     @property
     def value(self) -> T:
-        """What the parser returned for the newest valid state. All readers share this object, so do not change it."""
+        """What the parser returned for the last valid state. All readers share this object, so do not change it."""
         return self._latest().value
 
     @property
     def error(self) -> BaseException | None:
         """Why `value` may not be the newest state of the folder, or None.
 
-        This is a `KvError` that prevents updates, or else what the parser or the codec raised for the newest state.
+        This is a `KvError` that prevents updates, or else the reason why the newest state is invalid: `EmptyFolder`, or
+        what the parser or the codec raised.
         """
         if self._updater.snapshot is None:
             return None

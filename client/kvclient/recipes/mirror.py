@@ -120,6 +120,7 @@ class CopyUpdater(Generic[S]):
         self._serializable = serializable
         # When `_confirm` last requested the store's revision, to check that the mirror is current.
         self._checked_at = -math.inf
+        self._block_count = 0  # the `with` blocks that have been entered and not yet left
         self._tasks: list[asyncio.Task[None]] = []
         self._catching_up: asyncio.Task[None] | None = None  # lists the keys again after a fork or on a new event loop
 
@@ -147,11 +148,34 @@ class CopyUpdater(Generic[S]):
             return Unavailable(code=Code.UNAVAILABLE, message=message, endpoint=self._connections.context.endpoints[0])
         return self.informer.error
 
+    async def open(self) -> None:
+        """Do the same as `start`, even after `close`. Raise `ClientClosed` if the client is closed."""
+        self._connections.pool()  # raises if the client is closed
+        while self.informer.is_closed and (stopping := self._running_tasks()):
+            await asyncio.wait(stopping)
+        self.informer.is_closed = False
+        await self.start()
+
+    async def enter(self) -> None:
+        """Open the mirror for a `with` block."""
+        self._block_count += 1  # first, so that a block that ends meanwhile does not close the mirror
+        try:
+            await self.open()
+        except BaseException:
+            self._block_count -= 1
+            raise
+
+    async def leave(self) -> None:
+        """Close the mirror, unless another `with` block still uses it."""
+        self._block_count -= 1
+        if not self._block_count:
+            await self.close()
+
     async def start(self) -> None:
         """Load the keys if necessary, and keep them current from now on. Safe to call repeatedly."""
         if self.snapshot is None and not self.informer.is_closed:
             await self._load()
-            await self._process_changes()
+            self._process_changes()
         if self.snapshot is not None:
             self.resume()
             await self._wait_until_caught_up()
@@ -192,13 +216,15 @@ class CopyUpdater(Generic[S]):
         """Stop the background tasks."""
         self._connections.check_loop()
         self.informer.is_closed = True
-        tasks = [*self._tasks, self._catching_up]
-        running = [task for task in tasks if task and self._connections.is_running(task)]
+        running = self._running_tasks()
         for task in running:
             task.cancel()
         if running:
             await self.informer.close()
             await asyncio.wait(running)
+
+    def _running_tasks(self) -> list[asyncio.Task[None]]:
+        return [task for task in (*self._tasks, self._catching_up) if task and self._connections.is_running(task)]
 
     async def wait_for(self, revision: Moment, timeout_s: float | None) -> bool:
         """Wait until the contents reach `revision`, and return whether they did so in time.
@@ -223,7 +249,7 @@ class CopyUpdater(Generic[S]):
         with suppress(asyncio.CancelledError):  # a task's stored exception would keep the connections alive
             try:
                 await self.informer.load(page_timeout_s=request_timeout_s(0))
-                await self._process_changes()
+                self._process_changes()
             except KvError as error:
                 self.informer.error = copy(error)
 
@@ -248,7 +274,7 @@ class CopyUpdater(Generic[S]):
     async def _advance(self) -> None:
         """Wait for the next events or a new listing, and publish the result."""
         await self.informer.advance(coalesce=True)
-        await self._process_changes()
+        self._process_changes()
 
     async def _confirm(self) -> None:
         """Check once that the mirror is current, after waiting until the next check is due.
@@ -310,7 +336,7 @@ class CopyUpdater(Generic[S]):
         result = await self._connections.run_unary(call, informer.timeout_s, patience_s=BACKGROUND_PATIENCE_S)
         return RevisionRead(result.revision, requested_at)
 
-    async def _process_changes(self) -> None:
+    def _process_changes(self) -> None:
         """Publish the informer's entries after events or a listing have changed them."""
         self._publish()
 
@@ -387,14 +413,15 @@ class AsyncLocalCopy(LocalCopyBase[S]):
     """Starts and stops a `CopyUpdater` on the caller's event loop."""
 
     def __await__(self) -> Generator[Any, None, Self]:
-        return self.__aenter__().__await__()
+        yield from self._updater.open().__await__()
+        return self
 
     async def __aenter__(self) -> Self:
-        await self._updater.start()
+        await self._updater.enter()
         return self
 
     async def __aexit__(self, *exc_info: object) -> None:
-        await self.close()
+        await self._updater.leave()
 
     async def wait_for(self, revision: Moment, *, timeout: Duration | None = None) -> bool:
         """Wait until the mirror reflects `revision`, for example to read your own write.
@@ -410,7 +437,7 @@ class AsyncLocalCopy(LocalCopyBase[S]):
         return await self._updater.wait_for(revision, to_wait_s(timeout))
 
     async def close(self) -> None:
-        """Stop updating. The last contents stay readable."""
+        """Stop updating until the next `with` block. The last contents stay readable."""
         await self._updater.close()
 
     def _start(self) -> None:

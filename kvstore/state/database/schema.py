@@ -69,6 +69,8 @@ The restore writes this row (see `kvstore.state.restore`). The row's value is `a
 """
 BUMPED_TO_ROW: Final = "revision_bumped_to"
 """The `meta` row that holds the first revision after a restore."""
+RESTORED_FROM_ROW: Final = "restored_from"
+"""The `meta` row that describes the backup from which the cluster was restored."""
 GC_RESUME_ROW: Final = "gc_resume_row"
 """The `meta` row that holds the row id at which garbage collection resumes after a restart.
 

@@ -11,7 +11,7 @@ from kvclient import JSON, AsyncClient, Client, Compacted, Delete, PermissionDen
 from kvclient._connection import calls
 from kvclient.api.history import format_time, parse_moment
 from kvclient.api.plan import Planner
-from kvclient.errors import FutureRevision, OutOfRange, PlanConflict
+from kvclient.errors import FutureRevision, OutOfRange, PlanConflict, WiderChange
 
 from tests.client.cli.runner import CliRunner
 from tests.seeds import seeds
@@ -155,7 +155,12 @@ def test_rollback_without_a_moment_undoes_the_last_change(client, seed):
     for states in write_at_random(client, random.Random(seed), 25):
         now = states[max(states)]
         previous = next((state for state in reversed(states.values()) if state != now), now)
-        assert after(client.rollback("a/", prefix=True, dry_run=True), now) == previous
+        try:
+            plan = client.rollback("a/", prefix=True, dry_run=True)
+        except WiderChange as error:
+            assert error.other_keys == (b"b",)  # noqa: PT017
+            plan = client.rollback("a/", error.revision - 1, prefix=True, dry_run=True)
+        assert after(plan, now) == previous
 
 
 @pytest.mark.long

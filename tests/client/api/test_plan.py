@@ -148,13 +148,13 @@ def test_new_permanent_key_stops_a_small_plan_even_if_steps_are_allowed(client, 
         client.put_many({"a/k": "1"}, prune="a/", atomic=False)
 
 
-def test_without_a_preview_a_busy_key_is_overwritten_but_keeps_a_lease(client, races):
+def test_without_a_preview_a_busy_key_is_overwritten_even_if_it_gets_a_lease(client, races):
     races += [lambda other: other.put("k", "theirs")] * 2
     client.put_many({"k": "1"})
     assert contents(client) == {"k": "1"}
     races.append(lambda other: other.put("k", "theirs", ttl=600))
-    assert client.put_many({"k": "2"}).leased_keys == (b"k",)
-    assert client.get("k").lease
+    assert client.put_many({"k": "2"}).leased_keys == ()
+    assert (client.get("k").value, client.get("k").lease) == (b"2", 0)
 
 
 def test_large_plan_goes_in_guarded_steps_on_request(client, races):
@@ -213,8 +213,9 @@ async def test_put_many_neither_changes_nor_needs_the_keys_between_its_own(virtu
         await root.auth.grant_permission("writer", "readwrite", folder, prefix=True)
     await root.auth.enable()
     async with AsyncClient(virtual_cluster.endpoints, user="writer", password="password", timeout=WAIT_S) as writer:
-        assert len((await writer.put_many(dict.fromkeys(keys, "2"))).differences) == len(keys)
-        assert len((await writer.rollback("a/", prefix=True)).differences) == 70
+        written = await writer.put_many(dict.fromkeys(keys, "2"))
+        assert len(written.differences) == len(keys)
+        assert len((await writer.rollback("a/", written.base_revision, prefix=True)).differences) == 70
 
 
 @pytest.mark.parametrize("atomic", [True, False])

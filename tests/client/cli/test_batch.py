@@ -15,8 +15,7 @@ put a 1
 
   kv-client put 'b c' "x \"y\" \$z"  # so is "this
 put d#e \
-  'two
-lines'
+  $'two\nlines'
 put -- -f ''
 get a 'b c' d#e -- -f"""
 
@@ -30,15 +29,33 @@ def test_lines_are_read_as_a_shell_reads_them(cli, tmp_path, start, line_end):
     assert cli.ok("batch", stdin=script) == cli.ok("batch", str(tmp_path / "script")) == expected
 
 
+@pytest.mark.parametrize("has_written", [False, True])
 @pytest.mark.parametrize(
     ("line", "code"),
     [("get missing", 1), ("rollback --prefix '' --to 1", 2), ("incr text", 3), ("get text --rev 99", 3)],
 )
-def test_first_failure_gives_its_status_and_line(cli, line, code):
-    result = cli("batch", stdin=f"put text 'a\nb'\n\n{line}\nput later 1\n".encode())
-    assert (result.code, result.out) == (code, b"OK\n")
+def test_first_failure_gives_its_line_and_a_status_that_is_true_of_the_batch(cli, line, code, has_written):
+    cli.ok("put", "text", "1a")
+    first = "incr counter" if has_written else "get text"
+    result = cli("batch", stdin=f"{first}\nget \\\n text\n{line}\nput later 1\n".encode())
+    assert result.code == (4 if has_written and code > 1 else code)
     assert error_line(result.err).startswith("line 4: ")
-    assert (cli("get", "text").code, cli("get", "later").code) == (0, 1)
+    assert (cli("get", "counter").code, cli("get", "later").code) == (not has_written, 1)
+
+
+def test_failed_comparison_stops_the_batch(cli, tmp_path):
+    cli.ok("put", "old", "only copy")
+    (tmp_path / "copy").write_text("version(old) = 7\n\nput new 'only copy'\n")
+    result = cli("batch", stdin=f"txn {tmp_path / 'copy'}\ndel old\n".encode())
+    assert (result.code, cli.ok("get", "old")) == (1, b"only copy\n")
+
+
+@pytest.mark.parametrize(
+    "lines", [b"put a O'Brien\nput b D'Arcy", b'put a 5"\nput b 7"', b"put a $'x\nput b y'", b"put caf\xe9 1"]
+)
+def test_open_quote_and_other_encodings_are_refused(cli, lines):
+    result = cli("batch", stdin=b"put first 1\n" + lines)
+    assert (result.code, error_line(result.err)[:8], cli("get", "first").code) == (2, "line 2: ", 1)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +98,7 @@ def test_empty_or_utf16_input_is_refused(cli, script):
 
 
 def test_output_format_comes_from_the_batch_or_the_line(cli):
-    put, plain, got = cli.ok("batch", "-o", "json", stdin=b"put a \xff\nget a -o plain\nget a\n").splitlines()
+    put, plain, got = cli.ok("batch", "-o", "json", stdin=b"put a $'\\xff'\nget a -o plain\nget a\n").splitlines()
     assert plain == b"\xff"
     assert json.loads(got)["header"] == json.loads(put)["header"]
 

@@ -152,14 +152,14 @@ def test_del_prints_the_count(cli):
     assert cli.ok("get", "--prefix", "") == b""
 
 
-def test_cas_swaps_or_reports_current_value(cli):
+def test_cas_swaps_or_names_the_key(cli):
     cli.ok("put", "leader", "alice")
     assert cli.ok("cas", "leader", "alice", "bob") == b"OK\n"
     result = cli("cas", "leader", "alice", "carol")
     assert (result.code, result.out, error_line(result.err)) == (
         ExitCode.NEGATIVE_RESULT,
         b"",
-        "comparison failed: leader is bob",
+        "comparison failed: leader has another value",
     )
     assert cli.ok("get", "leader") == b"bob\n"
     result = cli("cas", "missing", "", "x")
@@ -173,16 +173,17 @@ def test_cas_swaps_or_reports_current_value(cli):
 def test_cas_absent(cli):
     assert cli.ok("cas", "--absent", "leader", "alice") == b"OK\n"
     result = cli("cas", "--absent", "leader", "bob")
-    assert (result.code, error_line(result.err)) == (ExitCode.NEGATIVE_RESULT, "comparison failed: leader is alice")
+    assert (result.code, "leader" in error_line(result.err), "alice" in result.err) == (1, True, False)
     document = json.loads(cli.ok("-o", "json", "cas", "leader", "alice", "bob"))
     assert (document["succeeded"], document["responses"]) == (True, [{"response_put": {"header": {"revision": 3}}}])
     assert json.loads(cli("-o", "json", "cas", "leader", "alice", "bob").out)["succeeded"] is False
 
 
-def test_cas_truncates_long_values_in_errors(cli):
-    cli.ok("put", "photo", "-", stdin=b"\xff" * 100_000)
-    err = error_line(cli("cas", "photo", "old", "new").err)
-    assert err == "comparison failed: photo is " + r"\xff" * 200 + "... (100000 bytes)"
+def test_repeated_cas_keeps_the_password_out_of_its_error(cli):
+    cli.ok("put", "password", "old")
+    cli.ok("cas", "password", "old", "hunter2")
+    result = cli("cas", "password", "old", "hunter2")
+    assert (result.code, result.out, "hunter2" in result.err) == (ExitCode.NEGATIVE_RESULT, b"", False)
 
 
 # txn
@@ -201,7 +202,8 @@ del --prefix temporary/
 
 def test_txn_from_standard_input(cli):
     assert cli.ok("txn", stdin=LOCK_TXN) == b"SUCCESS\nOK\nlock\nme and you\n"
-    assert cli.ok("txn", "-", stdin=LOCK_TXN) == b"FAILURE\nlock\nme and you\n0\n"
+    failure = cli("txn", "-", stdin=LOCK_TXN)
+    assert (failure.code, failure.out) == (ExitCode.NEGATIVE_RESULT, b"FAILURE\nlock\nme and you\n0\n")
 
 
 def test_txn_from_a_file(cli, tmp_path):
@@ -304,8 +306,8 @@ def test_arbitrary_bytes_round_trip(cli):
     assert cli.ok("cas", "--", key, value, value + "\udc81") == b"OK\n"
     assert cli.ok("del", "--", key) == b"1\n"
     # Blank lines separate the comparisons, the success branch (empty at first) and the failure branch.
-    transaction = b"value('\xff') = \"\xfe\xc3\"\n\n\nput '\xff' \"\xfe\xc3\"\nget \xff\n"
-    assert cli.ok("txn", stdin=transaction) == b"FAILURE\nOK\n\xff\n\xfe\xc3\n"
+    transaction = rb"value($'\xff') = $'\xfe\xc3'" + b"\n\n\n" + rb"put $'\xff' $'\xfe\xc3'" + b"\n" + rb"get $'\xff'"
+    assert cli("txn", stdin=transaction).out == b"FAILURE\nOK\n\xff\n\xfe\xc3\n"
     assert cli.ok("txn", stdin=transaction.replace(b"\n\n\n", b"\n\n")) == b"SUCCESS\nOK\n\xff\n\xfe\xc3\n"
 
 

@@ -76,22 +76,26 @@ def test_usage_error_exits_with_2_and_sends_nothing(cli, server, arguments, mess
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        (b"value(a) == 1", "line 1: 'value(a) == 1': expected TARGET"),
+        (b"value(a) == 1", "line 1: expected TARGET"),
         (b"values(a) = 1", "expected TARGET"),
-        (b'# comment\n\nput "a b', 'line 3: unterminated " quote'),
-        (b"\nput a\n", "line 2: 'put a': expected put"),
-        (b"\nput a b c\n", "expected put"),
+        (b'# comment\n\nput "a b', "line 3: a quote is not closed"),
+        (b"\nput a O'Brien\nput b D'Arcy\n", "line 2: a quote is not closed"),
+        (b"\nput caf\xe9 v", "line 2: the text is not UTF-8"),
+        (rb"value(a) = $'\q'", "line 1: the only escapes"),
+        (b"\nput a\n", "line 2: expected put"),
+        (b"\nput a my hunter2\n", "expected put"),
         (b"\nremove a\n", "expected put"),
-        (b"\n\n\nget a\n", "line 4: unexpected 'get a' after the third block"),
+        (b"\n\n\nget a\n", "line 4: a fourth block"),
         (b"mod(a) = b\n", "line 1: mod must be compared with a number, not with 'b'"),
         (b"mod(a) = 9223372036854775808\n", "mod must be compared with a number"),
-        (b"\nput a b\\", "No escaped character"),
+        (b"\nput a b\\", "ends with a backslash"),
     ],
 )
 def test_txn_syntax_errors(cli, server, text, message):
     result = cli("txn", stdin=text)
     assert (result.code, result.out) == (2, b"")
     assert message in error_line(result.err)
+    assert "hunter2" not in result.err
     assert server.proposed_writes == 0
 
 

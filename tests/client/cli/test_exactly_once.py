@@ -23,7 +23,7 @@ WRITES = [
     ("cas k 2 7", b"", b"OK", 1, 0),
     ("incr k", b"", b"3", 1, 0),
     ("txn", b'value("k") = "2"\n\nput k 7\n', b"SUCCESS", 1, 0),
-    ("import", b'{"key": "k", "value": "7"}\n', b"changed 1 key", 1, 0),
+    ("import", b'{"key": "k", "value": "7"}\n', b"change k", 1, 0),
     ("rollback k --to 2 --yes", b"", b"", 1, 0),
     ("lease grant 600", b"", b"", 0, 1),
     ("lease revoke a", b"", b"OK", 0, -1),

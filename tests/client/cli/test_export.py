@@ -13,7 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from kvclient import Client, Put
+from kvclient import Client
 from kvclient.api import plan
 from kvclient.cli import formats
 from kvclient.cli.common import ExitCode, Settings
@@ -95,7 +95,7 @@ def test_export_import_round_trip(cli, client, tmp_path):
     before = client.get("user/", prefix=True)
     client.delete("user/", prefix=True)
     assert cli.ok("export", "user/", "-", "--rev", str(before.revision)).decode() == lines
-    assert cli.ok("import", str(file)).startswith(b"changed 2 keys")
+    assert b"changed 2 keys" in cli.ok("import", str(file))
     assert [(item.key, item.value) for item in client.get("user/", prefix=True)] == [
         (item.key, item.value) for item in before
     ]
@@ -116,18 +116,79 @@ def test_export_of_a_running_application_leaves_out_its_temporary_keys(cli, clie
     assert [kv.key for kv in app.scan("")] == [b"data"]
 
 
+@pytest.mark.parametrize("temporary", ["db", "other"], ids=["same value", "other value"])
+@pytest.mark.parametrize("options", ["", "--prune --yes", "--in-steps"])
+def test_import_makes_a_temporary_key_that_it_names_permanent(cli, client, temporary, options):
+    client.put("app/host", temporary, ttl=600)
+    command, line = ["import", "--prefix", "app/", *options.split()], formats.encode_line(b"app/host", b"db")
+    with client.lock("app/deploy", 600) as lock:
+        assert cli(*command, "--dry-run", "--exit-code", stdin=line).code == ExitCode.NEGATIVE_RESULT
+        assert cli(*command, stdin=line).code == 0
+        assert (client.get("app/host").value, client.get("app/host").lease) == (b"db", 0)
+        assert cli(*command, "--dry-run", "--exit-code", stdin=line).code == 0
+        assert client.get(lock.key)
+
+
 @pytest.mark.slow
-def test_import_does_not_make_a_temporary_key_permanent(cli, client):
-    keys = [b"k%03d" % number for number in range(200)]
-    temporary = keys[::17]
-    client.txn().then(*(Put(key, "old", ttl=600) for key in temporary)).commit()
-    result = cli("import", stdin=b"".join(b'{"key": "%s", "value": "new"}\n' % key for key in keys))
-    assert (result.code, b"188 keys" in result.out) == (0, True)
-    for text in "12 temporary keys", "k017", "2 more":
-        assert text in error_line(result.err)
-    assert [(kv.value, bool(kv.lease)) for kv in client.scan("")] == [
-        (b"old", True) if key in temporary else (b"new", False) for key in keys
-    ]
+def test_json_lines_are_one_transaction_unless_steps_are_allowed(cli, client):
+    lines = b"".join(formats.encode_line(b"app/%d" % number, b"v") for number in range(5000))
+    cli.ok("import", stdin=lines)
+    assert (revision(client), len(contents(client))) == (2, 5000)
+    cli.ok("rollback", "--prefix", "app/", "--yes")
+    assert contents(client) == {}
+
+    lines = b"".join(formats.encode_line(b"app/%d" % number, b"v" * 900_000) for number in range(2))
+    refused = cli("import", stdin=lines)
+    assert (refused.code, "--in-steps" in refused.err, contents(client)) == (ExitCode.FAILED, True, {})
+    cli.ok("import", "--in-steps", stdin=lines)
+    assert len(contents(client)) == 2
+
+
+CONSUL = [
+    {"key": "app/", "flags": 0, "value": ""},
+    {"key": "app/db/host", "flags": 42, "value": "ZGIx"},
+    {"key": "app/empty", "flags": 0, "value": ""},
+    {"key": "app/salt", "flags": 0, "value": "/w=="},
+]
+
+
+@pytest.mark.parametrize("arguments", ["", "consul.json", "consul.json --prefix app --prune"])
+def test_export_of_consul_is_imported(cli, client, arguments):
+    text = json.dumps(CONSUL, indent="\t")  # as Consul prints it
+    Path("consul.json").write_text(text)
+    cli.ok("import", *arguments.split(), stdin=text.encode())
+    stored = {kv.key: kv.value for kv in client.scan("")}
+    assert stored == {b"app/db/host": b"db1", b"app/empty": b"", b"app/salt": b"\xff"}
+
+
+@pytest.mark.parametrize(
+    "items",
+    [[], CONSUL[:1], CONSUL * 2, [CONSUL[1] | {"value": "hunter2!"}], [CONSUL[1] | {"key": "b"}], [{"key": "app/a"}]],
+)
+def test_list_that_is_no_usable_export_of_consul_is_refused(cli, client, items):
+    result = cli("import", "--format", "json", "--prefix", "app/", stdin=json.dumps(items).encode())
+    assert (result.code, "hunter2" in result.err, contents(client)) == (ExitCode.USAGE, False, {})
+
+
+def test_document_applies_only_to_files_that_have_several(cli, client):
+    Path("application.yml").write_text("port: 1\n---\nport: 2\nhost: base\n")
+    Path("application-prod.yml").write_text("host: prod\n")
+    Path("extra.json").write_text('{"debug": false}')
+    options = ["--prefix", "app/", "--document", "2"]
+    cli.ok("import", "application.yml", "extra.json", "application-prod.yml", *options)
+    assert contents(client) == {"app/port": "2", "app/host": "prod", "app/debug": "false"}
+    client.put("app/port", "3")
+    cli.ok("export", "application.yml", "extra.json", "application-prod.yml", *options)
+    assert Path("application-prod.yml").read_text() == "host: prod\nport: 3\n"
+    for command, name in itertools.product(("import", "export"), ("application-prod.yml", "extra.json")):
+        assert cli(command, name, *options).code == ExitCode.USAGE
+
+
+@pytest.mark.parametrize("text", ["", " \r\n", "\ufeff"])
+def test_empty_json_file_is_called_empty(cli, text):
+    Path("app.json").write_text(text)
+    result = cli("import", "app.json")
+    assert (result.code, "is empty" in result.err) == (ExitCode.USAGE, True)
 
 
 @pytest.mark.parametrize("file_format", formats.WRITABLE)
@@ -149,7 +210,8 @@ def test_export_of_a_misspelled_folder_fails_and_so_does_its_import(cli, client,
     empty_store = cli("export", "--format", file_format)
     client.put("shop/a", "1")
     misspelled = cli("export", "shpo", "--format", file_format)
-    assert (empty_store.code, misspelled.code, misspelled.out) == (0, ExitCode.NEGATIVE_RESULT, b"")
+    assert (empty_store.code, misspelled.code) == (0, ExitCode.NEGATIVE_RESULT)
+    assert misspelled.out == empty_store.out == (b"" if file_format == "jsonl" else b"{}\n")
     assert (cli("export", "shpo", f"new.{file_format}").code, os.listdir()) == (ExitCode.NEGATIVE_RESULT, [])
     for piped, options in itertools.product((empty_store.out, b"", b"\n"), ([], ["--dry-run"], ["-o", "json"])):
         assert cli("import", "--format", file_format, *options, stdin=piped).code == ExitCode.USAGE
@@ -165,15 +227,12 @@ def test_failed_command_is_not_taken_for_a_file_without_overrides(cli, client):
 
 
 @pytest.mark.parametrize(("name", "text"), [("it's.yaml", ""), ("$(a).jsonl", ""), ("a b.jsonl", "old")])
-def test_keys_are_not_put_in_a_file_that_all_users_can_read(cli, client, name, text):
-    client.put("app/password", "secret")
+def test_existing_file_keeps_its_permissions(cli, client, name, text):
+    client.put("app/host", "db")
     Path(name).write_text(text)
     Path(name).chmod(0o644)
-    result = cli("export", "app/", name)
-    assert (result.code, Path(name).read_text()) == (ExitCode.FAILED, text)
-    subprocess.run(result.err.split("`")[1], shell=True, check=True)
     cli.ok("export", "app/", name)
-    assert ("secret" in Path(name).read_text(), Path(name).stat().st_mode & 0o777) == (True, 0o640)
+    assert ("db" in Path(name).read_text(), Path(name).stat().st_mode & 0o777) == (True, 0o644)
 
 
 def test_settings_in_a_checkout_are_edited_although_all_users_can_read_them(cli, client):
@@ -491,7 +550,7 @@ def test_export_follows_a_link_and_json_lines_are_recognized_under_any_name(cli,
 def test_stream_that_fails_midway_says_how_to_undo_it(cli, client, monkeypatch):
     monkeypatch.setattr(plan, "_STEP_KEYS", 1)
     pairs = [(b"app/x/1", b""), (b"app/y/1", b""), (b"app/z", b"x" * 1_600_000)]
-    result = cli("import", stdin=b"".join(formats.encode_line(*pair) for pair in pairs))
+    result = cli("import", "--in-steps", stdin=b"".join(formats.encode_line(*pair) for pair in pairs))
     assert (result.code, len(contents(client))) == (ExitCode.UNKNOWN_OUTCOME, 2)
     client.put("other", "1")
     undo(cli, error_line(result.err))
@@ -520,7 +579,7 @@ def test_stream_fails_clearly_if_its_file_is_rewritten_after_the_check(cli, clie
     file.write_bytes(b"".join(lines))
     rewrite_after_check(monkeypatch, file, b"".join(lines[:intact_lines]) + rest)
 
-    result = cli("import", file.name, "--prefix", "app/")
+    result = cli("import", file.name, "--prefix", "app/", "--in-steps")
 
     assert "other" not in contents(client)
     assert result.code == (ExitCode.UNKNOWN_OUTCOME if intact_lines else ExitCode.USAGE)
@@ -537,7 +596,7 @@ def test_stream_writes_no_key_that_was_appended_after_the_check(cli, client, mon
     file.write_bytes(b"".join(lines[:3]))
     rewrite_after_check(monkeypatch, file, b"".join(lines))
 
-    result = cli("import", file.name, "--prefix", "app/")
+    result = cli("import", file.name, "--prefix", "app/", "--in-steps")
 
     assert set(contents(client)) <= {"app/0", "app/1", "app/2"}
     assert result.code == ExitCode.UNKNOWN_OUTCOME

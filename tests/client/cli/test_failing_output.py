@@ -24,7 +24,7 @@ WRITES = [
     "cas k 2 3",
     "edit k",
     "txn txn.txt",
-    "import keys.jsonl",
+    "import keys.jsonl -o json",
     "rollback k --yes -o json",
     "cp k copy",
     "del k",

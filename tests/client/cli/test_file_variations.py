@@ -130,14 +130,31 @@ def test_unambiguous_env_value_is_read(written, value):
 @pytest.mark.parametrize(
     "value",
     [
-        *(r"C:\apps\reports", r"C:\new", r"d:\temp\new", r"C:\Users\nina", "C:\\apps\\", r"x;C:\node", r".\new"),
-        *(r"\\host\share", r"\\nas\new", r"%APPDATA%\npm", r"CORP\tom", r"logs\reports", r"\bword\b", r"pa\$\$word"),
+        *(r"C:\apps\reports", r"C:\new", r"d:\temp\new", r"C:\Users\nina", "C:\\apps\\", r".\new"),
+        *(r"\\host\share", r"\\nas\new", r"%APPDATA%\npm", r"C:\$Recycle.Bin", r"C:\\apps\new"),
     ],
 )
-def test_doubtful_backslash_in_double_quotes_is_refused_and_single_quotes_keep_it(value):
+def test_windows_path_in_double_quotes_is_refused_and_single_quotes_keep_it(value):
     with pytest.raises(FormatError, match=r"line 2.*single quotes"):
         read(f'A=1\nOUT="{value}"\n', "env")
     assert read(f"A=1\nOUT='{value}'\n", "env")["OUT"] == value
+
+
+@pytest.mark.parametrize(
+    ("written", "value"),
+    [
+        (r"id\tname", "id\tname"),
+        (r"CORP\nancy", "CORP\nancy"),
+        (r"pa\$word", "pa$word"),
+        (r"\${A} ${A} \\${A}", "${A} 1 \\1"),
+        (r"${UNSET:-\$5}", "$5"),
+        (r"\`a\` \"b\" \d", '`a` "b" \\d'),
+        (r"C:\\new", r"C:\new"),
+        (r"C:\Program Files", r"C:\Program Files"),
+    ],
+)
+def test_double_quotes_have_the_usual_escapes(written, value):
+    assert read(f'A=1\nOUT="{written}"\n', "env")["OUT"] == value
 
 
 @pytest.mark.parametrize("character", INVISIBLE, ids=ascii)

@@ -120,7 +120,9 @@ def test_punctuation_in_strings_and_comments_does_not_count(file_format, templat
 
 
 @pytest.mark.long
-def test_json_lines_may_be_larger_than_other_files(cli):
+def test_json_lines_in_steps_may_be_larger_than_other_files(cli):
     line = formats.encode_line(b"k", b"x" * 1_000_000)
-    result = cli.run_process("import", "--dry-run", stdin=b"\n" + line * 70)
+    result = cli.run_process("import", "--dry-run", "--in-steps", stdin=b"\n" + line * 70)
     assert (result.code, result.err) == (0, "")
+    result = cli.run_process("import", "--dry-run", stdin=line * 70)
+    assert (result.code, "--in-steps" in result.err) == (2, True)

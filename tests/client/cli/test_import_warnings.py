@@ -44,11 +44,9 @@ def test_blank_override_is_refused_with_its_line(cli, base):
         assert cli.ok("ls", "app/") == b"app/port\n"
 
 
-@pytest.mark.parametrize("item", ["no", "On", "{enabled: off}", "[YES]"])
-def test_list_item_that_may_be_a_boolean_is_refused(cli, item):
-    result = cli("import", "--format", "yaml", stdin=f"a: no\nb:\n- {item}".encode())
-    assert (result.code, "line 3: 'b'" in error_line(result.err), cli.ok("ls")) == (ExitCode.USAGE, True, b"")
-    cli.ok("import", "--format", "yaml", stdin=b"a: no\nb: ['no', {on: false}]")
+def test_no_in_a_list_is_a_string_as_in_yaml_1_2(cli):
+    cli.ok("import", "--format", "yaml", stdin=b"countries: [se, no, {enabled: On}]")
+    assert cli.ok("get", "countries") == b'["se", "no", {"enabled": "On"}]\n'
 
 
 def test_default_is_refused_only_if_its_variable_has_another_value_elsewhere(cli):

@@ -68,3 +68,19 @@ def test_other_commands_need_only_the_keys_that_they_name(cli):
     for line in ("mv shop/test billing/test", "cp shop billing/shop", "cp billing hidden"):
         assert "permission denied" in error_line(cli(*line.split()).err)
     assert cli.ok("--user", "root:root", "export") == before
+
+
+def test_rollback_of_half_a_move_gives_commands_that_the_user_may_run(cli):
+    cli.ok("mv", "shop/prod/", "billing/moved/")
+    refused = cli("rollback", "--prefix", "billing/", "--yes")
+    assert refused.code == ExitCode.FAILED
+    run_undo(cli, refused.err.rpartition("all of it: ")[2])
+    assert cli.ok("get", "--many", "shop/prod/k") == b"shop/prod/k\nv\n"
+    assert cli.ok("ls", "billing") == b"billing/k\n"
+
+
+def test_folder_that_the_user_may_not_read_is_not_taken_for_absent(cli):
+    cli.ok("del", "motd")
+    denied = cli("wait", "motd", "--absent", "--timeout", "30")
+    assert (denied.code, "'motd/'" in denied.err) == (ExitCode.FAILED, True)
+    cli.ok("wait", "empty/", "--absent")

@@ -72,12 +72,6 @@ def test_suggestion_to_a_denied_user_works(cli, client, suggestions):
         cli.ok(*user_get)
 
 
-def test_cas_shows_spaces_at_either_end(cli, client):
-    for value in ("db ", " db", " ", ""):
-        client.put("host", value)
-        assert f"'{value}'" in cli("cas", "host", "db", "new").err
-
-
 @pytest.mark.parametrize("output", ["table", "plain"])
 def test_tables_escape_control_characters(cli, client, monkeypatch, output):
     odd = "a\x1b[2J\t\n\u202eb"

@@ -29,7 +29,7 @@ def delete(request, cli):
     """Return a function that deletes a prefix, with `del` or in a transaction."""
     if request.param == "del":
         return lambda prefix: cli("del", "--prefix", prefix)
-    return lambda prefix: cli("txn", stdin=f"version(k) > 0\n\n\ndel --prefix {shlex.quote(prefix)}".encode())
+    return lambda prefix: cli("txn", stdin=f"version(k) = 0\n\ndel --prefix {shlex.quote(prefix)}".encode())
 
 
 def keys(client):

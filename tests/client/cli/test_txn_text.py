@@ -6,8 +6,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 from kvclient import Compare, Delete, Get, Put
-from kvclient.cli.commands.txn_text import TxnSyntaxError, parse_transaction
+from kvclient.cli.commands.txn_text import parse_transaction
 from kvclient.cli.lease_ids import format_lease_id
+from kvcommon.errors import FormatError
+from kvcommon.shell import quote
 
 
 def parse(text: bytes):
@@ -43,7 +45,7 @@ def test_lease_id_is_hexadecimal(lease_id):
 
 @pytest.mark.parametrize("operand", [b"7587900042196836867", b"8000000000000000", b'""', b"g"])
 def test_lease_id_that_is_not_a_hexadecimal_int64_is_refused(operand):
-    with pytest.raises(TxnSyntaxError):
+    with pytest.raises(FormatError):
         parse(b"lease(k) = " + operand)
 
 
@@ -51,7 +53,7 @@ def test_lease_id_that_is_not_a_hexadecimal_int64_is_refused(operand):
 @example(16)
 @example(1_700_000_000_000_000)
 def test_decimal_lease_id_matches_or_is_refused(lease_id):
-    with suppress(TxnSyntaxError):
+    with suppress(FormatError):
         assert parse(b"lease(k) = %d" % lease_id) == ([Compare.lease("k") == lease_id], [], [])
 
 
@@ -61,14 +63,14 @@ def test_decimal_lease_id_matches_or_is_refused(lease_id):
     "line", ["version({}owner{}) = 0", "value(k) != {}v{}", "\nput k {}v{}", "\nput {}a b{}", "\ndel --prefix {}a/{}"]
 )
 def test_false_quotes_are_refused(line, quotes, encoding):
-    with pytest.raises(TxnSyntaxError):
+    with pytest.raises(FormatError):
         parse(line.format(*quotes).encode(encoding))
 
 
 @pytest.mark.parametrize("character", ["\xa0", "\u200b", "\ufeff"])
 def test_invisible_character_needs_quotes(character):
     for line in (f"version({character}k{character}) = 0\n\nput k {character}v", f"\nput k v{character}"):
-        with pytest.raises(TxnSyntaxError):
+        with pytest.raises(FormatError):
             parse(line.encode())
     assert parse(f'\nput k "{character}"'.encode())[1] == [Put("k", character)]
 
@@ -78,7 +80,7 @@ def test_curly_quotes_may_be_part_of_a_value():
     assert parse(text.encode())[1] == [Put("a", "\u201cyes\u201d"), Put("b", "it\u2019s")]
 
 
-@pytest.mark.parametrize("text", [b'version("k") = 0\n\nput k "one\ntwo"\n', b"\nput k v\n", b"# note\n\nget k"])
+@pytest.mark.parametrize("text", [b'version("k") = 0\n\nput k "one two"\n', b"\nput k v\n", b"# note\n\nget k"])
 def test_byte_order_mark_and_crlf_change_nothing(text):
     for variant in (text, text.replace(b"\n", b"\r\n")):
         assert parse(variant) == parse(b"\xef\xbb\xbf" + variant) == parse(text)
@@ -110,7 +112,7 @@ def test_comments_and_whitespace_are_ignored():
         (b'mod(k) < "3"', Compare.mod("k") < 3),
         (b"mod(k) > -9223372036854775807", Compare.mod("k") > -(2**63 - 1)),
         (b"lease(k) > 7fffffffffffffff", Compare.lease("k") > 2**63 - 1),
-        (b"value(\xff) = \xfe", Compare.value(b"\xff") == b"\xfe"),
+        (rb"value($'\xff') = $'\xfe'", Compare.value(b"\xff") == b"\xfe"),
     ],
 )
 def test_comparisons(line, comparison):
@@ -121,7 +123,7 @@ def test_comparisons(line, comparison):
 @pytest.mark.parametrize("number", [b"50", b"-3", b"+50", b"2.5", b"0.5", b"1e3", b"1_000"])
 def test_value_is_not_ordered_against_a_number(relation, number):
     """The store orders bytes, so a stock of 9 would count as more than 50."""
-    with pytest.raises(TxnSyntaxError, match="line 1"):
+    with pytest.raises(FormatError, match="line 1"):
         parse(b'value("stock")' + relation + number)
 
 
@@ -132,8 +134,10 @@ def test_value_is_not_ordered_against_a_number(relation, number):
         (b'put \'a b\' "c \\" d"', Put("a b", 'c " d')),
         (b"put a\\ b ''", Put("a b", "")),
         (b"put k '#'", Put("k", "#")),
-        (b"put k 'one\n\n# two'", Put("k", "one\n\n# two")),
-        (b'put k "it\'s\n\\"\n"', Put("k", "it's\n\"\n")),
+        (rb"put k $'one\n\n# two'", Put("k", "one\n\n# two")),
+        (rb"put k $'it\'s\t\"\\'", Put("k", "it's\t\"\\")),
+        (rb'put k "\$5 \` \\ \n"', Put("k", r"$5 ` \ \n")),
+        (b"put $k $5$", Put("$k", "$5$")),
         (b"put k it\\'s", Put("k", "it's")),
         (b"get k", Get("k")),
         (b"get --prefix ''", Get("", prefix=True)),
@@ -146,7 +150,7 @@ def test_operations(line, operation):
 
 
 def shell_quote(raw: bytes) -> bytes:
-    return b"'" + raw.replace(b"'", b"'\"'\"'") + b"'"
+    return quote(raw).encode()
 
 
 @given(key=st.binary(min_size=1), value=st.binary())
@@ -162,11 +166,11 @@ def test_quoted_bytes_round_trip(key, value):
     assert (put.key.encode("utf-8", "surrogateescape"), put.value.encode("utf-8", "surrogateescape")) == (key, value)
 
 
-@given(text=st.binary() | st.text("valueputgk()=<>!'\"\\ \n#-0123").map(str.encode))
+@given(text=st.binary() | st.text("valueputgk()=<>!'\"\\ \n#-0123$").map(str.encode))
 def test_any_input_parses_or_reports_a_line_number(text):
     try:
         parse_transaction(text)
-    except TxnSyntaxError as error:
+    except FormatError as error:
         message = str(error)
     else:
         return

@@ -5,10 +5,11 @@ import os
 import re
 import shlex
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from kvclient import Client
+from kvclient import Client, Delete, Put
 from kvclient.api import plan
 from kvclient.cli.common import ExitCode
 from kvclient.cli.parsing.credentials import CredentialOptions
@@ -69,7 +70,7 @@ def test_one_spelling_selects_the_same_keys_in_every_command(cli, client):
             "export --prefix",
             "history --prefix",
             "diff --since 1 --prefix",
-            "rollback --dry-run --prefix",
+            "rollback --to 1 --dry-run --prefix",
             f"{IMPORT} --prune --dry-run --prefix",
         ):
             assert keys_in(f"{command} {spelling}") == expected, (command, spelling)
@@ -269,3 +270,36 @@ def test_empty_answer_suggests_prefix_only_for_a_folder(cli, client):
         assert "--prefix" not in cli(command, "--prefix", "shop/", "--since", "2").err
     assert "--prefix" in cli("rollback", "shop").err
     assert b"--prefix" not in cli.ok("rollback", "shop/k", "--to", "2")
+
+
+@pytest.mark.parametrize(
+    ("move", "target"),
+    [("a/ b/", "--prefix b/"), ("a/ b/", "--prefix a/"), ("a/ b/", "b/k"), ("a/k other/k", "other/k")],
+)
+def test_half_of_a_move_is_not_undone(cli, client, paste, move, target):
+    def stored():
+        return {kv.key: kv.value for kv in client.scan("")}
+
+    client.put("a/k", "only copy")
+    before = stored()
+    cli.ok("mv", *move.split(), "--yes")
+    moved = stored()
+    refused = cli("rollback", *target.split(), "--yes")
+    assert (refused.code, stored()) == (ExitCode.FAILED, moved)
+    paste(replace(refused, err=refused.err.replace("to undo all of it", "to undo")))
+    assert stored() == before
+
+
+def test_one_key_of_an_import_or_of_a_range_delete_is_undone_alone(cli, client):
+    client.put_many(dict.fromkeys(KEYS, "new"))
+    cli.ok("rollback", "shop/k", "--yes")
+    client.delete("shop", prefix=True)
+    cli.ok("rollback", "shop2/k", "--yes")
+    assert {kv.key: kv.value for kv in client.scan("")} == {b"shop2/k": b"new", b"other/k": b"new"}
+
+
+def test_temporary_keys_elsewhere_do_not_make_a_change_wider(cli, client):
+    client.put("claim", "", ttl=600)
+    client.txn().then(Put("shop/k", "new"), Delete("claim"), Put("seen", "", ttl=600)).commit()
+    cli.ok("rollback", "--prefix", "shop/", "--yes")
+    assert client.get("shop/k").value == b"old"

@@ -5,7 +5,7 @@ import signal
 import subprocess
 
 import pytest
-from kvclient import Client
+from kvclient import Client, Delete, Put
 from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
@@ -48,7 +48,12 @@ def around_first_watch(monkeypatch, *, before=lambda: None, after=lambda: None) 
         (["empty", "--absent"], 1),
         (["k", "--absent", "--equals", ""], 2),
         (["", "--absent"], 2),
-        (["app/", "--absent"], 2),
+        (["app/", "--absent"], 1),
+        (["app", "--absent"], 1),
+        (["ap", "--absent"], 0),
+        (["k/", "--absent"], 0),
+        (["app/*", "--absent"], 2),
+        (["app/"], 2),
         (["app/*"], 2),
         (["k\r", "--absent"], 2),
     ],
@@ -80,6 +85,24 @@ def test_brief_state_between_the_read_and_the_watch_counts(cli, client, monkeypa
 
     around_first_watch(monkeypatch, before=change)
     assert json.loads(cli.ok("wait", "k", condition, "-o", "json")) == {"header": {"revision": revision + offset}}
+
+
+@pytest.mark.parametrize("name", ["deploy", "deploy/"])
+def test_absent_waits_for_a_lock_and_for_every_key_of_the_folder(cli, client, monkeypatch, name):
+    lock = client.lock("deploy", 600)
+    lock.acquire()
+    client.put("deploy-log", "a neighbor")
+    empty_at = []
+
+    def change():
+        client.put("deploy/z", "")
+        lock.release()
+        client.txn().then(Delete("deploy/z"), Put("deploy/a", "")).commit()
+        empty_at.append(client.delete("deploy/a").revision)
+        client.put("deploy/b", "")
+
+    around_first_watch(monkeypatch, before=change)
+    assert [json.loads(cli.ok("wait", name, "--absent", "-o", "json"))["header"]["revision"]] == empty_at
 
 
 def test_compaction_does_not_end_the_wait(cli, client, monkeypatch):

@@ -1,4 +1,4 @@
-"""A running client refuses a cluster whose revision is lower than a revision that the client has seen."""
+"""A running client refuses a new cluster that was not restored, and a cluster whose revision has gone back."""
 
 import asyncio
 import shutil
@@ -34,6 +34,16 @@ async def swap_directory(cluster: VirtualCluster, *, save_as: Path, replacement:
         shutil.move(replacement, cluster.node_dir(1))
     await cluster.restart(1)
     await cluster.settled()
+
+
+def skip_one_check(monkeypatch) -> None:
+    """An HTTP/2 proxy keeps the client's connection open. Skipping a new connection's check has the same effect."""
+
+    async def skip(pool: ConnectionPool, connection, *_arguments) -> None:
+        monkeypatch.undo()
+        pool.checks._passed[connection] = 0
+
+    monkeypatch.setattr(ConnectionPool, "_check_cluster", skip)
 
 
 @pytest.fixture(params=["new cluster id", "same cluster id"])
@@ -122,6 +132,35 @@ async def test_serializable_read_refuses_a_new_cluster(virtual_cluster, tmp_path
         await client.get("config/0", serializable=True)
 
 
+@BOTH_PROTOCOLS
+@pytest.mark.parametrize("read", ["direct", "proxied", "serializable"])
+@pytest.mark.kv_cluster(nodes=1, checked=False)
+async def test_idle_client_refuses_a_new_cluster_that_has_passed_its_revision(
+    virtual_cluster, tmp_path, monkeypatch, exactly_once, read
+) -> None:
+    client = virtual_cluster.client(exactly_once=exactly_once)
+    await write_keys(client)
+    other = virtual_cluster.client()
+    await swap_directory(virtual_cluster, save_as=tmp_path / "real")
+    await write_keys(other, 3 * WRITES, "other/")
+    if read == "proxied":
+        skip_one_check(monkeypatch)
+    with pytest.raises(ClusterBehind):
+        await client.get("config/0", serializable=read == "serializable")
+    with pytest.raises(ClusterBehind):
+        await client.put("key", "value")
+
+
+@pytest.mark.kv_cluster(nodes=1, checked=False)
+async def test_client_that_has_seen_only_empty_disks_follows_the_original_cluster(virtual_cluster, tmp_path) -> None:
+    await write_keys(virtual_cluster.client())
+    await swap_directory(virtual_cluster, save_as=tmp_path / "real")
+    client = virtual_cluster.client()
+    assert await client.get("config/0") is None
+    await swap_directory(virtual_cluster, save_as=tmp_path / "empty", replacement=tmp_path / "real")
+    assert await client.get("config/0") is not None
+
+
 @pytest.mark.real_clock
 @pytest.mark.kv_cluster(nodes=1, checked=False)
 @pytest.mark.parametrize("bump_revision", [None, 0], ids=["restore", "migration"])
@@ -129,6 +168,8 @@ async def test_restored_cluster_is_followed_after_a_refusal(virtual_cluster, tmp
     client = virtual_cluster.client()
     await write_keys(client)
     await client.maintenance.snapshot(tmp_path / "backup.db")
+    idle = virtual_cluster.client()
+    await idle.get("config/0")
     mirror = await client.mirror("config/")
     await swap_directory(virtual_cluster, save_as=tmp_path / "real")
     await until(lambda: isinstance(mirror.error, ClusterBehind))
@@ -138,6 +179,7 @@ async def test_restored_cluster_is_followed_after_a_refusal(virtual_cluster, tmp
     await virtual_cluster.client().put("config/new", "value")
     await until(lambda: len(mirror) == WRITES + 1)
     await client.put("key", "value")
+    assert await idle.get("config/new", serializable=True) is not None
 
 
 @BOTH_PROTOCOLS
@@ -177,17 +219,11 @@ async def test_endpoint_of_an_empty_cluster_is_skipped(virtual_cluster, tmp_path
 @BOTH_PROTOCOLS
 @pytest.mark.kv_cluster(nodes=1, checked=False)
 async def test_cluster_is_refused_behind_a_proxy(virtual_cluster, prepare_loss, tmp_path, monkeypatch, exactly_once):
-    """An HTTP/2 proxy keeps the client's connection open. Skipping the check of new connections has the same effect."""
-
-    async def skip(pool: ConnectionPool, connection, *_arguments) -> None:
-        monkeypatch.undo()
-        pool.checks._passed[connection] = 0
-
     replacement = await prepare_loss()
     client = virtual_cluster.client(exactly_once=exactly_once)
     await write_keys(client)
     await swap_directory(virtual_cluster, save_as=tmp_path / "real", replacement=replacement)
-    monkeypatch.setattr(ConnectionPool, "_check_cluster", skip)
+    skip_one_check(monkeypatch)
     with pytest.raises((ClusterBehind, UnknownOutcome)):
         await client.put("key", "value")
     with pytest.raises(ClusterBehind):

@@ -1,17 +1,15 @@
-"""The value of live settings is the newest state of their folder that parses, whatever a process has seen or missed."""
+"""Live settings keep their last valid value, and a new process refuses to start on invalid settings."""
 
 import asyncio
-import random
 import shutil
 import threading
+import traceback
 
 import pytest
-from kvclient import AsyncClient, Client, Delete, KvError, Put, Unavailable, UndecodableValue
-from kvclient.api.history import History
-from kvclient.types import AsyncWatch
+from kvclient import AsyncClient, Client, ClientClosed, Codec, KvError, UndecodableValue
+from kvclient.errors import EmptyFolder
 
 from kvstore.admin.restore import restore
-from tests.seeds import seeds
 from tests.waiting import WAIT_S, block_until, until
 
 pytestmark = pytest.mark.kv_cluster(nodes=1)
@@ -34,127 +32,115 @@ def client(endpoint):
         yield client
 
 
-@pytest.fixture
-def may_receive(monkeypatch) -> asyncio.Event:
-    """While this event is clear, the watch of live settings does not start, so that its events come in one batch."""
-    event, start = asyncio.Event(), AsyncWatch._start
-
-    async def start_late(watch):
-        if not watch._cursor._request.prev_kv:  # only replays ask for previous values
-            await event.wait()
-        await start(watch)
-
-    monkeypatch.setattr(AsyncWatch, "_start", start_late)
-    return event
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds([0, 1], "generated"))
-async def test_old_new_and_paused_readers_agree(virtual_cluster, seed):
-    def parse(keys):
-        if sum(map(int, keys.values())) % 3:
-            raise LookupError
-        items = list(keys.items())  # the order of the keys must agree too
-        keys.clear()
-        return items
-
-    rng, client = random.Random(seed), virtual_cluster.client(values="text")
-    old = await client.live("app/", parse, check_interval=0.1)
-    paused = await client.live("app/", parse, check_interval=0.1)
-    stored, expected, invalid_rounds = {}, [], 0
-    for _ in range(25):
-        for task in paused._updater._tasks:  # what a fork does
-            task.cancel()
-        for _ in range(rng.randint(1, 4)):
-            change = {key: rng.choice([None, None, "1", "2", "3", "x"]) for key in rng.sample("abc", rng.randint(1, 3))}
-            writes = [Put(f"app/{key}", text) if text else Delete(f"app/{key}") for key, text in change.items()]
-            await client.txn().then(*writes).commit()
-            revision = (await client.put("other", "")).revision
-            stored = {key: text for key, text in sorted((stored | change).items()) if text}
-            is_valid = "x" not in stored.values() and sum(map(int, stored.values())) % 3 == 0
-            expected = list(stored.items()) if is_valid else expected
-        invalid_rounds += not is_valid
-        async with client.live("app/", parse) as new:
-            for settings in old, paused, new:
-                assert await settings.wait_for(revision, timeout=WAIT_S)
-                assert (settings.value, settings.error is None) == (expected, is_valid)
-    assert invalid_rounds > 5
-
-
-@pytest.mark.parametrize("mistakes", [["5O"], ["5O", "", b"\xff"], [None], ["5O", None, "5O", None]])
-async def test_opening_finds_the_newest_valid_state(virtual_cluster, mistakes):
-    client = virtual_cluster.client(values="text")
-    await client.put("app/name", "shop")
-    await set_rates(virtual_cluster.client(), "100", None, "5", *mistakes)
-    settings = await client.live("app/", rate)
-    assert settings.value == 5
-    assert isinstance(settings.error, KeyError if mistakes[-1] is None else ValueError)
-
-
-@pytest.mark.parametrize("is_compacted", [False, True])
-async def test_valid_state_that_was_missed_is_used(virtual_cluster, may_receive, is_compacted):
+async def test_state_that_was_rolled_back_is_never_used(virtual_cluster):
     client = virtual_cluster.client()
-    await set_rates(client, "100")
-    settings = await client.live("app/", rate)
-    last_valid = await set_rates(client, "7", "5")
-    revision = await set_rates(client, "5O", "5o")
-    if is_compacted:
-        await client.maintenance.compact(last_valid)
-    may_receive.set()
-    assert await settings.wait_for(revision, timeout=WAIT_S)
-    assert settings.value == 5
+    await client.put("app/host", "right")
+    await client.put_many({"app/host": "wrong", "app/rate": "5"})
+    await client.rollback("app/", prefix=True)
+    with pytest.raises(KeyError):
+        await client.live("app/", rate)
 
 
-async def test_compacted_valid_state_stays_in_use_but_cannot_be_opened(virtual_cluster, may_receive):
+@pytest.mark.parametrize("earlier", [[], ["5"]])
+async def test_opening_raises_the_error_of_the_parser_until_the_keys_are_corrected(virtual_cluster, earlier):
     client = virtual_cluster.client()
-    await set_rates(client, "5")
-    settings = await client.live("app/", rate)
-    revision = await set_rates(client, "5O", "5o")
-    await client.maintenance.compact(revision)
-    may_receive.set()
-    assert await settings.wait_for(revision, timeout=WAIT_S)
-    assert settings.value == 5
-
-    opening = client.live("app/", rate)
-    with pytest.raises(ValueError, match="5o"):
+    await set_rates(client, *earlier, "543two")
+    opening = client.live("app/", lambda keys: int(keys.get("rate", 1)), allow_empty=True)
+    with pytest.raises(ValueError, match="543two"):
         await opening
     await set_rates(client, "6")
     assert (await opening).value == 6
 
 
-async def test_search_is_bounded_and_takes_few_requests(virtual_cluster, monkeypatch):
-    monkeypatch.setattr("kvclient.recipes._look_back.REVISIONS_MAX", 30)
-    replays, replay = [], History.replay
-    monkeypatch.setattr(History, "replay", lambda *args, **options: replays.append(args) or replay(*args, **options))
+async def test_running_settings_keep_their_last_valid_value(virtual_cluster):
     client = virtual_cluster.client()
-    await set_rates(client, "5", *["5O"] * 30)
-    assert (await client.live("app/", rate)).value == 5
-    assert len(replays) <= 6
-    await set_rates(client, "5O")
-    with pytest.raises(ValueError, match="5O"):
-        await client.live("app/", rate)
+    await set_rates(client, "5")
+    settings = await client.live("app/", rate)
+    for written, value, is_valid in ("5O", 5, False), ("5", 5, True), ("", 5, False), ("7", 7, True):
+        assert await settings.wait_for(await set_rates(client, written), timeout=WAIT_S)
+        assert (settings.value, settings.error is None) == (value, is_valid)
 
 
-async def test_failed_search_is_reported_and_repeated(virtual_cluster, may_receive, monkeypatch):
-    failures = []
-
-    async def fail(*_arguments, **_options):
-        failures.append(None)
-        raise Unavailable(code=14, message="down", endpoint="")
+async def test_empty_folder_is_invalid_unless_it_is_allowed(virtual_cluster):
+    def with_default(keys):
+        return int(keys.get("rate", 1))
 
     client = virtual_cluster.client()
-    await set_rates(client, "100")
-    settings = await client.live("app/", rate, check_interval=0.1)
-    await client.maintenance.compact(await set_rates(client, "7", "5"))
-    revision = await set_rates(client, "5O")
-    with monkeypatch.context() as patches:
-        patches.setattr(History, "replay", fail)
-        may_receive.set()
-        assert not await settings.wait_for(revision, timeout=10)
-        assert len(failures) > 1
-        assert (settings.value, settings.error is None, settings.staleness >= 10) == (100, False, True)
-    assert await settings.wait_for(revision, timeout=WAIT_S)
-    assert settings.value == 5
+    await client.put_many({"app/rate": "5", "marked/": ""})
+    for mistyped in "apps/", "marked/":
+        with pytest.raises(EmptyFolder, match=mistyped):
+            await client.live(mistyped, with_default)
+    strict = await client.live("app/", with_default)
+    lenient = await client.live("app/", with_default, allow_empty=True)
+    revision = await set_rates(client, None)
+    await asyncio.gather(strict.wait_for(revision), lenient.wait_for(revision))
+    assert (strict.value, type(strict.error)) == (5, EmptyFolder)
+    assert (lenient.value, lenient.error) == (1, None)
+
+
+COPIES = {
+    "live": (lambda client: client.live("app/", rate), lambda settings: settings.value),
+    "mirror": (lambda client: client.mirror("app/"), rate),
+}
+
+
+@pytest.mark.parametrize(("create", "read"), COPIES.values(), ids=COPIES)
+def test_copy_follows_the_store_in_each_block(client, create, read):
+    client.put("app/rate", "0")
+    copy = create(client)
+    for value in 1, 3:
+        client.put("app/rate", str(value))
+        with copy:
+            with copy:  # its end must not stop the updates of the outer block
+                block_until(lambda: read(copy) == value)  # noqa: B023
+            assert copy.wait_for(client.put("app/rate", str(value + 1)).revision, timeout=WAIT_S)
+            assert (read(copy), copy.error) == (value + 1, None)
+    client.close()
+    with pytest.raises(ClientClosed), copy:
+        pass
+
+
+@pytest.mark.parametrize(("create", "read"), COPIES.values(), ids=COPIES)
+def test_copy_follows_the_store_on_each_event_loop(client, create, read):
+    """That is how each `TestClient` of FastAPI runs an application's lifespan."""
+
+    async def lifespan(value):
+        client.put("app/rate", str(value))
+        async with copy:
+            assert await copy.wait_for(client.put("app/rate", str(value + 1)).revision, timeout=WAIT_S)
+            assert (read(copy), copy.error) == (value + 1, None)
+        if value == 3:
+            await shared.close()
+            with pytest.raises(ClientClosed):
+                await copy
+
+    shared = AsyncClient(client.endpoints, timeout=WAIT_S)
+    copy = create(shared)
+    for value in 1, 3:
+        asyncio.run(lifespan(value))
+
+
+async def test_block_that_begins_while_another_ends_follows_the_store(virtual_cluster):
+    client = virtual_cluster.client()
+    await set_rates(client, "1")
+    settings = await client.live("app/", rate).__aenter__()
+    await asyncio.gather(settings.__aexit__(), settings.__aenter__())
+    await set_rates(client, "2")
+    await asyncio.sleep(5)
+    assert settings.value == 2
+
+
+async def test_undecodable_password_is_in_no_log_and_no_traceback(virtual_cluster, caplog):
+    password = "hunter" + "2"  # so that the source lines of a traceback do not have it
+    await virtual_cluster.client().put("app/password", password)
+    for values in "json", Codec(str, int):
+        client = virtual_cluster.client(values=values)
+        mirror = await client.mirror("app/")
+        for read in client.get("app/password"), client.live("app/", dict):
+            with pytest.raises(UndecodableValue, match="app/password") as caught:
+                await read
+            assert password not in "".join(traceback.format_exception(caught.value)) + repr(mirror.error)
+    assert ("app/password" in caplog.text, password in caplog.text) == (True, False)
 
 
 @pytest.mark.slow
@@ -175,9 +161,9 @@ async def test_restored_settings_are_used_if_they_are_valid(virtual_cluster, tmp
 
 @pytest.mark.slow
 @pytest.mark.kv_cluster(nodes=3)
-async def test_serializable_settings_look_back_without_a_quorum(virtual_cluster):
+async def test_serializable_settings_open_without_a_quorum(virtual_cluster):
     client = virtual_cluster.client(1)
-    await set_rates(client, "100", "5", "5O")
+    await set_rates(client, "5")
     await client.put("other", "")
     await client.get("other")  # node 1 has applied the writes
     await virtual_cluster.kill(2, 3)
@@ -186,13 +172,13 @@ async def test_serializable_settings_look_back_without_a_quorum(virtual_cluster)
     assert settings.value == 5
     assert isinstance(settings.error, KvError)
     await virtual_cluster.restart(2, 3)
-    await until(lambda: isinstance(settings.error, ValueError))
+    await until(lambda: settings.error is None)
     assert settings.value == 5
 
 
 async def test_concurrent_openings_agree(virtual_cluster):
     client = virtual_cluster.client()
-    await set_rates(client, "5", "5O")
+    await set_rates(client, "5")
     settings = client.live("app/", rate)
     await asyncio.gather(settings, settings.wait_for(1), settings.wait_for(1))
     assert settings.value == 5
@@ -228,6 +214,7 @@ def test_parser_and_callback_may_raise_anything(client, error, caplog):
         client.put("seen", str(value))
         raise error
 
+    client.put("app/rate", "x")
     with pytest.raises(error):
         client.live("app/", parse)
     client.put("app/rate", "1")
@@ -243,7 +230,9 @@ def test_parser_and_callback_may_raise_anything(client, error, caplog):
 
 def test_blocked_callback_does_not_block_the_client(client):
     was_called, may_return = threading.Event(), threading.Event()
-    with client.live("app/", dict, on_change=lambda _: was_called.set() or may_return.wait(WAIT_S)) as settings:
+    with client.live(
+        "app/", dict, allow_empty=True, on_change=lambda _: was_called.set() or may_return.wait(WAIT_S)
+    ) as settings:
         assert settings.value == {}
         client.put("app/a", "1")
         assert was_called.wait(WAIT_S)
@@ -259,9 +248,9 @@ def test_undecodable_value_rejects_the_whole_state_and_is_not_logged(client, cap
     app = client.namespace("app/", values="json")
     app.put_many({"hosts": ["a", "b"], "port": 1})
     with app.live("", parse) as settings:
-        app.put("port", 2)
+        settings.wait_for(app.put("port", 2).revision)
         settings.wait_for(client.put_many({"app/hosts": '["c"]', "app/port": "hunter2"}).revision)
-        assert settings.value == app.live("", parse).value == ("b", 2)
+        assert settings.value == ("b", 2)
         assert isinstance(settings.error, UndecodableValue)
         block_until(lambda: "'port'" in caplog.text)
         assert "hunter2" not in caplog.text
@@ -284,15 +273,3 @@ def test_functions_that_would_never_run_are_refused(client):
     for parse, on_change in (function, None), ({}, None), (dict, function), (dict, "reload"):
         with pytest.raises(TypeError):
             client.live("app/", parse, on_change=on_change)
-
-
-@pytest.mark.needs("etcd")
-def test_looks_back_on_etcd(real_etcd):
-    async def run():
-        async with AsyncClient(real_etcd.endpoints, timeout=WAIT_S) as client:
-            await client.maintenance.compact(await set_rates(client, "100", "5"))
-            await set_rates(client, "5O", None)
-            await client.put("other", "")
-            assert (await client.live("app/", rate)).value == 5
-
-    asyncio.run(run())

@@ -9,20 +9,24 @@ from difflib import get_close_matches
 from typing import Any, BinaryIO, Final, NoReturn
 
 import click
+from kvcommon.errors import FormatError
 
 from kvclient.cli.common import (
     BATCH_LINE,
     BATCH_LINE_REPORTED,
+    MAY_WRITE,
     OUTPUT_FORMATS,
     ExitCode,
     Settings,
     explain_usage_error,
     fail,
+    fail_with,
     print_error,
     read_input,
 )
 from kvclient.cli.parsing.dispatch import split_global_options
-from kvclient.cli.quoting import LineError, split_commands
+from kvclient.cli.quoting import LineError, decode_script, split_commands
+from kvclient.errors import KvError
 from kvclient.model.keys import to_bytes
 
 _RUNS_ALONE: Final = "cannot be part of a batch; run it as a command of its own"
@@ -76,10 +80,12 @@ def batch(ctx: click.Context, file: BinaryIO) -> None:
 
     The commands share one connection and one login, which is much faster than starting kv-client for each. They are not
     a transaction: the batch stops at the first command that fails, prints its line number, and exits with its exit
-    code. The commands before that line stay applied. If a line has a syntax error, no command runs.
+    code. The commands before that line stay applied, so if one of them writes, the exit code is 4 instead of 2 or 3.
+    If a line has a syntax error, no command runs.
 
     Write each command as in a shell, with or without a leading "kv-client". Quotes, backslashes, blank lines and #
-    comments work as they do there. Variables, pipes and redirections are refused. The input may have up to 32 MiB.
+    comments work as they do there, except that a quote ends on its line. Write a line break or any byte as in
+    $'one\\ntwo\\xff'. Variables, pipes and redirections are refused. The input must be UTF-8, of up to 32 MiB.
 
     Global options such as --user belong to kv-client batch itself. A line may have only -o. Each command prints its
     usual output, so -o json gives a line of JSON for each.
@@ -97,24 +103,27 @@ def batch(ctx: click.Context, file: BinaryIO) -> None:
       user grant-role web shop
       END
     """
-    script = read_input(file)
-    if not script:
+    data = read_input(file)
+    if not data:
         raise click.UsageError("the input is empty")
     root = ctx.find_root()
     settings: Settings = ctx.obj
     meta = dict(ctx.meta)
     with _empty_stdin():
         try:
+            script = decode_script(data)
             for line_number, words in split_commands(script):
                 _check(root, line_number, words)
-        except LineError as error:
+        except FormatError as error:
             fail(ExitCode.USAGE, f"{error}; no command was run")
 
+    ctx.meta[MAY_WRITE] = False  # the check has run nothing
     client = settings.connect(writes=False)  # this may prompt for the password, so it needs the real standard input
     with _empty_stdin():
         for line_number, words in split_commands(script):
+            may_have_written = ctx.meta.get(MAY_WRITE, False)
             ctx.meta.clear()  # forget the previous command's notes for error messages
-            ctx.meta.update({**meta, BATCH_LINE: line_number})
+            ctx.meta.update({**meta, BATCH_LINE: line_number, MAY_WRITE: may_have_written})
             with _reporting_failure(ctx, line_number), _parse(root, words) as (command_ctx, output):
                 command_ctx.obj = settings.sharing(client, output=output or settings.output)
                 command_ctx.command.invoke(command_ctx)
@@ -133,16 +142,23 @@ def _empty_stdin() -> Iterator[None]:
 
 @contextmanager
 def _reporting_failure(ctx: click.Context, line_number: int) -> Iterator[None]:
-    """Make sure that the line number of a failed command is printed. `ErrorHandlingGroup` handles the other errors."""
+    """Print the line number of a failed command, and exit with a code that is true of the whole batch."""
+    may_have_written = ctx.meta[MAY_WRITE]
     try:
-        yield
-    except click.ClickException as error:
-        fail(ExitCode.USAGE, explain_usage_error(error))
+        try:
+            yield
+        except click.ClickException as error:
+            fail(ExitCode.USAGE, explain_usage_error(error))
+        except KvError as error:
+            fail_with(ctx.obj, error)
     except SystemExit as exit_:
         if not exit_.code:
             return
         if ctx.meta.get(BATCH_LINE_REPORTED) != line_number:
             print_error(f"the command exited with {exit_.code}")
+        # These two codes promise that nothing was written, so a script would run the whole batch again.
+        if may_have_written and exit_.code in (ExitCode.USAGE, ExitCode.FAILED):
+            sys.exit(ExitCode.UNKNOWN_OUTCOME)
         raise
 
 

@@ -8,7 +8,7 @@ import click
 
 from kvclient.api.plan import Plan, split_into_steps
 from kvclient.blocking.client import Client
-from kvclient.cli import denials, readable
+from kvclient.cli import denials
 from kvclient.cli.common import (
     BYTES,
     ExitCode,
@@ -221,20 +221,13 @@ def _choose_key(client: Client, source: bytes, destination: bytes) -> bytes:
     return destination
 
 
-def _may_read(settings: Settings, client: Client, prefix: bytes) -> bool:
-    """Return whether the user is known to be allowed to read all keys under `prefix`."""
-    ranges = client._run(readable.reported_ranges(client._inner._connections))  # noqa: SLF001
-    if ranges is None:
-        return not (settings.credentials.user or settings.credentials.cert)
-    return readable.parts_within(prefix_range(prefix), ranges) == [prefix_range(prefix)]
-
-
 def _prepare_undo(settings: Settings, client: Client, copy: Copy, plan: Plan) -> Callable[[Sequence[int]], str]:
     """Return a function that gives the undo command for the revisions of `plan`, without sending a request."""
     targets = [(copy.destination, copy.is_folder)]
     if copy.deletes_source:
         folder = undo.common_folder([copy.source, copy.destination])
-        if _may_read(settings, client, folder):
+        may_read = undo.look_up_access(settings, client)
+        if may_read(folder):
             targets = [(folder, True)]
         else:
             # The user may not read a prefix of both names, so undo each half separately. The source comes back first,

@@ -4,8 +4,8 @@
 *tree* of nested settings. Several files are *layers*: later files override earlier files. An export writes only the
 last file, and calls the earlier files *bases*.
 
-An import normally builds one plan in memory (`_import_at_once`). A single JSON Lines file without `--prune` is instead
-read and written in *steps* of limited size (`_import_stream`).
+An import normally builds one plan in memory (`_import_at_once`). With `--in-steps` and without `--prune`, a single
+JSON Lines file is instead read and written in *steps* of limited size (`_import_stream`).
 """
 
 import os
@@ -20,7 +20,6 @@ from typing import IO, Final, NamedTuple, NoReturn
 
 import click
 from kvcommon.limits import InputTooLarge, read_limited
-from kvcommon.shell import quote
 
 from kvclient.api.plan import Plan, split_into_steps
 from kvclient.blocking.client import Client
@@ -62,7 +61,7 @@ _DOCUMENT_OPTION: Final = click.option(
     multiple=True,
     callback=_single_document,
     metavar="N",
-    help="If a YAML file has several documents, use document N, counting from 1.",
+    help="Of each YAML file that has several documents, use document N, counting from 1.",
 )
 
 
@@ -96,8 +95,8 @@ def export(
     "Ada"}. A key or value that is not valid UTF-8 goes in the field "key_base64" or "value_base64".
 
     FILE is not touched until all keys have been read. A new FILE can be read only by its owner. An existing FILE
-    keeps its permissions. If all users can read FILE, and it is empty or the format is JSON Lines, the export is
-    refused. If PREFIX has no keys to export, nothing is written, and the exit code is 1.
+    keeps its permissions. If PREFIX has no keys to export, the exit code is 1, and FILE is not written. Standard
+    output then gets {} in YAML and JSON.
 
     In an existing YAML or JSON file, only the settings that differ are changed. Comments, order and types are kept. If
     the file is malformed or cannot be edited in this way, it is left unchanged, and the exit code is 3.
@@ -137,23 +136,15 @@ def export(
         raise click.UsageError(f"{file_format} can only be imported; export to a .yaml, .json or .jsonl file")
     prefix = to_folder(prefix)
     denials.note_keys([(prefix, True)])
-    _check_document(document, file, file_format)
 
     layers = [_read_layer(source, prefix, document) for source in sources]
     bases = [layer.tree for layer in layers if layer.tree is not None]
-    has_json_lines = file_format == "jsonl" or len(bases) < len(layers)
-    if layers and has_json_lines:
-        raise click.UsageError("an export with several files cannot use JSON Lines; use YAML or JSON")
-
-    # A file of settings is only edited, and its owner has chosen who may read those settings. Any other file would get
-    # keys of all kinds, and is probably readable only because of the default umask.
-    is_edited = file_format != "jsonl" and (bool(bases) or files.has_contents(file))
-    if not is_edited and files.is_world_readable(file):
-        fail(
-            ExitCode.FAILED,
-            f"{file} was left as it is: all users can read it, and keys may hold secrets; run "
-            f"`chmod o-r {quote(os.path.abspath(file))}`, or to publish the keys, redirect standard output to the file",
-        )
+    if layers and (file_format == "jsonl" or len(bases) < len(layers)):
+        raise click.UsageError("an export with several files needs files of settings, such as YAML or JSON")
+    if document and file_format == "yaml":
+        with _reading(file):
+            layers.append(formats.read_layer(_read_existing(file, file_format), "yaml", prefix, document=document))
+    _check_document(document, layers, is_yaml="yaml" in (file_format, *(source.file_format for source in sources)))
 
     can_handle_signals = threading.current_thread() is threading.main_thread()
     with (
@@ -186,9 +177,12 @@ def _choose_output_format(file: str) -> str:
     return file_format
 
 
-def _check_document(document: int | None, name: str, file_format: str) -> None:
-    if document and file_format != "yaml":
-        raise click.UsageError(f"--document is for YAML, but the format of {name} is {file_format}")
+def _check_document(document: int | None, layers: list[formats.Layer], *, is_yaml: bool) -> None:
+    """Refuse a `--document` that applies to none of the files."""
+    if document and not is_yaml:
+        raise click.UsageError("--document is for YAML, but no file is in that format")
+    if document and document > 1 and not any(layer.has_several_documents for layer in layers):
+        raise click.UsageError(f"there is no document {document}, because no file has more than one")
 
 
 def _scan(client: Client, prefix: bytes, moment: Moment) -> Generator[KeyValue, None, None]:
@@ -240,6 +234,8 @@ def _export_tree(
     temporary_keys = {kv.key for kv in kvs if kv.lease}
     existing = _read_existing(file, file_format)
     if not values:
+        if prefix and files.is_standard_output(file):
+            click.echo("{}")  # the next program of a pipeline still needs a document
         _report_no_keys(prefix, file)
 
     try:
@@ -321,17 +317,18 @@ def import_(
     """Import keys from YAML, JSON, TOML, .env or JSON Lines.
 
     Reads FILE or standard input, shows the changes, and writes them in one transaction. Keys that already have the
-    right value are not written. Keys that have a TTL or a lease are left alone too.
+    right value are not written. A key in FILE that has a TTL or a lease becomes permanent. --prune never deletes such
+    a key, so it leaves locks alone.
 
     Nested names are joined by "/", so db: {port: 5432} sets the key db/port under FOLDER. A scalar is stored as text,
     and a list as JSON. A null creates no key. If you give several files, later files override earlier files: mappings
     are merged, and an explicit null removes the setting of an earlier file.
 
-    In JSON Lines, each line has a full key, which must begin with FOLDER. If a key appears twice, its last line wins.
+    JSON Lines and the JSON of `consul kv export` have full keys, which must begin with FOLDER. If a key appears twice
+    in JSON Lines, its last line wins.
 
-    A single JSON Lines file without --prune is always imported in steps, even without --in-steps. Each step is a
-    transaction of up to a few thousand keys, so the file may have any size. The changes of such an import are listed
-    only with --dry-run or -o json.
+    With --in-steps and without --prune, a single JSON Lines file is read a few thousand keys at a time, so it may have
+    any size. The changes of such an import are listed only with --dry-run or -o json.
 
     Exits with 1 if you decline the confirmation, and with 2 if FILE is malformed or has no keys. Exits with 3 if
     someone else made a different change to the keys in the meantime, or if the transaction would be too large. Exits
@@ -343,7 +340,7 @@ def import_(
       kv-client import base.yaml prod.yaml --prefix app/ --prune --yes
       kv-client import .env --prefix app/
       kv-client --endpoints old:2379 export user/ |
-        kv-client --endpoints new:2379 import
+        kv-client --endpoints new:2379 import --in-steps
     """
     _check_import_usage(paths, prefix, prune=prune, dry_run=dry_run, exit_code=exit_code)
     if prefix is not None:
@@ -352,15 +349,14 @@ def import_(
     folder = to_folder(prefix or b"")
     denials.note_keys([(folder, True)])
     sources = [_open_source(path, file_format) for path in map(files.expand, paths or ["-"])]
-    for source in sources:
-        _check_document(document, source.name, source.file_format)
 
-    can_stream = len(sources) == 1 and sources[0].file_format == "jsonl" and not prune
+    can_stream = in_steps and not prune and len(sources) == 1 and sources[0].file_format == "jsonl"
     if can_stream:
+        _check_document(document, [], is_yaml=False)
         count, pairs = _check_lines(sources[0], folder)
         tally = _import_stream(settings, pairs, count, dry_run=dry_run, show_values=show_values)
     else:
-        values, loss_warning = _merge_sources(sources, folder, document)
+        values, loss_warning = _merge_sources(sources, folder, document, in_steps=in_steps)
         if not values:
             _refuse_no_keys(" with ".join(source.name for source in sources))
         tally = _import_at_once(
@@ -428,7 +424,7 @@ def _refuse_no_keys(name: str) -> NoReturn:
 
 
 def _merge_sources(
-    sources: list[_Source], folder: bytes, document: int | None
+    sources: list[_Source], folder: bytes, document: int | None, *, in_steps: bool
 ) -> tuple[dict[bytes, bytes], str | None]:
     """Merge the files, with later files overriding earlier files.
 
@@ -438,11 +434,12 @@ def _merge_sources(
     """
     merged = MergedLayers()
     typed_trees = {}
-    for source in sources:
-        layer = _read_layer(source, folder, document)
+    layers = [_read_layer(source, folder, document, in_steps=in_steps) for source in sources]
+    _check_document(document, layers, is_yaml=any(source.file_format == "yaml" for source in sources))
+    for source, layer in zip(sources, layers, strict=True):
         # An empty file of settings simply overrides nothing. An empty pipe or export is what a failed command leaves.
         is_empty_pipe = (source.is_piped or source.is_stdin) and not source.start.strip()
-        if not layer.values and (is_empty_pipe or source.file_format == "jsonl"):
+        if not layer.values and (is_empty_pipe or layer.tree is None):
             _refuse_no_keys(source.name)
         with _reading(source.name):
             pitfalls.refuse_blank_overrides(merged, layer)
@@ -456,10 +453,11 @@ def _merge_sources(
     return merged.values, pitfalls.warn_of_losses(typed_trees)
 
 
-def _read_layer(source: _Source, folder: bytes, document: int | None) -> formats.Layer:
+def _read_layer(source: _Source, folder: bytes, document: int | None, *, in_steps: bool = False) -> formats.Layer:
     with _reading(source.name):
         if source.file_format == "jsonl":
-            return formats.Layer(dict(formats.parse_lines(source.lines(), folder)))
+            pairs = formats.parse_lines(source.lines(), folder)
+            return formats.Layer(dict(pairs if in_steps else formats.limit_pairs(pairs)))
         return formats.read_layer(source.start, source.file_format, folder, document=document)
 
 
@@ -578,7 +576,7 @@ def _import_stream(
     """Import the `count` keys and values in `pairs`, a few thousand at a time, so that memory use is bounded."""
     client = settings.connect(writes=not dry_run)
     tally = _Tally()
-    with plans.TemporaryKeys() as left_out, render.progress_bars() as progress:
+    with render.progress_bars() as progress:
         task = progress.add_task("import", total=count, note="")
         if dry_run or settings.output == "json":
             # Stop the progress bar before printing results. While a bar is shown, rich redirects standard output to the
@@ -595,7 +593,6 @@ def _import_stream(
                 elif dry_run:
                     plans.print_plan(plan, show_values=show_values)
                 tally.add(plan)
-                left_out.add(*plan.leased_keys)
                 progress.advance(task, len(step))
         except (KvError, formats.FormatError) as error:
             if isinstance(error, PartlyApplied):

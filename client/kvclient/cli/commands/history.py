@@ -1,7 +1,7 @@
 """The `kv-client` commands that show and undo past changes: history, diff and rollback."""
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain, islice
@@ -30,7 +30,7 @@ from kvclient.cli.common import (
 )
 from kvclient.cli.output import plans, render, undo
 from kvclient.cli.output.tables import print_table
-from kvclient.errors import Compacted, NotFound, PermissionDenied
+from kvclient.errors import Compacted, NotFound, PermissionDenied, WiderChange
 from kvclient.model.arguments import Moment
 from kvclient.model.keys import to_printable
 
@@ -243,7 +243,8 @@ def rollback(
 
     By default, the last change is undone. A rollback is itself a change, so running the command twice undoes the first
     rollback. Keys with a TTL or a lease are never rolled back, and their changes are ignored when looking for the last
-    change.
+    change. If the last change also wrote keys outside the folder, or moved a value to KEY, nothing is undone, and the
+    error gives the command that undoes all of it.
 
     --to undoes every change after MOMENT. MOMENT is a revision, an ISO 8601 time, or a duration such as 15m, which
     means 15 minutes ago. A time without a zone is local time.
@@ -280,6 +281,9 @@ def rollback(
     roll_back = partial(client.rollback, key, prefix=prefix, changes=changes, atomic=not in_steps)
     try:
         plan = roll_back(to, dry_run=True)
+    except WiderChange as error:
+        advice = _advise_on_wider_change(settings, client, error, key, prefix=prefix)
+        fail(ExitCode.FAILED, f"{error.message}; {advice}")
     except (Compacted, NotFound, PermissionDenied) as error:
         if isinstance(error, NotFound):
             refuse_carriage_return(key)
@@ -303,6 +307,25 @@ def rollback(
         click.echo(f"rolled back in revision {plan.revision}; to undo: {command}")
     elif not plan.differences:
         click.echo("nothing to roll back")
+
+
+def _advise_on_wider_change(settings: Settings, client: Client, error: WiderChange, key: bytes, *, prefix: bool) -> str:
+    """Return the commands that undo all of the change, which also wrote keys outside `key`."""
+    folder = undo.common_folder([key, *error.other_keys])
+    may_read = undo.look_up_access(settings, client)
+    targets = [(folder, True)] if may_read(folder) else [*_readable_groups(error.other_keys, may_read), (key, prefix)]
+    commands = (undo.undo_command(settings, name, [error.revision], prefix=is_prefix) for name, is_prefix in targets)
+    return f"add `--change {error.revision}` to undo only this part, or to undo all of it: {' && '.join(commands)}"
+
+
+def _readable_groups(keys: Sequence[bytes], may_read: Callable[[bytes], bool]) -> Iterator[tuple[bytes, bool]]:
+    """Cover sorted `keys` with few names that the user may read, and yield each as (name, whether it is a prefix)."""
+    prefix = b""
+    for key in keys:
+        if not prefix or not key.startswith(prefix):
+            prefixes = (key[:length] for length in range(1, len(key) + 1))
+            prefix = next(filter(may_read, prefixes), b"")
+            yield prefix or key, bool(prefix)
 
 
 def _check_already_restored(client: Client, key: bytes, plan: Plan, *, prefix: bool, has_target: bool) -> None:

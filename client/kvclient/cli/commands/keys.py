@@ -255,7 +255,7 @@ def delete(settings: Settings, key: bytes, *, prefix: bool, allows_all: bool) ->
 def cas(settings: Settings, key: bytes, values: tuple[str, ...], *, absent: bool, keep_ttl: bool) -> None:
     """Compare and swap: set KEY to NEW if its value is OLD.
 
-    Prints OK on success. Otherwise reports the current value on standard error and exits with 1.
+    Prints OK on success. Otherwise exits with 1. After a mismatch, JSON output has the current value.
 
     \b
     Examples:
@@ -277,8 +277,8 @@ def cas(settings: Settings, key: bytes, values: tuple[str, ...], *, absent: bool
         assert isinstance(read, RangeResult)
         if not read.kvs:
             fail(ExitCode.NEGATIVE_RESULT, describe_missing(key))
-        value = show_outer_spaces(preview(read.kvs[0].value)) or "''"
-        fail(ExitCode.NEGATIVE_RESULT, f"comparison failed: {show_outer_spaces(preview(key))} is {value}")
+        problem = "already exists" if absent else "has another value"  # which is not shown, since it may be secret
+        fail(ExitCode.NEGATIVE_RESULT, f"comparison failed: {show_outer_spaces(preview(key))} {problem}")
 
 
 @click.command()

@@ -9,8 +9,8 @@ from typing import Final
 
 import click
 
+from kvclient.api import readable
 from kvclient.blocking.client import Client
-from kvclient.cli import readable
 from kvclient.cli.common import (
     BYTES,
     FOLDER_AS_OPTION,
@@ -99,8 +99,14 @@ def _readable_parts(settings: Settings, client: Client, folder: bytes) -> list[K
     """Return the parts of a folder that the user may read."""
     ranges = client._run(readable.reported_ranges(client._inner._connections))  # noqa: SLF001
     if ranges is None and settings.credentials.user:
-        ranges = readable.granted_ranges(client, settings.credentials.user.partition(":")[0])
+        ranges = _granted_ranges(client, settings.credentials.user.partition(":")[0])
     return readable.parts_within(prefix_range(folder), ranges or [])
+
+
+def _granted_ranges(client: Client, user: str) -> list[KeyRange]:
+    """Return the key ranges that the roles of `user` may read. Users may look up their own roles, on etcd too."""
+    permissions = (each for role in client.auth.user_roles(user) for each in client.auth.role_permissions(role))
+    return [KeyRange(each.key, each.range_end or each.key + b"\0") for each in permissions if each.access != "write"]
 
 
 def _list_folder(client: Client, folder: bytes, parts: Iterable[KeyRange]) -> Iterator[bytes]:

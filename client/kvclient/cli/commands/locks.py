@@ -14,11 +14,11 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
+from kvclient.api.readable import intersect, parts_within, reported_ranges
 from kvclient.cli import denials
 from kvclient.cli.common import BYTES, FOLDER_AS_OPTION, Settings, choose_folder, preview, print_error
 from kvclient.cli.lease_ids import format_lease_id
 from kvclient.cli.output import render
-from kvclient.cli.readable import intersect, parts_within, reported_ranges
 from kvclient.cli.reads import read_keys
 from kvclient.model.keys import KeyRange, key_or_prefix, to_printable
 from kvclient.model.results import KeyValue

@@ -1,15 +1,18 @@
 """`kv-client txn`, which runs a transaction that is written as text."""
 
+import sys
 from dataclasses import replace
 from typing import BinaryIO
 
 import click
+from kvcommon.errors import FormatError
 
 from kvclient.cli import denials
 from kvclient.cli.commands.guarded_delete import commit_guarded, refuse_literal_star
-from kvclient.cli.commands.txn_text import TxnSyntaxError, parse_transaction
+from kvclient.cli.commands.txn_text import parse_transaction
 from kvclient.cli.common import (
     ALL_OPTION,
+    ExitCode,
     Settings,
     check_prefix,
     is_bare_name,
@@ -31,7 +34,7 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
 
     The input has three blocks, each ended by a blank line: the comparisons, the operations to run if all are true, and
     the operations to run otherwise. Blocks may be empty. Prints SUCCESS or FAILURE, followed by the results of the
-    branch that ran. Exits with 0 in both cases.
+    branch that ran. After FAILURE, exits with 1, as cas does.
 
     The input may have up to 32 MiB and 100,000 statements, and transactions cannot be nested. Prefixes and lease ids
     follow the same rules as in kv-client del and kv-client lease.
@@ -44,7 +47,8 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
                   get K               or: get --prefix K
                   del K               or: del --prefix K
     Values are ordered as bytes, not as numbers.
-    Quoting follows shell rules and may span lines.
+    Quoting follows shell rules, but a quote ends on its line.
+    Write a line break or any byte as in $'one\\ntwo\\xff'.
     Lines starting with # are comments.
 
     \b
@@ -61,7 +65,7 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
     """
     try:
         parsed = parse_transaction(read_input(file))
-    except TxnSyntaxError as error:
+    except FormatError as error:
         raise click.UsageError(str(error)) from None
     parts: list[Comparison | Operation] = [*parsed.comparisons, *parsed.success, *parsed.failure]
     if not parts:
@@ -84,4 +88,7 @@ def txn(settings: Settings, file: BinaryIO, *, allows_all: bool) -> None:
     for spelling in sorted(deleted_prefixes):
         refuse_literal_star(client, spelling)
     names = sorted(filter(is_bare_name, deleted_prefixes))
-    render.print_txn(commit_guarded(settings, client, parsed, names), settings.output)
+    result = commit_guarded(settings, client, parsed, names)
+    render.print_txn(result, settings.output)
+    if not result.succeeded:
+        sys.exit(ExitCode.NEGATIVE_RESULT)

@@ -21,10 +21,11 @@ from kvcommon.errors import FormatError, LimitExceeded
 from kvcommon.limits import check_count, too_deep
 
 from kvclient.cli.common import preview
+from kvclient.cli.formats.consul import is_consul_export, read_consul_export
 from kvclient.cli.formats.editor import Editor
 from kvclient.cli.formats.env import parse_env
 from kvclient.cli.formats.layers import Layer, folders_of, merge_layers, merge_trees, update_last_layer
-from kvclient.cli.formats.limits import check_size, size_limit
+from kvclient.cli.formats.limits import check_size, limit_pairs, size_limit
 from kvclient.cli.formats.lines import encode_line, parse_lines, read_lines, refuse_output_of_get, write_lines
 from kvclient.cli.formats.parsers import parse_json, parse_toml
 from kvclient.cli.formats.tree import Document, Table, describe, flatten, leaves
@@ -39,6 +40,7 @@ __all__ = [
     "LimitExceeded",
     "encode_line",
     "format_of",
+    "limit_pairs",
     "merge_layers",
     "parse_lines",
     "read_layer",
@@ -72,7 +74,7 @@ def format_of(path: str, *, first_line: bytes = b"") -> str:
         name = _FORMAT_ALIASES.get(part, part)
         if name in READABLE:
             return name
-    return "jsonl"
+    return "json" if first_line.strip() == b"[" else "jsonl"  # `consul kv export` begins with such a line
 
 
 def _is_exported_line(line: bytes) -> bool:
@@ -96,10 +98,12 @@ def read_layer(data: bytes, file_format: str, prefix: bytes, *, document: int | 
     check_size(len(data), file_format)
     with _limited_nesting(), _without_garbage_collection():
         parsed = _parse(decode(data), file_format, document)
+        if file_format == "json" and is_consul_export(parsed.root):
+            return Layer(read_consul_export(parsed.root, prefix))
         header = parsed.table.entries.get("header")
         if header is not None and isinstance(header.value, Table):
             refuse_output_of_get(parsed.table.entries, header.value.entries)
-        return Layer(flatten(parsed.table, prefix), parsed.table, parsed.defaults)
+        return Layer(flatten(parsed.table, prefix), parsed.table, parsed.defaults, parsed.is_one_of_several)
 
 
 def write_tree(

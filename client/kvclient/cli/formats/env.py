@@ -31,19 +31,12 @@ _UP_TO_VALUE: Final = r"\s*+(?:export[^\S\n]++)?+(?P<quote>')?+(?P<name>(?(quote
 _SINGLE_QUOTED: Final = re.compile(_UP_TO_VALUE + r"'(?P<value>[^']*+)'[^\S\n]*+(?:#.*+)?(?:\n|\Z)")
 _QUOTED: Final = re.compile(_UP_TO_VALUE + r"""(?:'|"(?P<escaped>(?:\\.|[^"\\])*+))""", re.DOTALL)
 
-# In double quotes, `\n` is a line break, but its author may have meant the backslash itself. These patterns are applied
-# to a value from which the doubled backslashes have been removed.
-_DOUBTFUL_ESCAPE: Final = re.compile(
-    r"""
-      \\[abfv$`]  # rarely meant, or an escape only in a shell
-    | (?<!\\[nrt]) \\[rt] [^\W\d_]{2}  # the start of a word, as in CORP\tom
-    | (?: (?<![^\s;,=]) [A-Za-z]: | ^\.\.? | %\w++% ) \\[nrt]  # a Windows path, as in C:\new or .\new
-    """,
-    re.VERBOSE,
-)
-_ESCAPE: Final = re.compile(r"\\[\\nrt]")
-_PLAIN_BACKSLASH: Final = re.compile(r"""\\[^nrt"']""")
-_NETWORK_PATH: Final = re.compile(r"\\\\[\w.-]++\\[nrt]")
+# The escapes in double quotes are python-dotenv's, and the shell's for a dollar sign and a backquote.
+_ESCAPE: Final = re.compile(r"""\\([\\'"abfnrtv$`])""")
+_ESCAPED_DOLLAR: Final = "\udc24"  # stands for `\$` until the variables are expanded; decoded UTF-8 has no surrogates
+_ESCAPED_CHARACTERS: Final = dict(zip("abfnrtv$", "\a\b\f\n\r\t\v" + _ESCAPED_DOLLAR, strict=True))
+# The beginning of a Windows path: C:\, .\, ..\, %NAME%\ or \\host\.
+_WINDOWS_PATH: Final = re.compile(r"(?:[A-Za-z]:|\.\.?|%\w++%)\\|\\\\[\w.$-]++\\(?!\\)")
 
 
 def parse_env(text: str) -> Document:
@@ -67,8 +60,12 @@ def parse_env(text: str) -> Document:
         quoted = _QUOTED.match(source)
         _check_binding(binding, quoted, line)
         if binding.key is not None and binding.value is not None:
-            is_literal = quoted is not None and quoted["escaped"] is None
-            value = binding.value if is_literal else variables.expand(binding.key, binding.value, line)
+            if quoted is None:
+                value = variables.expand(binding.key, binding.value, line)
+            elif quoted["escaped"] is None:
+                value = binding.value
+            else:
+                value = variables.expand(binding.key, _unescape(quoted["escaped"]), line)
             variables.values[binding.key] = value
             entries.append(Entry(binding.key, Scalar(value), line))
     return Document(Table(index_by_name(entries, ())), defaults=tuple(variables.defaults))
@@ -102,18 +99,20 @@ def _check_binding(binding: Binding, quoted: re.Match[str] | None, line: int) ->
     if is_malformed:
         hint = "; put a value that has backslashes in single quotes" if escaped and "\\" in escaped else ""
         raise FormatError(f"line {line}: expected NAME=VALUE, with any quotes closed{hint}")
-    if escaped and _has_doubtful_backslash(escaped):
+    if escaped and _is_garbled_path(escaped):
         raise FormatError(
-            f"{describe(binding.key or '', line)} has a backslash in double quotes that may or may not be meant as an "
-            "escape; for a backslash, put the value in single quotes, and for a tab or a line break, type it as such"
+            f"{describe(binding.key or '', line)} looks like a Windows path, but in double quotes a backslash begins "
+            "an escape; put the value in single quotes"
         )
 
 
-def _has_doubtful_backslash(escaped: str) -> bool:
-    undoubled = escaped.replace("\\\\", "/")
-    # In C:\Users\nina, the first backslash begins no escape, so the second is probably not meant to begin one either.
-    is_inconsistent = _PLAIN_BACKSLASH.search(undoubled) and _ESCAPE.search(escaped)
-    return bool(is_inconsistent or _DOUBTFUL_ESCAPE.search(undoubled) or _NETWORK_PATH.match(escaped))
+def _is_garbled_path(escaped: str) -> bool:
+    """Return whether escapes would change a Windows path whose backslashes are not all doubled."""
+    return bool(_WINDOWS_PATH.match(escaped) and "\\" in escaped.replace("\\\\", "") and _ESCAPE.search(escaped))
+
+
+def _unescape(escaped: str) -> str:
+    return _ESCAPE.sub(lambda escape: _ESCAPED_CHARACTERS.get(escape[1], escape[1]), escaped)
 
 
 class _Variables:
@@ -131,7 +130,7 @@ class _Variables:
             if isinstance(atom, Variable):
                 self._check(atom, describe(name, line))
             parts.append(atom.resolve(self.values))
-        return "".join(parts)
+        return "".join(parts).replace(_ESCAPED_DOLLAR, "$")
 
     def _check(self, variable: Variable, setting: str) -> None:
         """Check that a reference to `variable` can be expanded, and count its size towards `EXPANSION_BYTES_MAX`.
@@ -148,7 +147,7 @@ class _Variables:
                     f"{setting} uses {subject}, which no earlier line sets; set it, write ${{NAME:-default}}, "
                     "or put the value in single quotes to keep it as written"
                 )
-            self.defaults.append(Default(setting, variable.name, variable.default))
+            self.defaults.append(Default(setting, variable.name, variable.default.replace(_ESCAPED_DOLLAR, "$")))
         self._expanded_bytes += len(variable.resolve(self.values))
         if self._expanded_bytes > EXPANSION_BYTES_MAX:
             raise FormatError(f"{setting} expands the variables to more than {EXPANSION_BYTES_MAX >> 20} MiB")

@@ -21,8 +21,9 @@ class Layer(NamedTuple):
     """The keys and values of one file."""
 
     values: Mapping[bytes, bytes | None]  # in the order of `leaves(tree)`; None for a null
-    tree: Table | None = None  # None for JSON Lines
+    tree: Table | None = None  # None for a file of full keys: JSON Lines, or an export of Consul
     defaults: tuple[Default, ...] = ()
+    has_several_documents: bool = False
 
 
 class MergedLayers:

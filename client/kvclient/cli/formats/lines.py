@@ -80,14 +80,19 @@ def parse_lines(lines: Iterable[bytes], prefix: bytes) -> Iterator[tuple[bytes, 
             if text.startswith('{"key') and document is None and not line.endswith((b"\n", b"}")):
                 hint = "; the input ends in the middle of this line, so the export that wrote it may have failed"
             raise FormatError(f"line {number}: {reason}{hint}") from None
-        if not key:
-            raise FormatError(f"line {number}: the key is empty")
-        if not key.startswith(prefix):
-            raise FormatError(
-                f"line {number}: {preview(key)} is not under {preview(prefix)}; --prefix is not added to the keys in "
-                "JSON Lines, so each key must already begin with the prefix"
-            )
+        require_under(prefix, key, place=f"line {number}")
         yield key, value
+
+
+def require_under(prefix: bytes, key: bytes, *, place: str) -> None:
+    """Raise `FormatError` unless a full key from a file begins with `prefix`. `place` says where the key stands."""
+    if not key:
+        raise FormatError(f"{place}: the key is empty")
+    if not key.startswith(prefix):
+        raise FormatError(
+            f"{place}: {preview(key)} is not under {preview(prefix)}; --prefix is not added to the keys in this "
+            "format, so each key must already begin with the prefix"
+        )
 
 
 def refuse_output_of_get(names: Collection[str], header_names: Collection[str]) -> None:

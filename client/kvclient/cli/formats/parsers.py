@@ -48,6 +48,8 @@ _JSON_PUNCTUATION: Final = re.compile(
 
 def parse_json(text: str) -> Document:
     """Parse JSON, and record where each entry is in the text, so that an export can edit it."""
+    if not text.strip():
+        raise FormatError("the file is empty, which JSON does not allow; for no settings, write {}")
     check_json_limits(text)
     try:
         _JSON_DECODER.decode(text)  # only validates, since `json` does not report the positions of values

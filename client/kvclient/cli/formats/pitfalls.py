@@ -59,23 +59,14 @@ def check_lists(root: Table) -> list[str]:
 
     A list is stored as JSON, so the import must choose a type for each item, and it chooses a string. A scalar outside
     a list needs no check, because it is stored as plain text without a type.
-
-    Raises:
-        FormatError: If the item may be a boolean, such as `no`. Most programs would take the string "no" for true.
     """
     warnings = []
     for path, entry in leaves(root):
-        items = list(_ambiguous_items(entry.value))
-        for item, line in items:
-            if implied_type(item.text) == "bool":
-                raise FormatError(
-                    f"{describe(path, line)} is a list with an unquoted yes, no, on or off, which only some YAML "
-                    "parsers read as a boolean; write true or false, or quote the item if you mean a string"
-                )
-        if items:
-            _, line = items[0]
+        # Only YAML 1.1 reads yes, no, on and off as booleans. YAML 1.2 says that they are strings.
+        lines = [line for item, line in _ambiguous_items(entry.value) if implied_type(item.text) != "bool"]
+        if lines:
             warnings.append(
-                f"{describe(path, line)} has an unquoted item that is stored as a string, though some YAML parsers "
+                f"{describe(path, lines[0])} has an unquoted item that is stored as a string, though some YAML parsers "
                 "read it as another type; quote the item if you mean a string, or else write a plain decimal number"
             )
     return warnings

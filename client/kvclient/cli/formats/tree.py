@@ -133,6 +133,7 @@ class Document(NamedTuple):
     start: int = 0
     end: int = 0
     defaults: tuple[Default, ...] = ()
+    is_one_of_several: bool = False  # whether the file is YAML with other documents
 
     @property
     def table(self) -> Table:

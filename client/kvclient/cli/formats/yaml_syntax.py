@@ -112,7 +112,7 @@ def parse_yaml(text: str, number: int | None) -> Document:
     """Parse one document of a YAML file. Raise `FormatError` if the text is malformed.
 
     Args:
-        number: Which document to parse, counting from 1. If None, the file must not have more than one.
+        number: Which of several documents to parse, counting from 1. If None, the file must not have more than one.
     """
     # Check this first, because the parser's own error for such a character has no line number.
     if unprintable := yaml.reader.Reader.NON_PRINTABLE.search(text):
@@ -160,7 +160,7 @@ class _Composer:
     def document(self, number: int | None) -> Document:
         """Read all documents, and return the one at position `number`, counting from 1 and skipping empty documents.
 
-        If `number` is None, the file must have at most one non-empty document.
+        If the file has at most one non-empty document, `number` does not matter. Otherwise it must not be None.
         """
         documents: list[Document] = []
         for event in self._events:
@@ -173,11 +173,11 @@ class _Composer:
                 raise _error(event, "a second document begins; choose one, as with --document 1")
             documents.append(document)
 
-        if number is None:
+        if number is None or len(documents) <= 1:
             return documents[0] if documents else Document(Table({}), len(self._text), len(self._text))
         if number > len(documents):
             raise FormatError(f"there is no document {number}; the file has {len(documents)}")
-        return documents[number - 1]
+        return documents[number - 1]._replace(is_one_of_several=True)
 
     def _document(self, event: Any) -> Document:
         root = self._value(event, ())

@@ -205,7 +205,9 @@ def _origin(kv: KeyValue | None) -> str:
     """Say where one side of a diff comes from. A value without a revision comes from the imported file."""
     if kv is None:
         return "absent"
-    return f"revision {kv.mod_revision}" if kv.mod_revision else "file"
+    if not kv.mod_revision:
+        return "file"
+    return f"revision {kv.mod_revision}" + (", temporary" if kv.lease else "")
 
 
 def _lines(kv: KeyValue | None) -> list[bytes]:

@@ -1,12 +1,15 @@
 """Builds the `kv-client rollback` command line that is printed after a change, so that the user can undo it."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 from kvcommon.shell import quote
 
+from kvclient.api.readable import parts_within, reported_ranges
+from kvclient.blocking.client import Client
 from kvclient.cli.common import ExitCode, Settings, fail, is_bare_name
 from kvclient.errors import PartlyApplied
+from kvclient.model.keys import prefix_range
 
 
 def undo_command(
@@ -41,6 +44,14 @@ def reporting_partial_change(settings: Settings, key: bytes, *, prefix: bool) ->
     except PartlyApplied as error:
         undo = undo_command(settings, key, error.revisions, prefix=prefix)
         fail(ExitCode.UNKNOWN_OUTCOME, f"{error}; to undo: {undo}")
+
+
+def look_up_access(settings: Settings, client: Client) -> Callable[[bytes], bool]:
+    """Return a test of whether the user is known to be allowed to read all keys under a prefix, as a rollback must."""
+    ranges = client._run(reported_ranges(client._inner._connections))  # noqa: SLF001
+    if ranges is None:
+        return lambda _prefix: not (settings.credentials.user or settings.credentials.cert)
+    return lambda prefix: parts_within(prefix_range(prefix), ranges) == [prefix_range(prefix)]
 
 
 def common_folder(keys: Sequence[bytes]) -> bytes:

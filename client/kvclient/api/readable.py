@@ -1,4 +1,4 @@
-"""Finds the keys that the user may read, so that a command such as `kv-client ls` can stay within them."""
+"""Finds the keys that the user may read, so that a listing or a rollback can stay within them."""
 
 from collections.abc import Iterable
 
@@ -7,7 +7,6 @@ from kvproto.methods import PATHS
 
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
-from kvclient.blocking.client import Client
 from kvclient.errors import PermissionDenied
 from kvclient.model.keys import NO_END, KeyRange
 
@@ -26,12 +25,6 @@ async def reported_ranges(connections: ConnectionManager) -> list[KeyRange] | No
         return await connections.run_unary(call, None)
     except PermissionDenied:  # some releases of etcd tell only root their status
         return None
-
-
-def granted_ranges(client: Client, user: str) -> list[KeyRange]:
-    """Return the key ranges that the roles of `user` may read. Users may look up their own roles, on etcd too."""
-    permissions = (each for role in client.auth.user_roles(user) for each in client.auth.role_permissions(role))
-    return [KeyRange(each.key, each.range_end or each.key + b"\0") for each in permissions if each.access != "write"]
 
 
 def parts_within(wanted: KeyRange, ranges: Iterable[KeyRange]) -> list[KeyRange]:
